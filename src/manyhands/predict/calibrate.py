@@ -78,7 +78,7 @@ def calibrate(
         overlaps = pool.call(probes.time_overlap, experiment, max(batch_sizes), 2**20, ROUNDS, probes.BLOCK)
         progress("compression")
         whole_core = replace(pool.options, cpus=1.0) if pool.hosts else None
-        compression = pool.call(time_compressions, options=whole_core)[0]
+        compression = pool.call(time_compressions, REPEATS, options=whole_core)[0]
         link = probes.LinkSpeed(pool.hosts.rate, *pool.hosts.measure()) if pool.hosts else None
         share = pool.cpus(cluster) if pool.hosts else 1.0
         steps = [_joined(node) for node in zip(*(each.steps for each in rounds), strict=True)]

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
-from math import isqrt
+from math import ceil, isqrt
 from typing import get_args
 
 import torch
@@ -15,24 +15,26 @@ from manyhands.updates.compression import COMPRESSIONS, Coder, Compression, UseK
 Times = dict[str, dict[str, list[float]]]
 """seconds by the compression's name and the kind of use, for each length in `SIZES`"""
 
-MOST, LEAST = 20, 3
-"""repeats for short and for long vectors"""
 PAUSE = 0.002
 """seconds before a use, because caches are cold after a node has computed a gradient or waited for messages"""
 
 
-def time_compressions(place: Place | None = None) -> Times:
-    """The processor seconds of each use of each compression with its usual options; the shortest of several repeats."""
+def time_compressions(place: Place | None, repeats: int) -> Times:
+    """The processor seconds of each use of each compression with its usual options; the shortest of the repeats.
+
+    Long vectors get only a seventh of the repeats.
+    """
     names = [name for name in COMPRESSIONS.members if name != "none"]
-    return {name: _time(COMPRESSIONS.parse(f"{name}:{COMPRESSIONS.members[name].usual}")) for name in names}
+    return {name: _time(COMPRESSIONS.parse(f"{name}:{COMPRESSIONS.members[name].usual}"), repeats) for name in names}
 
 
-def _time(compression: Compression) -> dict[str, list[float]]:
+def _time(compression: Compression, repeats: int) -> dict[str, list[float]]:
     columns = [_uses(compression, size) for size in SIZES]
+    counts = [max(ceil(repeats / 7), min(repeats, SIZES[-2] // size)) for size in SIZES]
     return {
         kind: [
-            _shortest(uses[kind], size, pause=0.0 if kind == "add" else PAUSE)  # messages are added one after another
-            for uses, size in zip(columns, SIZES, strict=True)
+            _shortest(uses[kind], count, pause=0.0 if kind == "add" else PAUSE)  # messages are added one after another
+            for uses, count in zip(columns, counts, strict=True)
         ]
         for kind in get_args(UseKind)
     }
@@ -61,9 +63,9 @@ def _uses(compression: Compression, size: int) -> dict[UseKind, Callable[[], obj
     }
 
 
-def _shortest(use: Callable[[], object], size: int, pause: float) -> float:
+def _shortest(use: Callable[[], object], repeats: int, pause: float) -> float:
     seconds = []
-    for _ in range(max(LEAST, min(MOST, SIZES[-2] // size))):
+    for _ in range(repeats):
         time.sleep(pause)
         start = time.process_time()
         use()
