@@ -100,3 +100,8 @@ def test_bad_input(flags: list[str], words: str, capsys: pytest.CaptureFixture[s
     assert error.count("\n") == 1
     assert words in error
     assert not Path("out").exists()
+
+
+def test_it_warns_of_a_training_that_is_shorter_than_a_period(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*TINY, "--target", "0.8", "--strategy", "diloco:period=5000", "--workers", "4", "--quiet"]) == 0
+    assert "less than a period" in capsys.readouterr().err

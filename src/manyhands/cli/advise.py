@@ -108,11 +108,11 @@ def run(argv: Sequence[str]) -> int:
     if target is None and not headline.share:
         raise UserError(f"--target is missing: write the {headline.name} that {options.task} should reach")
     target = 0.9 if target is None else target
-    if not output.json:
-        for warning in warnings:
-            print(f"manyhands: warning: {warning}", file=sys.stderr)
     with counting(len(configurations), "predicting") as count:
         predictions = predict(configurations, Predictor(task, profile), warnings=warnings, show=count)
+    if not output.json:
+        for warning in predictions.warnings:
+            print(f"manyhands: warning: {warning}", file=sys.stderr)
     with terminal.bar("training one worker", options.epochs, "epochs") as line:
         samples = options.samples or len(task.train)
         reference = train_reference(
