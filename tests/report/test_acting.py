@@ -160,7 +160,7 @@ def test_algorithms_differ_in_speed_and_options(
 @pytest.mark.parametrize(
     ("factor", "said"),
     [
-        (0.5, "8 workers with impala reach a return of 400, 2.0 times as fast as one."),
+        (0.5, "8 workers with impala reach a return of 400 and are 2.0 times as fast as one."),
         (
             2,
             "8 workers are slower than one: impala takes 2.0 times as long to reach a return of 400, "
