@@ -24,8 +24,9 @@ def test_the_verdict_follows_the_rule(published: float, mean: float, half: float
     assert verdict(published, Estimate(mean, half, 3)) == expected
 
 
-def test_an_accuracy_is_only_close_within_two_points() -> None:
-    assert [verdict(98.9, Estimate(mean, None, 1), "%") for mean in (97.0, 96.0)] == ["close", "missed"]
+@pytest.mark.parametrize(("published", "means"), [(68.2, (66.3, 66.1)), (98.9, (98.5, 98.3))])
+def test_an_accuracy_is_only_close_within_few_points(published: float, means: tuple[float, float]) -> None:
+    assert [verdict(published, Estimate(mean, None, 1), "%") for mean in means] == ["close", "missed"]
 
 
 @pytest.mark.parametrize("name", KNOWN)

@@ -37,11 +37,11 @@ RESULTS = FOLDER / "results.json"
 """the last result of each reproduction"""
 
 Verdict = Literal["reproduced", "close", "missed"]
-CLOSE, POINTS = 0.1, 2
+CLOSE = 0.1
 RULE = (
     "Reproduced: our 95 % interval contains the published number, apart from its rounding. Close: the numbers differ "
-    "by at most 10 %. Percentages must also be within 2 points. Missed: they differ by more, however wide the interval "
-    "is. A single seed has no interval."
+    "by at most 10 %. Percentages must also be within 2 points, or 0.5 points above 95 %. Missed: they differ by more, "
+    "however wide the interval is. A single seed has no interval."
 )
 
 
@@ -127,8 +127,8 @@ def decimals(number: float) -> int:
 
 def verdict(published: float, ours: Estimate, unit: str = "") -> Verdict:
     """How close our number is, by the `RULE`."""
-    difference = abs(ours.mean - published)
-    if difference > CLOSE * abs(published) or (unit == "%" and difference > POINTS):
+    difference, points = abs(ours.mean - published), 0.5 if published > 95 else 2
+    if difference > CLOSE * abs(published) or (unit == "%" and difference > points):
         return "missed"
     return "reproduced" if difference <= (ours.half or 0.0) + 0.1 ** decimals(published) / 2 else "close"
 
