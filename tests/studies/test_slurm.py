@@ -19,7 +19,7 @@ CredType=cred/none
 SlurmUser=root
 SlurmdUser=root
 StateSaveLocation={here}/state
-SlurmdSpoolDir={here}/spool.%n
+SlurmdSpoolDir=/run/%n
 SlurmctldPidFile={here}/slurmctld.pid
 SlurmdPidFile={here}/%n.pid
 SlurmctldLogFile={here}/slurmctld.log
@@ -43,6 +43,8 @@ ip address add 10.99.0.1/32 dev lo  # names are only found if there is more than
 hostname localhost
 (cat /etc/hosts; echo 127.0.0.1 n1 n2 localhost) > hosts
 mount --bind hosts /etc/hosts
+mount --types tmpfs none /run  # the paths of sockets must be short
+mkdir state /run/n1 /run/n2
 slurmctld -D > slurmctld.out 2>&1 &
 sleep 1
 slurmd -D -N n1 > n1.out 2>&1 &
@@ -69,8 +71,6 @@ def test_slurm_shares_a_study_out(
     assert main([*study, "--epochs", "2", "--jobs", "1", "--out", "study", "--print", "slurm"]) == 0
     (tmp_path / "job.sh").write_text(capsys.readouterr().out)
     (tmp_path / "slurm.conf").write_text(CONFIGURATION.format(here=tmp_path))
-    for folder in ("state", "spool.n1", "spool.n2"):
-        (tmp_path / folder).mkdir()
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"SLURM_CONF": str(tmp_path / "slurm.conf"), "PATH": path}
     done = subprocess.run([*ALONE, "bash", "-c", CLUSTER], env=environment, capture_output=True, text=True, timeout=150)
