@@ -113,6 +113,7 @@ def scenarios() -> dict[str, dict[str, Any]]:
         "adasum": {"strategy": "all-reduce:combine=adasum", "workers": 4},
         "augmentation": {"strategy": "all-reduce", "augment": True},
         "secure aggregation": {"strategy": "fedavg:secure=true"},
+        "buckets": {"strategy": "parameter-server:aggregation=median,bucket=2"},
         "sharded servers": {"strategy": "parameter-server:servers=2"},
         "clients with a proximal term": {"strategy": "fedprox:mu=0.1", "model": dense},
     }

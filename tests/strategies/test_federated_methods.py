@@ -22,6 +22,7 @@ from manyhands.strategies import (
     FedProx,
     FedSGD,
     Moon,
+    ParameterServer,
     Scaffold,
     parse_strategy,
 )
@@ -198,9 +199,9 @@ def test_the_model_has_the_size_of_the_reference() -> None:
 
 
 def test_bucketing_gives_an_aggregation_the_means_of_random_groups(tmp_path: Path) -> None:
-    """Karimireddy et al. 2022, algorithm 1: with the median of two groups, the mean of their means."""
+    """Karimireddy et al. 2022, algorithm 1, with the median of three groups."""
     rounds, size = 3, 2
-    specification = specify(FedAvg(aggregation=Median(), bucket=size), rounds=rounds)
+    specification = specify(FedAvg(aggregation=Median(), bucket=size), rounds=rounds, workers=6)
     world = World(specification)
     x = world.start
     for number in range(rounds):
@@ -211,11 +212,26 @@ def test_bucketing_gives_an_aggregation_the_means_of_random_groups(tmp_path: Pat
     close(x, trained(specification, tmp_path))
 
 
+@pytest.mark.parametrize("servers", [1, 2])
+def test_a_parameter_server_has_new_buckets_in_each_step(servers: int, tmp_path: Path) -> None:
+    """Each batch has all samples of its worker, so an epoch is one step."""
+    strategy = ParameterServer(aggregation=Median(), bucket=2, servers=servers)
+    specification = specify(strategy, rounds=None, epochs=3, workers=6, batch_size=100, partition=Iid())
+    world = World(specification)
+    x = world.start
+    for step in range(3):
+        gradients = np.array([world.gradient(x, np.concatenate(list(world.batches(i)))) for i in world.workers])
+        pairs = seeds.stream(specification.seed, "buckets", step).permutation(6).reshape(3, 2)
+        x = x - LR * np.median(gradients[pairs].mean(1), axis=0)
+    close(x, trained(specification, tmp_path))
+
+
 @pytest.mark.parametrize(
     ("strategy", "problem"),
     [
         ("fedavg:bucket=2", "needs a robust aggregation, not mean"),
         ("fedavg:bucket=8,aggregation=median", "averages all 8 replies"),
+        ("parameter-server:bucket=2,consistency=async", "needs a robust aggregation, not uniform"),
         ("fedbuff:bucket=2,aggregation=median", "do not use it with fedbuff"),
         ("fedavg:bucket=2,aggregation=krum:1", "at least 5 clients, but gets only 4"),
     ],

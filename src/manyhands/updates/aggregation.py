@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from math import ceil, floor, log2
 from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
 
+from manyhands import seeds
 from manyhands.bounds import Bounds, Count, Positive, Whole
 from manyhands.errors import UserError
 from manyhands.tensors import to_float64
@@ -22,6 +23,10 @@ class Arithmetic(Protocol):
 
     vector_bytes: int
     """memory traffic of vector arithmetic, which the cluster converts to time"""
+
+    @property
+    def seed(self) -> int:
+        """The seed of the run."""
 
     def average(self, tensors: "Sequence[Tensor]", weights: Sequence[float] | None = None) -> "Tensor":
         """The weighted mean of vectors, summed in the given order."""
@@ -283,6 +288,32 @@ class Clipped(Aggregation):
         if vector.is_meta:
             return 1.0
         return min(1.0, self.norm / max(float(torch.linalg.vector_norm(to_float64(vector))), 1e-30))
+
+
+def in_buckets(
+    size: int, replies: "Sequence[Sequence[Tensor]]", samples: Sequence[float], server: Arithmetic, update: int
+) -> "tuple[Sequence[Sequence[Tensor]], Sequence[float]]":
+    """The mean of each random group of ``size`` replies, and its number of samples; the last group can be smaller.
+
+    Different data make honest replies differ as much as an attacker's. Their means differ less (Karimireddy, He & Jaggi
+    2022, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, https://arxiv.org/abs/2006.09365).
+    ``update`` numbers the server's updates, so that each has new groups.
+    """
+    if size == 1:
+        return replies, samples
+    order = seeds.stream(server.seed, "buckets", update).permutation(len(replies)).tolist()
+    groups = [order[start : start + size] for start in range(0, len(order), size)]
+    means = [tuple(map(server.average, zip(*(replies[i] for i in group), strict=True))) for group in groups]
+    return means, [sum(samples[i] for i in group) for group in groups]
+
+
+def check_buckets(size: int, aggregation: Aggregation, clients: int) -> None:
+    """Raise UserError if the aggregation cannot combine the replies of these clients in buckets of this size."""
+    if size > 1 and aggregation.linear:
+        raise UserError(f"--strategy.bucket needs a robust aggregation, not {aggregation}")
+    if size >= max(2, clients):
+        raise UserError(f"--strategy.bucket {size} averages all {clients} replies at once: lower it")
+    aggregation.check(ceil(clients / size))
 
 
 def _inner_products(vectors: "Sequence[Tensor]", server: Arithmetic) -> "Tensor | None":
