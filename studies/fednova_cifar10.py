@@ -6,7 +6,8 @@ This repeats the rows of the paper's table 1 with two local epochs. The settings
 https://github.com/JYWa/FedNova, and of the rerun in Flower's baselines: 16 clients with Dirichlet(0.1), 100 rounds,
 batches of 32, and a learning rate that falls to a tenth after 50 and after 75 rounds.
 
-Two details differ. The authors use one partition for all seeds, and divide the pixels by 0.20 instead of 0.25.
+Three details differ. The authors use one partition for all seeds, and divide the pixels by 0.20 instead of 0.25. With a
+proximal term, their code takes the mean number of steps for τ_eff; we keep the definition of the paper.
 """
 
 from collections.abc import Mapping, Sequence

@@ -18,7 +18,8 @@ PUBLISHED = replace(
     numbers={"plain": 5.63, "momentum": 8.06, "proximal": 9.48},
     unit="points",
     takes="40 min",
-    note="The paper trains VGG-11 on all of CIFAR-10. We train the small network of NIID-Bench on a fifth of it.",
+    note="Each number is the accuracy of FedNova minus that of FedAvg, with the same local optimizer. The paper trains "
+    "VGG-11 on all of CIFAR-10. We train the small network of NIID-Bench on a fifth of it.",
 )
 
 

@@ -40,8 +40,8 @@ Verdict = Literal["reproduced", "close", "missed"]
 CLOSE = 0.1
 RULE = (
     "Reproduced: our 95 % interval contains the published number, apart from its rounding. Close: the numbers differ "
-    "by at most 10 %. Percentages must also be within 2 points, or 0.5 points above 95 %. Missed: they differ by more, "
-    "however wide the interval is. A single seed has no interval."
+    "by at most 10 %. Percentages must also be within 2 points; if the published one is above 95 %, the limit is 0.5. "
+    "Missed: they differ by more, however wide the interval is. A single seed has no interval."
 )
 
 
