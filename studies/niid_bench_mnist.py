@@ -20,7 +20,7 @@ PUBLISHED = Published(
     unit="%",
     takes="90 min",
     note="We report the last round, not the best. The rerun tunes the mu of FedProx; we use 0.01."
-    " An earlier version of its table has 98.8 for FedNova.",
+    " An earlier version of its table has 98.8 for FedNova, which is nearer to ours.",
 )
 
 
