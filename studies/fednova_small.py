@@ -19,9 +19,9 @@ PUBLISHED = replace(
     unit="points",
     takes="25 min",
     note="Each number is the accuracy of FedNova minus that of FedAvg, with the same local optimizer. The paper trains "
-    "VGG-11 on all of CIFAR-10. We train the small network of NIID-Bench on a fifth of it, to 42 to 48 % "
-    "accuracy. So this miss does not refute the paper. A rerun with VGG-11, in the baselines of Flower, got gains of "
-    "4.7, 2.2 and 4.7 points.",
+    "VGG-11 on all of CIFAR-10. We train the small network of NIID-Bench on a fifth of it, and reach only "
+    "42 to 48 % accuracy. So this miss does not refute the paper. A rerun with VGG-11, in the baselines of Flower, got "
+    "gains of 4.7, 2.2 and 4.7 points.",
 )
 
 

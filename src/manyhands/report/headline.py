@@ -48,7 +48,7 @@ def headline(ranking: Ranking) -> str:
         workers = f"{_numbers_of_workers(scaled)} workers"
     if failed := [row for row in ranking.scaled if not row.seconds_to_target]:
         gain += f"; {_numbers_of_workers(failed)} workers did not reach it"
-    link = " and are" if target[-1].isdigit() and gain[0].isdigit() else ""  # two numbers must not meet
+    link = " and are" if target[-1].isdigit() and gain[0].isdigit() else ""  # avoids "a loss of 2.4 1.5 times"
     who = f"{once}{workers} with {name}" if once else f"With {name}, {workers}"
     return f"{who} reach {target}{link} {gain}{_fallen(first, 'end')}{_slower(reached)}.{warning}"
 

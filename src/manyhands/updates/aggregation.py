@@ -297,7 +297,7 @@ def in_buckets(
 
     Different data make honest replies differ as much as an attacker's. Their means differ less (Karimireddy, He & Jaggi
     2022, Byzantine-Robust Learning on Heterogeneous Datasets via Bucketing, https://arxiv.org/abs/2006.09365).
-    ``update`` numbers the server's updates, so that each has new groups.
+    ``update`` is the number of the server's update. Each update draws new groups.
     """
     if size == 1:
         return replies, samples
