@@ -67,6 +67,10 @@ def holdings(_: Place) -> tuple[int, int]:
     return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))
 
 
+def collector_visits_torch(_: Place) -> bool:
+    return any(each is vars(torch) for each in gc.get_objects())
+
+
 def fail(place: Place, rank: int) -> None:
     """One fails; the others wait for it."""
     if place.rank == rank:

@@ -55,6 +55,11 @@ def test_they_start_in_the_environment_of_now(pool: ProcessPool, monkeypatch: py
         assert new.call(jobs.variable, "MANYHANDS_DATA") == ["/somewhere/else"]
 
 
+def test_their_garbage_collector_leaves_imported_modules_alone(pool: ProcessPool) -> None:
+    """It would stop a run for tenths of a second."""
+    assert pool.call(jobs.collector_visits_torch) == [False] * 3
+
+
 def test_a_pool_trains_what_new_processes_train(pool: ProcessPool, tmp_path: Path) -> None:
     (before,) = pool.call(jobs.whoami, "", nodes=1)
     rows: list[dict[str, Any]] = []

@@ -111,6 +111,7 @@ def serve(
     ``port``: of the launcher's store, in which the processes find each other. They use this machine's loopback for it,
     so it takes no bandwidth from emulated links.
     """
+    gc.freeze()  # a full collection would visit all objects of the imported modules, on the clock of a run
     die_with_launcher()
     os.environ.clear()
     os.environ.update(environment)
