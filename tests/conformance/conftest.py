@@ -28,9 +28,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.slow)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def pool() -> Iterator[Callable[[int], "ProcessPool"]]:
-    """Processes by their number, shared by all tests."""
+    """Processes by their number. They end with the module, because other tests check that no process is left."""
     from pool import pools
 
     with pools() as given:

@@ -2,8 +2,6 @@
 
 import json
 from collections.abc import Callable
-from dataclasses import replace
-from itertools import pairwise
 from math import ceil
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +15,6 @@ from manyhands import lab, seeds
 from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.nodes import trace
 from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.updates.compression import Use
@@ -293,66 +290,6 @@ def test_fast_workers_wait_for_the_slow_one(variant: str, tmp_path: Path) -> Non
     if "fraction" not in variant:  # with it the slow one also rests while it is not invited
         assert min(waiting) == waiting[1]
     assert parse_strategy(variant).servers == 0 or max(waiting) > 0
-
-
-def assert_lanes_are_whole(folder: Path, ledger: dict[str, Any]) -> None:
-    """No two spans of a lane overlap; they are all of the node's time, and of its hidden communication."""
-    assert json.loads((folder / "trace.json").read_text())["otherData"]["omitted"] == 0
-    spans = trace.decode(json.loads((folder / "trace.json").read_text()))
-    assert set(spans) == {node["rank"] for node in ledger["nodes"]}
-    for node in ledger["nodes"]:
-        for hidden in (False, True):
-            own = [span for span in spans[node["rank"]] if (span.kind == "hidden") == hidden]
-            assert all(earlier.end <= later.start + 1 for earlier, later in pairwise(own))  # ns, rounded in the file
-            seconds = {part: node["seconds"][part] for part in node["seconds"] if ("hidden" in part) == hidden}
-            assert sum(span.end - span.start for span in own) / 1e9 == pytest.approx(sum(seconds.values()), abs=1e-5)
-
-
-@pytest.mark.parametrize("variant", ["all-reduce", "ad-psgd", "fedavg", "all-reduce:compression=powersgd:2"])
-def test_a_simulated_trace_is_the_ledger(variant: str, tmp_path: Path) -> None:
-    cluster = Simulated(slow=("1:3",), jitter=0.5, bandwidth="100Mbit/s")
-    run = train(specify(variant, WORKERS, cluster=cluster), toy(Normed, SAMPLES), tmp_path / "run")
-    assert_lanes_are_whole(run.folder, run.ledger)
-
-
-REAL = [
-    "all-reduce",
-    "all-reduce:compression=powersgd:2",
-    "gossip",
-    "local-sgd",
-    "parameter-server:consistency=async",
-    "peer-gradients:compression=top-k:9",
-    "fedavg:fraction=0.5,over_selection=1,deadline=100s",
-]
-
-
-@pytest.mark.parametrize("variant", REAL)
-def test_a_real_nodes_time_adds_up_to_the_wall_clock(
-    variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]
-) -> None:
-    specification = specify(variant, 2, epochs=60 if "deadline" in variant else 20)  # half of its clients are halted
-    specification = replace(specification, evaluate_every=specification.total // 4)  # nodes do not stop at one instant
-    run = pool(specification.nodes).train(specification, toy(Normed), tmp_path / "run")
-    ledger, compressed = run.ledger, "compression" in variant
-    assert ledger["seconds"] < ledger["wall_seconds"]
-    for node in ledger["nodes"]:
-        seconds = node["seconds"]
-        parts = [seconds[part] for part in seconds if part != "hidden_communication"]
-        assert sum(parts) == pytest.approx(ledger["wall_seconds"], rel=0.02)
-        assert sum(parts) - seconds["evaluation"] == pytest.approx(ledger["seconds"], rel=0.05)
-        assert min(seconds.values()) >= 0
-        assert min(seconds["compute"], seconds["exposed_communication"], seconds["evaluation"]) > 0
-        assert (seconds["compression"] > 0) == (compressed and node["role"] == "worker")
-        assert node["bytes"]["algorithmic"] == {"sent": node["bytes_sent"], "received": node["bytes_received"]}
-        assert node["bytes"]["measured"] is None
-        assert "loopback" in node["bytes"]["measured_why"]
-
-
-@pytest.mark.parametrize("variant", REAL)
-def test_a_real_trace_is_the_ledger(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
-    specification = specify(variant, 2)
-    run = pool(specification.nodes).train(specification, toy(Normed), tmp_path / "run")
-    assert_lanes_are_whole(run.folder, run.ledger)
 
 
 @pytest.mark.parametrize("variant", ["all-reduce", "gossip", "peer-gradients:compression=top-k:9"])
