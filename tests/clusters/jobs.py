@@ -112,3 +112,11 @@ class Slow(nn.Linear):
     def forward(self, inputs: Tensor) -> Tensor:
         time.sleep(0.0 if self.training else 0.05)
         return super().forward(inputs)
+
+
+class SlowToTrain(Slow):
+    """Needs as long for each step of the training."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        time.sleep(0.05 if self.training else 0.0)
+        return super().forward(inputs)

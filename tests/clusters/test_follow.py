@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from jobs import Slow
+from jobs import Slow, SlowToTrain
 
 from manyhands import lab
 from manyhands.clusters.cluster import Cluster, Processes, Simulated
@@ -38,20 +38,20 @@ class Asking:
 
 
 @pytest.mark.parametrize(
-    ("cluster", "strategy", "samples", "epochs"),
-    [(Simulated(), LocalSGD(), 1000, 2), (Simulated(), ParameterServer(), 1000, 2),
-     (Processes(threads=1), LocalSGD(), 6000, 3)],
+    ("cluster", "strategy", "epochs"),
+    [(Simulated(), LocalSGD(), 2), (Simulated(), ParameterServer(), 2), (Processes(threads=1), LocalSGD(), 6)],
     ids=["workers", "servers", "processes"],
-)  # fmt: skip
+)
 def test_a_follower_sees_the_training_move_between_rows(
-    cluster: Cluster, strategy: Strategy, samples: int, epochs: int, tmp_path: Path
+    cluster: Cluster, strategy: Strategy, epochs: int, tmp_path: Path
 ) -> None:
+    samples = torch.zeros(100, 6), torch.arange(100) % 3
+    task = Task(model=SlowToTrain, train=samples, test=samples)
     specification = Specification(
-        task="mnist-mini/lenet5", strategy=strategy, cluster=cluster, workers=2, epochs=epochs, evaluate_every=epochs,
-        batch_size=16, samples=samples,
-    )  # fmt: skip
+        strategy=strategy, cluster=cluster, workers=2, epochs=epochs, evaluate_every=epochs, batch_size=10
+    )
     asking = Asking()
-    lab.train(specification, out=tmp_path / "run", observer=asking)
+    lab.train(specification, task=task, out=tmp_path / "run", observer=asking)
     asking.over.set()
     assert [row["completed"] for row in asking.rows] == [0, epochs]
     known = [now.training for now in asking.seen if math.isfinite(now.training)]

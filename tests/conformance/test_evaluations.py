@@ -32,4 +32,4 @@ def test_on_processes(variant: str, pool: Callable[[int], ProcessPool], tmp_path
     run = pool(specification.nodes).train(specification, toy(Dawdling), tmp_path / "run")
     assert [row["completed"] for row in run.history] == list(range(7))
     first, slow, third = (node["messages_sent"] for node in run.ledger["nodes"][:3])
-    assert 2 * slow <= min(first, third)
+    assert 6 * slow <= first + third

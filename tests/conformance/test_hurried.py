@@ -10,7 +10,7 @@ import pytest
 import torch
 from pool import ProcessPool
 from table import Interrupt, Run, distance, specify, train
-from toys import Dawdling, Dropped, Normed, toy
+from toys import AllDawdling, Dawdling, Dropped, Normed, toy
 
 from manyhands import lab
 from manyhands.clusters.cluster import Processes, Simulated
@@ -183,8 +183,9 @@ def test_a_slow_process_misses_the_deadline(strategy: str, pool: GetPool, tmp_pa
 
 
 def test_processes_of_which_none_is_in_time_skip_the_round(pool: GetPool, tmp_path: Path) -> None:
+    """The clients are slow, because a reply that is there when the server first looks is in time."""
     given = specify("fedavg:deadline=1ns", workers=3, rounds=2)
-    real = pool(given.nodes).train(given, toy(Dawdling), tmp_path / "real")
+    real = pool(given.nodes).train(given, toy(AllDawdling), tmp_path / "real")
     assert real.history[-1]["figures"]["late"] == 6
     assert real.history[-1]["figures"]["skipped"] == 2
     assert len({row["test_loss"] for row in real.history}) == 1

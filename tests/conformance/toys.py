@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Container
 from dataclasses import replace
 from itertools import count
 
@@ -90,10 +91,18 @@ def gated() -> Task:
 class Dawdling(Plain):
     """Slow in one process of a cluster, that of rank 1: a fifth of a second for each batch."""
 
+    ranks: Container[int] = (1,)
+
     def forward(self, inputs: Tensor) -> Tensor:
-        if self.training and dist.is_initialized() and dist.get_rank() == 1:
+        if self.training and dist.is_initialized() and dist.get_rank() in self.ranks:
             time.sleep(0.2)
         return super().forward(inputs)
+
+
+class AllDawdling(Dawdling):
+    """Slow in the first three processes."""
+
+    ranks = range(3)
 
 
 HALT = "MANYHANDS_TEST_HALT"

@@ -19,13 +19,15 @@ def test_a_run_under_way_tells_what_its_nodes_did_and_spent(cluster: Cluster, tm
     folder, seen = tmp_path / "run", []
 
     def observe(row: dict[str, Any]) -> None:
-        view = RunView.read(folder)
-        if row["completed"] >= 2 and view.ledger is None:  # real processes may be further than what is told of them
-            seen.append((view, last_row(folder), accounts_so_far(folder, 2)))
+        if row["completed"] >= 2 and (accounts := accounts_so_far(folder, 2)):  # none while a checkpoint is replaced
+            seen.append((RunView.read(folder), last_row(folder), accounts))
+            raise KeyboardInterrupt
 
-    specification = Specification(strategy=Gossip(), cluster=cluster, workers=2, epochs=8, samples=128)
-    lab.train(specification, out=folder, observer=observe)
-    view, row, accounts = seen[0]
+    specification = Specification(strategy=Gossip(), cluster=cluster, workers=2, epochs=1000, samples=128)
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(specification, out=folder, observer=observe)
+    ((view, row, accounts),) = seen
+    assert view.ledger is None
     assert view.status == "running"
     assert "gradient" in {span.name for span in view.spans[1] if span.kind == "compute"}
     assert row is not None

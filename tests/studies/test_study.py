@@ -502,7 +502,7 @@ def test_ctrl_c_lets_every_run_save_what_it_has(which: str, tmp_path: Path) -> N
     command = [sys.executable, "-m", "manyhands", "compare", *flags]
     study = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True)
     end = time.monotonic() + 60
-    while len(list(out.glob("*/checkpoints/*"))) < 2:
+    while len({checkpoint.parent for checkpoint in out.glob("*/checkpoints/[0-9]*")}) < 2:
         assert time.monotonic() < end
         assert study.poll() is None
         time.sleep(0.1)

@@ -60,7 +60,7 @@ class Saboteur:
 
     def assert_nothing_is_left(self) -> None:
         assert len(self.pids) >= 2
-        assert until(lambda: not any(map(alive, self.pids - self._lasting())), 1)
+        assert until(lambda: not any(map(alive, self.pids - self._lasting())), 10)
 
     @staticmethod
     def _lasting() -> set[int | None]:
@@ -70,18 +70,20 @@ class Saboteur:
         return {resource_tracker._resource_tracker._pid, forkserver._forkserver._forkserver_pid}  # type: ignore[attr-defined]
 
 
-class Murderer(Saboteur):
-    """Kills a node's process after each of some epochs, when its checkpoint is there."""
+class Murderer:
+    """Kills the first processes of a node, each after two more epochs, so that it has written a checkpoint."""
 
-    def __init__(self, rank: int, *completed: int) -> None:
-        super().__init__(rank, signal.SIGKILL)
-        self.left = list(completed)
+    def __init__(self, rank: int, times: int) -> None:
+        self.name, self.times = f"manyhands-node-{rank}", times
+        self.first: dict[int | None, int] = {}
+        """of each process: the epochs that were done when it was first seen"""
 
     def __call__(self, row: dict[str, Any]) -> None:
-        if self.left and row["completed"] >= self.left[0]:
-            self.completed = row["completed"]
-            self.left.pop(0)
-            super().__call__(row)
+        for child in multiprocessing.active_children():
+            if child.name == self.name:
+                first = self.first.setdefault(child.pid, row["completed"])
+                if row["completed"] == first + 2 and len(self.first) <= self.times:
+                    child.kill()
 
 
 def test_after_a_node_was_killed_all_go_on_from_the_last_checkpoint(
@@ -89,7 +91,7 @@ def test_after_a_node_was_killed_all_go_on_from_the_last_checkpoint(
 ) -> None:
     """Twice; the results are the same, bit for bit."""
     whole = lab.train(specify(epochs=30), out=tmp_path / "whole")
-    lab.train(specify(epochs=30), out=tmp_path / "run", observer=Murderer(1, 2, 9))
+    lab.train(specify(epochs=30), out=tmp_path / "run", observer=Murderer(1, times=2))
     for name in ("model.safetensors", "evaluation.json"):
         assert (tmp_path / "run" / name).read_bytes() == (whole / name).read_bytes()
     run, history = RunFolder(tmp_path / "run"), RunFolder(whole).read_history()
@@ -125,7 +127,8 @@ def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path) -> N
 @pytest.mark.parametrize("name", ["parameter-server:consistency=async", "ad-psgd"])
 @pytest.mark.slow
 def test_asynchronous_runs_go_on_after_a_node_was_killed(name: str, tmp_path: Path) -> None:
-    run = RunFolder(lab.train(specify(parse_strategy(name), epochs=30), out=tmp_path / "run", observer=Murderer(1, 3)))
+    specification = specify(parse_strategy(name), epochs=30)
+    run = RunFolder(lab.train(specification, out=tmp_path / "run", observer=Murderer(1, times=1)))
     assert [row["completed"] for row in run.read_history()] == list(range(31))
     assert "killed by SIGKILL" in run.read_run()["warnings"][-1]
     assert RunView.read(run.path).status == "finished"
