@@ -1,18 +1,38 @@
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
 
 from manyhands import Simulated, Specification, Task, train
+from manyhands.nodes.node import Node
 from manyhands.strategies import parse_strategy
 
+RUN = Specification(strategy=parse_strategy("decoupled-diloco:period=25"), workers=4, batch_size=8, epochs=3)
 
-def test_late_workers_do_not_make_variances_negative(tmp_path: Path) -> None:
+
+def assert_variances_are_those_of_the_data(run: Specification, folder: Path) -> None:
     inputs = 0.1 * torch.randn(1600, 4, generator=torch.Generator().manual_seed(0))
     samples = inputs, (inputs[:, 0] > 0).long()
     task = Task(model=lambda: nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2)), train=samples, test=samples)
-    strategy, cluster = parse_strategy("decoupled-diloco:period=25"), Simulated(slow=("0:4",))
-    run = Specification(strategy=strategy, cluster=cluster, workers=4, batch_size=8, epochs=3)
-    weights = load_file(train(run, task=task, out=tmp_path / "run") / "model.safetensors")
+    weights = load_file(train(run, task=task, out=folder) / "model.safetensors")
     torch.testing.assert_close(weights["0.running_var"], inputs.var(0), rtol=0.5, atol=0)
+
+
+def test_late_workers_do_not_make_variances_negative(tmp_path: Path) -> None:
+    assert_variances_are_those_of_the_data(replace(RUN, cluster=Simulated(slow=("0:4",))), tmp_path / "run")
+
+
+def test_a_late_server_does_not_make_variances_negative(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It finds two reports of each worker: of the first period, and of the rest of the training."""
+    broadcast = Node.broadcast
+
+    async def broadcast_and_sleep(node: Node, *arguments: Any, **options: Any) -> None:
+        await broadcast(node, *arguments, **options)
+        await node.sleep(10)
+
+    monkeypatch.setattr(Node, "broadcast", broadcast_and_sleep)
+    assert_variances_are_those_of_the_data(RUN, tmp_path / "run")

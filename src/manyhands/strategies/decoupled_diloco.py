@@ -99,5 +99,7 @@ class DecoupledDiLoCo(OuterNesterov):
         share = len(workers) / len(node.workers)
         mean = node.average([node.decompress(message.tensors[0], len(node.parameters)) for message in progress], steps)
         self.outer_step(node.parameters, share * mean, node.kept("velocity", node.parameters * 0))
-        node.buffers.lerp_(node.average([message.tensors[1] for message in progress], steps), share)
+        newest = {message.source: message for message in progress}.values()  # at the end, a worker can report twice
+        statistics = node.average([message.tensors[1] for message in newest], [message.tag for message in newest])
+        node.buffers.lerp_(statistics, len(newest) / len(node.workers))
         await node.broadcast(workers, node.weights, tag=node.plan.total)
