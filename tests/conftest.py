@@ -33,7 +33,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     Some tests run for every strategy. Of these variants, the first and a quarter of the others are fast tests, always
     the same ones; the rest are slow tests.
+
+    The tests of the documentation come first. They are the longest: at the end, one process would run them alone.
     """
+    items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
     seen: set[str] = set()
     for item in items:
         name, _, variant = item.nodeid.partition("[")
@@ -112,9 +115,9 @@ def browser() -> Iterator[Any]:
         browser.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def ray_cluster() -> Iterator[Any]:
-    """A Ray cluster of three nodes on this machine, each with a core."""
+    """A Ray cluster of three nodes on this machine, each with a core. Its processes end with the module."""
     import ray
     from ray.cluster_utils import Cluster
 
