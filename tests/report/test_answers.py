@@ -1,13 +1,15 @@
 """The first screen: who was first, who competes, and how sure the order is."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
 from manyhands.report.answers import comparison_tables, find_answers
-from manyhands.report.tables import Row
+from manyhands.report.tables import Row, summary_rows
+from manyhands.runs.reading import RunView
 
 RowsOf = Callable[[Path], list[Row]]
 
@@ -50,6 +52,17 @@ def test_one_seed_is_said_once(fake: ModuleType, tmp_path: Path, rows_of: RowsOf
     found = find_answers(rows_of(tmp_path))
     assert found[0].notes == ("One seed: other seeds may change the numbers and the order.",)
     assert comparison_tables(found) == []
+
+
+@pytest.mark.parametrize("early", ["gossip", "single"])
+def test_a_time_with_no_evaluation_before_it_is_an_upper_limit(early: str, fake: ModuleType, tmp_path: Path) -> None:
+    """Runs with a large test set do not evaluate the untrained model. The baseline counts, too: speedups use it."""
+    runs = {name: RunView.read(fake.write_run(tmp_path / name, name)) for name in ("gossip", "local-sgd", "single")}
+    for target in (0.01, 0.3):  # the untrained model has the first
+        assert "first evaluation" not in " ".join(find_answers(summary_rows(list(runs.values()), target))[0].notes)
+    runs[early] = replace(runs[early], history=runs[early].history[1:])
+    (found,) = find_answers(summary_rows(list(runs.values()), 0.3))
+    assert found.notes[-1] == f"{early} may need less time: the first evaluation already met the target."
 
 
 def test_seeds_that_do_not_settle_the_order_say_so(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:

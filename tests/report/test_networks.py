@@ -1,5 +1,6 @@
 """Which strategy is the fastest on which network, in words."""
 
+from dataclasses import replace
 from pathlib import Path
 from shutil import copyfile
 from types import ModuleType
@@ -52,7 +53,8 @@ def test_the_answer(
     found = ByNetwork.of(summary_rows(runs, 0.5))
     assert found.sentence == f"For this model, {words}"
     assert "first evaluation" not in found.table.words
-    assert "first evaluation" in ByNetwork.of(summary_rows(runs, 0.01)).table.words
+    late = [replace(run, history=[row | {"seconds": row["seconds"] + 1} for row in run.history]) for run in runs]
+    assert "first evaluation" in ByNetwork.of(summary_rows(late, 0.01)).table.words
 
 
 def test_runs_without_such_times_have_no_figure(fake: ModuleType, tmp_path: Path) -> None:

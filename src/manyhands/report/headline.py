@@ -6,7 +6,7 @@ from manyhands.report import numbers
 from manyhands.report.ranking import Ranking
 from manyhands.report.series import in_text
 from manyhands.report.tables import Row
-from manyhands.report.target import aim, seeds_at
+from manyhands.report.target import aim, seeds_at, upper_limits
 from manyhands.statistics import Estimate
 
 MOSTLY = 0.5
@@ -159,4 +159,8 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     rows = ranking.rows
     one = all(len(row.series.runs) == 1 for row in rows)
     compared = len(rows) > 1 or any(row.speedup and row.series.workers > 1 for row in rows)
-    return ("One seed: other seeds may change the numbers and the order.",) if one and compared else ()
+    said = ["One seed: other seeds may change the numbers and the order."] if one and compared else []
+    every = [*rows, *(row for _, group in ranking.apart for row in group)]
+    if rows and (early := upper_limits([row.series for row in every], rows[0].target)):
+        said.append(early)
+    return tuple(said)

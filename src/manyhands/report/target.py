@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Sequence
 
 from manyhands.measures import Measure
-from manyhands.report.series import Series, conditions
+from manyhands.report import numbers
+from manyhands.report.series import Series, conditions, in_text
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, seconds_to_target
 
@@ -30,6 +31,19 @@ def missed(series: Series, target: float | None) -> str:
     if count == len(series.runs):
         return ""
     return f"{count} of {len(series.runs)} seeds" if count else "not reached"
+
+
+def upper_limits(series: Iterable[Series], target: float | None) -> str:
+    """A sentence that names the series whose time to the target is only an upper limit; empty if there are none.
+
+    Their first evaluation came after some training and met the target, so there is nothing to interpolate from.
+    """
+
+    def at_once(run: RunView) -> bool:
+        return target is not None and 0 < (seconds_to_target(run, target) or 0) <= run.history[0]["seconds"]
+
+    early = list(dict.fromkeys(in_text(one.variant) for one in series if any(map(at_once, one.runs))))
+    return f"{numbers.listed(early)} may need less time: the first evaluation already met the target." if early else ""
 
 
 def seeds_at(series: Series, target: float) -> int:

@@ -14,7 +14,7 @@ from manyhands.report.charts.learning import TIME, curves, tested
 from manyhands.report.ranking import rank
 from manyhands.report.series import Series, in_text, prefixes
 from manyhands.report.tables import Row, Table
-from manyhands.report.target import aim, goal, missed
+from manyhands.report.target import aim, goal, missed, upper_limits
 from manyhands.runs.reading import RunView, seconds_to_target
 from manyhands.statistics import Estimate, difference, estimate
 from manyhands.units import bytes_per_second
@@ -124,10 +124,6 @@ class ByNetwork:
         gaps = {one: difference(own, times[best]) for one, own in times.items() if one not in (best, *self.baselines)}
         return [in_text(one.variant) for one, gap in gaps.items() if gap and gap.value.half and not gap.settled]
 
-    def _at_once(self, run: RunView) -> bool:
-        """Whether no evaluation came before the target, so that the time to it is only an upper limit."""
-        return bool(seconds_to_target(run, self.target) == run.history[0]["seconds"])
-
     def to_json(self) -> Json:
         """For programs: the seconds to the target by network and label, each as {"mean", "half", "n"}."""
         return {
@@ -147,8 +143,8 @@ class ByNetwork:
         for others, where in groupby(self.times, key=self._as_fast):
             if others:
                 words.append(f"On {numbers.listed(list(where))}, {numbers.listed(others)} may be as fast.")
-        if early := [in_text(one.variant) for one in self.series if any(map(self._at_once, one.runs))]:
-            words.append(f"{numbers.listed(early)} may need less time: the first evaluation already met the target.")
+        if early := upper_limits(self.series, self.target):
+            words.append(early)
         if self.left_out:
             names = numbers.listed([in_text(one.variant) for one in self.left_out])
             words.append(f"Not compared: {names}. What asynchronous strategies learn depends on the network.")
