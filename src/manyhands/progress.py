@@ -63,8 +63,8 @@ class _OfRun:
         self._headline = headline_of(record)
         warnings = [] if resumed else record["warnings"]
         self.warned = bool(warnings)
-        for warning in warnings if self._warns else ():
-            terminal.tell(f"manyhands: warning: {self._label}: {warning}")
+        if self._warns:
+            terminal.warn(f"{self._label}: {warning}" for warning in warnings)
 
     def __call__(self, row: Row) -> None:
         skipped, headline = _skipped(row), self._headline

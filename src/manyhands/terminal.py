@@ -8,7 +8,7 @@ import os
 import sys
 import textwrap
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from math import isfinite
 from typing import TYPE_CHECKING
@@ -159,6 +159,12 @@ def tell(line: str) -> None:
 
     shown = _screen.console
     (shown or console(stderr=True)).print(Text(line), soft_wrap=shown is None)
+
+
+def warn(warnings: Iterable[str]) -> None:
+    """Print each warning on standard error, as `tell` does."""
+    for warning in warnings:
+        tell(f"manyhands: warning: {warning}")
 
 
 class _Screen:

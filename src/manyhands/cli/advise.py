@@ -1,7 +1,6 @@
 """``manyhands advise``: which strategy, how many workers, which batch size."""
 
 import json
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -111,8 +110,7 @@ def run(argv: Sequence[str]) -> int:
     with counting(len(configurations), "predicting") as count:
         predictions = predict(configurations, Predictor(task, profile), warnings=warnings, show=count)
     if not output.json:
-        for warning in predictions.warnings:
-            print(f"manyhands: warning: {warning}", file=sys.stderr)
+        terminal.warn(predictions.warnings)
     with terminal.bar("training one worker", options.epochs, "epochs") as line:
         samples = options.samples or len(task.train)
         reference = train_reference(

@@ -1,7 +1,6 @@
 """``manyhands predict``: predict how long training takes, without training."""
 
 import json
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -95,8 +94,7 @@ def run(argv: Sequence[str]) -> int:
     with counting(len(configurations), "predicting") as count:
         predictions = predict(configurations, predictor, warnings=warnings, show=count)
     if not output.json:
-        for warning in predictions.warnings:
-            print(f"manyhands: warning: {warning}", file=sys.stderr)
+        terminal.warn(predictions.warnings)
     content = predictions.to_json()
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "predict"), {"prediction.json": content})
     with terminal.bar("making pictures", None, ""):

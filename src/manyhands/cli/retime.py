@@ -2,7 +2,6 @@
 
 import json
 import shlex
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -54,8 +53,7 @@ def run(argv: Sequence[str]) -> int:
         task = str(record.get("specification", {}).get("task"))
         warnings = check_profile(DeviceProfile.load(options.profile), task, options.strict)
     if not output.json:
-        for warning in warnings:
-            print(f"manyhands: warning: {warning}", file=sys.stderr)
+        terminal.warn(warnings)
     words = [
         str(options.run),
         *(["--network", options.network] if options.network else []),
