@@ -26,7 +26,7 @@ def decoupled_diloco(
     start, replica, answer = ([problem.x0] * M for _ in range(3))
     steps, t = [0] * M, 0
     sent: list[list[tuple[int, Tensor]]] = [[] for _ in range(M)]  # by learner, its steps and its progress
-    arrived: list[tuple[int, Tensor]] = []
+    arrived: dict[int, tuple[int, Tensor]] = {}  # by learner, the sums of what it has sent
 
     for event, m, peer in events:
         if event == "gradient":
@@ -34,7 +34,8 @@ def decoupled_diloco(
             steps[m], t = steps[m] + 1, t + 1
         elif event == "send" and m == syncer:
             if arrived:
-                theta.grad = sum(w * delta for w, delta in arrived) / sum(w for w, _ in arrived) * len(arrived) / M
+                mean = sum(w * delta for w, delta in arrived.values()) / sum(w for w, _ in arrived.values())
+                theta.grad = mean * len(arrived) / M
                 outer_opt.step()
                 arrived.clear()
             answer[peer] = theta.clone()
@@ -42,7 +43,8 @@ def decoupled_diloco(
             sent[m].append((steps[m], start[m] - replica[m]))
             start[m], steps[m] = replica[m], 0
         elif m == syncer:
-            arrived.append(sent[peer].pop(0))
+            (w, delta), (w_before, delta_before) = sent[peer].pop(0), arrived.get(peer, (0, 0.0))
+            arrived[peer] = w_before + w, delta_before + delta
         else:
             start[m], replica[m] = answer[m], answer[m] + replica[m] - start[m]
     return theta

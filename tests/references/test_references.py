@@ -111,6 +111,7 @@ CASES: dict[str, list[Case]] = {
     ],
     "decoupled-diloco": [
         Case("decoupled-diloco:period=5", ADAMW),
+        Case("decoupled-diloco:period=5,quorum=1", {"cluster": Simulated(threads=1, slow=("0:1000",))}),
         Case("decoupled-diloco:period=4,quorum=0.25,grace=0,outer_lr=0.5", UNEVEN | {"optimizer": SGD(momentum=0.9)}),
     ],
     "demo": [

@@ -36,3 +36,17 @@ def test_a_late_server_does_not_make_variances_negative(tmp_path: Path, monkeypa
 
     monkeypatch.setattr(Node, "broadcast", broadcast_and_sleep)
     assert_variances_are_those_of_the_data(RUN, tmp_path / "run")
+
+
+def test_two_reports_of_a_worker_count_as_one(tmp_path: Path) -> None:
+    """The server waits for the second worker, which takes one step. The first has sent its last report by then.
+
+    So it makes no difference after how many steps the first worker sent its first report.
+    """
+    found = []
+    for period in (5, 1000):
+        strategy = parse_strategy(f"decoupled-diloco:period={period},quorum=1")
+        cluster = Simulated(slow=("1:100000",))
+        run = Specification(task="mnist-mini/logistic", strategy=strategy, cluster=cluster, workers=2, epochs=1)
+        found.append(load_file(train(run, out=tmp_path / str(period)) / "model.safetensors"))
+    torch.testing.assert_close(*found)

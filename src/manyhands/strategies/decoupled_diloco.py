@@ -1,5 +1,7 @@
 from dataclasses import dataclass
+from functools import reduce
 from math import ceil
+from operator import add
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import NotNegative, Share
@@ -7,7 +9,7 @@ from manyhands.strategies.base import register
 from manyhands.strategies.diloco import OuterNesterov
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from torch import Tensor
 
@@ -67,7 +69,7 @@ class DecoupledDiLoCo(OuterNesterov):
 
     async def server(self, node: "Node") -> None:
         """End an epoch when a worker says in an empty message that no step is left, and the last when all have."""
-        progress: list[Message] = []
+        progress: dict[int, list[Message]] = {}  # by worker; its last report can come before it has an answer
         started, last, end = False, await node.now(), 0.0
         async for epoch in node.epochs():
             if not started:
@@ -79,9 +81,9 @@ class DecoupledDiLoCo(OuterNesterov):
                 message = await node.receive_any(end if enough else None)
                 if message is None:
                     await self.merge(node, progress)
-                    progress, last = [], await node.now()
+                    progress, last = {}, await node.now()
                 elif message.tensors:
-                    progress.append(message)
+                    progress.setdefault(message.source, []).append(message)
                     if not enough or len(progress) == len(node.workers):
                         now = await node.now()
                         end = now + self.grace * (now - last) if len(progress) < len(node.workers) else now
@@ -90,16 +92,15 @@ class DecoupledDiLoCo(OuterNesterov):
             if epoch + 1 == node.plan.total and progress:
                 await self.merge(node, progress)
 
-    async def merge(self, node: "Node", progress: "Sequence[Message]") -> None:
+    async def merge(self, node: "Node", progress: "Mapping[int, Sequence[Message]]") -> None:
         """Take an outer step with the mean progress, weighted by steps, and answer these workers.
 
         Those that are missing count as without progress. Otherwise, two halves would go twice as far as all together.
         """
-        workers, steps = [message.source for message in progress], [message.tag for message in progress]
-        share = len(workers) / len(node.workers)
-        mean = node.average([node.decompress(message.tensors[0], len(node.parameters)) for message in progress], steps)
+        reports, share, size = progress.values(), len(progress) / len(node.workers), len(node.parameters)
+        steps = [sum(report.tag for report in own) for own in reports]
+        changes = [reduce(add, (node.decompress(report.tensors[0], size) for report in own)) for own in reports]
+        mean = node.average(changes, steps)
         self.outer_step(node.parameters, share * mean, node.kept("velocity", node.parameters * 0))
-        newest = {message.source: message for message in progress}.values()  # at the end, a worker can report twice
-        statistics = node.average([message.tensors[1] for message in newest], [message.tag for message in newest])
-        node.buffers.lerp_(statistics, len(newest) / len(node.workers))
-        await node.broadcast(workers, node.weights, tag=node.plan.total)
+        node.buffers.lerp_(node.average([own[-1].tensors[1] for own in reports], steps), share)
+        await node.broadcast(list(progress), node.weights, tag=node.plan.total)
