@@ -103,5 +103,5 @@ def test_bad_input(flags: list[str], words: str, capsys: pytest.CaptureFixture[s
 
 
 def test_it_warns_of_a_training_that_is_shorter_than_a_period(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*TINY, "--target", "0.8", "--strategy", "diloco:period=5000", "--workers", "4", "--quiet"]) == 0
+    assert main([*TINY, "--target", "0.8", "--strategy", "diloco:period=5000", "--workers", "4"]) == 0
     assert "less than a period" in capsys.readouterr().err

@@ -95,7 +95,7 @@ def test_a_profile_of_another_task_warns_or_is_refused(capsys: pytest.CaptureFix
     assert error.count("\n") == 1
     assert "mine may not fit: it was measured on the task mnist/cnn, not mnist-mini/logistic" in error
     assert not Path("out").exists()
-    assert main([*argv, "--quiet"]) == 0
+    assert main(argv) == 0
     captured = capsys.readouterr()
     assert "manyhands: warning: profile mine may not fit: it was measured on the task mnist/cnn" in captured.err
     assert json.loads(Path("out/prediction.json").read_text())["warnings"]

@@ -109,8 +109,7 @@ def run(argv: Sequence[str]) -> int:
     target = 0.9 if target is None else target
     with counting(len(configurations), "predicting") as count:
         predictions = predict(configurations, Predictor(task, profile), warnings=warnings, show=count)
-    if not output.json:
-        terminal.warn(predictions.warnings)
+    terminal.warn(predictions.warnings)
     with terminal.bar("training one worker", options.epochs, "epochs") as line:
         samples = options.samples or len(task.train)
         reference = train_reference(

@@ -93,8 +93,7 @@ def run(argv: Sequence[str]) -> int:
     output = options.output
     with counting(len(configurations), "predicting") as count:
         predictions = predict(configurations, predictor, warnings=warnings, show=count)
-    if not output.json:
-        terminal.warn(predictions.warnings)
+    terminal.warn(predictions.warnings)
     content = predictions.to_json()
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "predict"), {"prediction.json": content})
     with terminal.bar("making pictures", None, ""):

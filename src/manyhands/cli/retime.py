@@ -52,8 +52,7 @@ def run(argv: Sequence[str]) -> int:
     if options.profile:
         task = str(record.get("specification", {}).get("task"))
         warnings = check_profile(DeviceProfile.load(options.profile), task, options.strict)
-    if not output.json:
-        terminal.warn(warnings)
+    terminal.warn(warnings)
     words = [
         str(options.run),
         *(["--network", options.network] if options.network else []),
