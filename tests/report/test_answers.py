@@ -54,15 +54,24 @@ def test_one_seed_is_said_once(fake: ModuleType, tmp_path: Path, rows_of: RowsOf
     assert comparison_tables(found) == []
 
 
-@pytest.mark.parametrize("early", ["gossip", "single"])
-def test_a_time_with_no_evaluation_before_it_is_an_upper_limit(early: str, fake: ModuleType, tmp_path: Path) -> None:
-    """Runs with a large test set do not evaluate the untrained model. The baseline counts, too: speedups use it."""
-    runs = {name: RunView.read(fake.write_run(tmp_path / name, name)) for name in ("gossip", "local-sgd", "single")}
+@pytest.mark.parametrize(
+    ("early", "name", "more"),
+    [(("gossip", 2), "gossip (2 workers)", ""), (("single", 1), "single", " So the speedups may be too high.")],
+)
+def test_a_time_with_no_evaluation_before_it_is_an_upper_limit(
+    early: tuple[str, int], name: str, more: str, fake: ModuleType, tmp_path: Path
+) -> None:
+    """Runs with a large test set do not evaluate the untrained model."""
+    runs = {
+        (strategy, workers): RunView.read(fake.write_run(tmp_path / str(workers), strategy, workers=workers))
+        for strategy, workers in (("gossip", 8), ("gossip", 2), ("single", 1))
+    }
     for target in (0.01, 0.3):  # the untrained model has the first
         assert "first evaluation" not in " ".join(find_answers(summary_rows(list(runs.values()), target))[0].notes)
     runs[early] = replace(runs[early], history=runs[early].history[1:])
     (found,) = find_answers(summary_rows(list(runs.values()), 0.3))
-    assert found.notes[-1] == f"{early} may need less time: the first evaluation already met the target."
+    note = found.notes[-1].replace("\u00a0", " ")
+    assert note == f"{name} may need less time: the first evaluation already met the target.{more}"
 
 
 def test_seeds_that_do_not_settle_the_order_say_so(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:

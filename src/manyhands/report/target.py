@@ -42,7 +42,7 @@ def upper_limits(series: Iterable[Series], target: float | None) -> str:
     def at_once(run: RunView) -> bool:
         return target is not None and 0 < (seconds_to_target(run, target) or 0) <= run.history[0]["seconds"]
 
-    early = list(dict.fromkeys(in_text(one.variant) for one in series if any(map(at_once, one.runs))))
+    early = [in_text(one.label) for one in series if any(map(at_once, one.runs))]
     return f"{numbers.listed(early)} may need less time: the first evaluation already met the target." if early else ""
 
 
