@@ -1,4 +1,4 @@
-"""Our FedNova and FedAvg beside the optimizers of FedNova's authors, on the same batches.
+"""Our FedNova and FedAvg compared with the optimizers of FedNova's authors, on the same batches.
 
     git clone https://github.com/JYWa/FedNova FOLDER
     python benchmarks/fednova.py FOLDER
@@ -90,7 +90,7 @@ def ours(specification: Specification, names: list[str]) -> Tensor:
 def main() -> None:
     sys.path += [sys.argv[1], str(Path(__file__).parents[1] / "studies")]
     warnings.filterwarnings("ignore", "This overload of add")
-    print("| strategy | momentum | ours | their float32 | theirs without FedNova |\n|---|---|---|---|---|")
+    print("| strategy | momentum | ours | their float32 | their FedAvg or FedProx |\n|---|---|---|---|---|")
     for given in import_module("fednova_small").specifications():
         if given.seed == 0:
             specification = replace(given, rounds=ROUNDS, evaluate_every=ROUNDS, augment=False, precision="fp32")

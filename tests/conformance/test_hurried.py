@@ -183,7 +183,7 @@ def test_a_slow_process_misses_the_deadline(strategy: str, pool: GetPool, tmp_pa
 
 
 def test_processes_of_which_none_is_in_time_skip_the_round(pool: GetPool, tmp_path: Path) -> None:
-    """The clients are slow, because a reply that is there when the server first looks is in time."""
+    """The clients must be slow: a reply that arrives before the server first checks counts as in time."""
     given = specify("fedavg:deadline=1ns", workers=3, rounds=2)
     real = pool(given.nodes).train(given, toy(AllDawdling), tmp_path / "real")
     assert real.history[-1]["figures"]["late"] == 6

@@ -66,7 +66,7 @@ def nodes_agree_with_the_run(ledger: dict[str, Any]) -> bool:
 def test_a_real_nodes_time_adds_up_to_the_wall_clock(
     variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]
 ) -> None:
-    """A node ends late if the operating system holds it up. That spoils one run; a wrong account spoils every run."""
+    """The operating system can delay a node in one run, so try five times. A bug in the ledger fails all five."""
     specification = specify(variant, 2, epochs=60 if "deadline" in variant else 20)  # half of its clients are halted
     specification = replace(specification, evaluate_every=specification.total // 4)  # nodes do not stop at one instant
     for attempt in range(5):

@@ -161,7 +161,8 @@ class TestHosts:
         headers of 66 for each 1448; acknowledgements come on top, one for two segments at the most."""
         numbers = 500_000
         least = 4 * numbers * (1 + 66 / 1448)
-        calls = [pool.call(jobs.total_and_bytes, numbers, nodes=2) for _ in range(3)]  # TCP may repeat segments in one
+        # TCP may resend segments, so take the lowest of three counts.
+        calls = [pool.call(jobs.total_and_bytes, numbers, nodes=2) for _ in range(3)]
         for of_worker in zip(*calls, strict=True):
             results, sent, received = zip(*of_worker, strict=True)
             assert set(results) == {1.0}

@@ -71,7 +71,7 @@ class Saboteur:
 
 
 class Murderer:
-    """Kills the first processes of a node, each after two more epochs, so that it has written a checkpoint."""
+    """Kills a node several times. It lets each process run two epochs first, so that there is a new checkpoint."""
 
     def __init__(self, rank: int, times: int) -> None:
         self.name, self.times = f"manyhands-node-{rank}", times
