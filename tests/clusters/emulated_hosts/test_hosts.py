@@ -174,7 +174,7 @@ class TestHosts:
         measured = {}
         for rate in (20 * MBIT, 400 * MBIT):
             pool.hosts.shape(rate)
-            # A receiver that was held up finds bytes waiting, and measures too much.
+            # If the receiver stalls, bytes pile up and it measures too high a rate.
             measured[rate], latency = min(pool.hosts.measure() for _ in range(2))
             assert 0 < latency < 1
             assert 0 < measured[rate] <= rate
@@ -189,7 +189,7 @@ class TestHosts:
         network = RunFolder(folder).read_run()["network"]
         assert network.keys() == {"nominal", "measured", "latency", "hosts", "cpus"}
         assert (network["nominal"], network["hosts"], network["cpus"]) == (100 * MBIT, 2, 0.4)
-        assert 0 < network["measured"] < 2 * network["nominal"]
+        assert 0 < network["measured"] <= network["nominal"]
         assert pool.hosts
         assert pool.hosts.rate == 100 * MBIT
         assert pool.hosts._groups
