@@ -160,7 +160,7 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     one = all(len(row.series.runs) == 1 for row in rows)
     compared = len(rows) > 1 or any(row.speedup and row.series.workers > 1 for row in rows)
     said = ["One seed: other seeds may change the numbers and the order."] if one and compared else []
-    every = [row.series for group in (rows, *dict(ranking.apart).values()) for row in group]
+    every = [row.series for row in rows] + [row.series for _, group in ranking.apart for row in group]
     if rows and (early := upper_limits(every, rows[0].target)):
         baselines = [series for series in every if series.is_baseline]
         said.append(early + (" So the speedups may be too high." if upper_limits(baselines, rows[0].target) else ""))
