@@ -4,11 +4,11 @@
     python benchmarks/fednova.py FOLDER
 
 The settings are those of ``manyhands reproduce fednova-small``, but with two rounds and without augmentation. For each
-method, the script prints how far our weights are from those that their optimizer reaches in float64, as a share of its
-distance from the initial weights. Their own float32 shows how much of that is rounding.
+method, the script prints the distance from their float64 weights, divided by how far training moved those weights.
+It also runs their optimizer in float32, to show the size of rounding errors.
 
-Their clients are threads here, and their tensors stay on the processor. Their code writes the sum of all clients with
-``Tensor.set_``, which no longer changes a parameter through ``.data``; here it copies.
+The script runs their clients as threads on the CPU. It replaces ``Tensor.set_`` with a copy, because their averaging
+would not change the parameters in current versions of torch.
 """
 
 import sys

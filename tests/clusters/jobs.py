@@ -115,7 +115,7 @@ class Slow(nn.Linear):
 
 
 class SlowToTrain(Slow):
-    """Needs as long for each step of the training."""
+    """Also needs a while for each training step."""
 
     def forward(self, inputs: Tensor) -> Tensor:
         time.sleep(0.05 if self.training else 0.0)

@@ -69,7 +69,7 @@ class DecoupledDiLoCo(OuterNesterov):
 
     async def server(self, node: "Node") -> None:
         """End an epoch when a worker says in an empty message that no step is left, and the last when all have."""
-        progress: dict[int, list[Message]] = {}  # by worker; its last report can come before it has an answer
+        progress: dict[int, list[Message]] = {}  # by worker, which can report twice at the end of the training
         started, last, end = False, await node.now(), 0.0
         async for epoch in node.epochs():
             if not started:

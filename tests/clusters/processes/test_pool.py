@@ -55,8 +55,8 @@ def test_they_start_in_the_environment_of_now(pool: ProcessPool, monkeypatch: py
         assert new.call(jobs.variable, "MANYHANDS_DATA") == ["/somewhere/else"]
 
 
-def test_their_garbage_collector_leaves_imported_modules_alone(pool: ProcessPool) -> None:
-    """It would stop a run for tenths of a second."""
+def test_their_garbage_collector_skips_imported_modules(pool: ProcessPool) -> None:
+    """Visiting them would pause a run for a tenth of a second or more."""
     assert pool.call(jobs.collector_visits_torch) == [False] * 3
 
 
