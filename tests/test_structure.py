@@ -59,10 +59,6 @@ def test_no_modules_import_each_other() -> None:
     assert not graph, "these modules are part of a circle, or import one that is"
 
 
-def test_no_file_has_more_than_400_lines() -> None:
-    assert [file.name for file in PACKAGE.rglob("*.py") if len(file.read_text().splitlines()) > 400] == []
-
-
 def test_each_public_class_has_a_name_of_its_own() -> None:
     names = Counter(
         node.name

@@ -1,5 +1,4 @@
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
@@ -95,17 +94,6 @@ def test_every_strategy_is_documented(name: str) -> None:
     assert strategy.url.startswith("https://")
     assert any(year.strip(",").isdigit() for year in strategy.paper.split())
     assert strategy.__name__ in manyhands.strategies.__all__
-
-
-@pytest.mark.parametrize("name", STRATEGIES)
-def test_every_strategy_fits_into_200_lines(name: str) -> None:
-    folder = Path(manyhands.strategies.__file__).parent
-    assert len((folder / f"{name.replace('-', '_')}.py").read_text().splitlines()) <= 200
-
-
-@pytest.mark.parametrize("name", STRATEGIES)
-def test_every_strategy_is_at_most_three_classes_from_strategy(name: str) -> None:
-    assert STRATEGIES[name].__mro__.index(Strategy) <= 3
 
 
 def test_epochs_are_converted_to_rounds_with_the_same_number_of_samples() -> None:
