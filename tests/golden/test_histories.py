@@ -1,20 +1,28 @@
 """What a few small runs gave when they were last believed: a refactoring may not change it.
 
-If a change is meant to change these, say why in the commit, and write down the new ones.
+Never edit a number here. If a fix is meant to change results, append a revision to `manyhands.runs.revisions`, and put
+the new results into ``REVISED`` under its number. They only count for the runs that the revision says it concerns.
 """
 
 from pathlib import Path
+from typing import Any
 
 import pytest
+import torch
 
-from manyhands import Specification, train
+from manyhands import Specification, Task, train
 from manyhands.clusters.cluster import Simulated
 from manyhands.runs.folder import RunFolder
-from manyhands.strategies import parse_strategy
+from manyhands.strategies import STRATEGIES, parse_strategy
+from manyhands.tasks.acting.environments import CartPole
+from manyhands.tasks.acting.task import acting_task
+from manyhands.tasks.models import build
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.training.optimizer import SGD
 
-GOLDEN = {
+Result = tuple[float, float, int]
+
+GOLDEN: dict[str, Result] = {
     "single": (0.02655426, 0.62514, 0),
     "all-reduce": (0.021372986, 0.94959, 2260800),
     "parameter-server": (0.032018899, 0.94959, 3014400),
@@ -49,32 +57,86 @@ GOLDEN = {
     "fedasync": (0.011185683, 1.29004, 502400),
     "fedbuff:buffer=2": (0.011021853, 1.09575, 502400),
     "fedper": (0.013081087, 1.00433, 0),
+    "ditto": (0.014425116, 1.28183, 251200),
+    "fedbn resnet": (0.060692507, 2.25535, 83840),
+    "fedrep mlp": (0.076190314, 2.18541, 6310400),
+    "moon mlp": (0.129962736, 2.17963, 12749440),
+    "zero mlp": (0.162992989, 2.18259, 57372480),
+    "pipeline mlp": (0.169408095, 1.97937, 1920000),
+    "tensor-parallel mlp": (0.091617591, 1.97937, 1920000),
+    "ape-x agent": (0.11288374, 0.07785, 334560),
+    "dd-ppo agent": (0.053126226, 11.10540, 1757760),
+    "impala agent": (0.031074174, 0.43411, 319360),
+    "fedavg resnet": (0.060740011, 2.28294, 93056),
+    "fedavg:compression=top-k:0.1 resnet": (0.060800002, 2.28729, 55808),
+    "all-reduce:compression=int8 resnet": (0.0667914, 2.28087, 334560),
+    "all-reduce gpt": (0.006986212, 2.38520, 345600),
+    "all-reduce lstm": (0.005946973, 2.41426, 243744),
 }
-"""by strategy: seconds on the simulated clock, test loss, bytes sent by all nodes, after the last epoch or round"""
+"""by strategy and, unless it is logistic regression, model: seconds on the simulated clock, test loss (of agents: the
+training loss) and bytes sent by all nodes, after the last epoch or round"""
+
+REVISED: dict[int, dict[str, Result]] = {}
+"""by revision of behaviour: the results that it has changed"""
 
 
-@pytest.mark.parametrize("strategy", GOLDEN)
-def test_last_row(strategy: str, tmp_path: Path) -> None:
-    seconds, loss, sent = GOLDEN[strategy]
-    row = last_row(strategy, tmp_path / "run")
-    assert row["seconds"] == pytest.approx(seconds, rel=1e-9)
-    assert row["test_loss"] == pytest.approx(loss, rel=1e-3)  # processors differ in the last bits, and these grow
-    assert row["bytes"] == sent
+@pytest.mark.parametrize("case", GOLDEN)
+def test_last_row(case: str, tmp_path: Path) -> None:
+    run = run_of(case, tmp_path / "run")
+    changed = [number for number, results in REVISED.items() if case in results]
+    assert set(changed) <= set(run.read_run()["source"]["revisions"]), "the revision does not concern this run"
+    seconds, loss, sent = REVISED[max(changed)][case] if changed else GOLDEN[case]
+    # Processors differ in the last bits, and these grow.
+    assert result_of(run) == (pytest.approx(seconds, rel=1e-9), pytest.approx(loss, rel=1e-3), sent)
 
 
-def last_row(strategy: str, folder: Path) -> dict[str, float]:
+def test_every_strategy_has_a_history() -> None:
+    built_in = {name for name, kind in STRATEGIES.items() if kind.__module__.startswith("manyhands.")}
+    assert {parse_strategy(case.partition(" ")[0]).name for case in GOLDEN} == built_in
+    assert all(results.keys() <= GOLDEN.keys() for results in REVISED.values())
+
+
+def test_data_and_models_have_the_digests_that_stored_runs_know_them_by(tmp_path: Path) -> None:
+    source = run_of("fedavg resnet", tmp_path / "run").read_run()["source"]
+    assert (source["data"], source["model"]) == ("1048185b8f3a68a2", "309a58bfe8ca3f02")
+
+
+def result_of(run: RunFolder) -> Result:
+    row = run.read_history()[-1]
+    return row["seconds"], row["train_loss"] if row["test_loss"] is None else row["test_loss"], row["bytes"]
+
+
+def next_token(logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return torch.nn.functional.cross_entropy(logits.transpose(1, 2), targets, reduction="none").mean(1)
+
+
+def options_for(model: str) -> tuple[dict[str, Any], Task | None]:
+    """The options and the task for a model."""
+    if model == "agent":
+        return {"partition": PARTITIONS.parse("iid")}, acting_task(CartPole(), copies=2, steps=400)
+    if model in ("gpt", "lstm"):
+        text = (torch.arange(9) * torch.arange(1, 221)[:, None]) % 11
+        data = {"train": (text[:200, :-1], text[:200, 1:]), "test": (text[200:, :-1], text[200:, 1:])}
+        task = Task(model=lambda: build(model, (8,), 11, layers=1, width=16), loss=next_token, **data)
+        return {"partition": PARTITIONS.parse("iid")}, task
+    if model == "resnet":
+        small = {"task": "mnist-mini/resnet18:width=4,depths=1-1", "samples": 320, "test_samples": 50}
+        return small | {"batch_size": 8, "lr": 0.05}, None
+    return {"task": f"mnist-mini/{model or 'logistic'}", "samples": 600}, None
+
+
+def run_of(case: str, folder: Path) -> RunFolder:
+    strategy, _, model = case.partition(" ")
+    options, task = options_for(model)
+    partition = PARTITIONS.parse("iid" if parse_strategy(strategy).pools_data else "dirichlet:1")
+    usual: dict[str, Any] = {"partition": partition, "batch_size": 25, "lr": 0.02}
     specification = Specification(
-        task="mnist-mini/logistic",
-        samples=600,
         strategy=parse_strategy(strategy),
         cluster=Simulated(slow=() if strategy == "single" else ("1:2",), jitter=0.1),
-        workers=1 if strategy == "single" else 4,
+        workers=1 if strategy == "single" else 2 if strategy in ("pipeline", "tensor-parallel") else 4,
         epochs=2,
-        batch_size=25,
-        lr=0.02,
         optimizer=SGD(momentum=0.5, weight_decay=1e-4),
-        partition=PARTITIONS.parse("iid" if parse_strategy(strategy).pools_data else "dirichlet:1"),
         seed=3,
+        **usual | options,
     )
-    history: list[dict[str, float]] = RunFolder(train(specification, out=folder)).read_history()
-    return history[-1]
+    return RunFolder(train(specification, task=task, out=folder))

@@ -72,8 +72,7 @@ def of(specification: Specification) -> dict[str, Any]:
 def test_the_source_has_each_file_that_the_run_uses(source: Source, tmp_path: Path) -> None:
     found = source()
     ours = {"mine_with_content.py", "helper_of_mine.py", "lib_of_mine/deep.py", "lib_of_mine/deeper.py"}
-    assert {name for name in found["files"] if not name.startswith("manyhands/")} == ours
-    assert "manyhands/strategies/base.py" in found["files"]
+    assert found["files"].keys() == ours
     assert found["own"] == [f"{tmp_path / 'mine_with_content.py'}:Mine"]
 
 
@@ -109,12 +108,29 @@ def test_a_renamed_file_is_the_same_code(source: Source) -> None:
     assert identity({}, renamed) == identity({}, found)
 
 
-def test_another_version_is_another_source() -> None:
+def test_the_version_and_the_files_of_the_package_do_not_count() -> None:
     now = of(Specification(task="mnist-mini/logistic", strategy=Gossip(), workers=2, samples=100))
-    assert now["own"] == []
-    before = now | {"manyhands": "0.0.9"}
-    assert identity({}, before) != identity({}, now)
-    assert changes(before, now) == f"manyhands was 0.0.9 and is {now['manyhands']}"
+    assert (now["own"], now["files"]) == ([], {})
+    before = now | {"manyhands": "0.0.9", "files": {"manyhands/strategies/base.py": "a5a0cffc450e26e5"}}
+    del before["revisions"]
+    assert identity({}, before) == identity({}, now)
+
+
+def test_a_dataclass_of_a_notebook_is_the_same_when_its_cell_runs_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Since Python 3.13, its ``__repr__`` is a function of ``reprlib`` around one without source; here on any."""
+    import reprlib
+    from dataclasses import dataclass
+    from types import ModuleType
+
+    monkeypatch.setitem(sys.modules, "notebook_of_mine", ModuleType("notebook_of_mine"))
+    classes = []
+    for _ in range(2):
+        names = {"__name__": "notebook_of_mine"}
+        exec("def __repr__(self): return 'Mine()'", names)
+        inside = {"__module__": "notebook_of_mine", "__repr__": reprlib.recursive_repr()(names["__repr__"])}
+        classes.append(dataclass(frozen=True, kw_only=True)(type("Mine", (Gossip,), inside)))
+    first, second = (of(Specification(task="mnist-mini/logistic", strategy=kind(), samples=300)) for kind in classes)
+    assert first["files"] == second["files"] != {}
 
 
 def test_code_of_a_notebook_is_known_by_its_text(monkeypatch: pytest.MonkeyPatch) -> None:

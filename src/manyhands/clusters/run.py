@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from manyhands import terminal
 from manyhands.clusters.checks import check_device
 from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.clusters.experiment import Experiment
@@ -25,8 +26,8 @@ from manyhands.runs.folder import RunFolder, Stage, new_run_path
 from manyhands.runs.format import FORMAT
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.runs.recorder import Checkpoint, Observer, Recorder, Starter
-from manyhands.runs.source import changes, identity, source_of
-from manyhands.runs.specification import Specification, own_code
+from manyhands.runs.source import new_behaviour, own_changes, source_of
+from manyhands.runs.specification import Specification, own_code, with_defaults
 from manyhands.stability import warnings
 from manyhands.training.device import repeatable
 
@@ -59,6 +60,8 @@ def carry_out(
     folder = RunFolder(path or new_run_path(Path("runs"), specification.strategy.name))
     with folder.locked():
         stage = _stage(folder, experiment)
+        if stage != "new":
+            _warn_of_revisions(folder, experiment, stage)
         if stage == "finished":
             if place:  # the other processes wait for this one
                 launch.join(experiment, place, observer, folder, stage)
@@ -121,10 +124,27 @@ def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
     return "stopped"
 
 
+def _warn_of_revisions(folder: RunFolder, experiment: Experiment, stage: Stage) -> None:
+    """Say so if manyhands would not give the stored results of a run any more. A run that continues keeps the line."""
+    record = folder.read_run()
+    if not (change := new_behaviour(record.get("source"), _source(experiment))):
+        return
+    if stage == "finished":
+        terminal.warn([f"{folder.path} has finished, but {change}: a new run may give other results"])
+        return
+    warning = f"continued although {change}: a new run may give other results"
+    terminal.warn([f"{folder.path} is {warning}"])
+    folder.update_run(warnings=list(dict.fromkeys([*record.get("warnings", ()), f"this run was {warning}"])))
+
+
+def _source(experiment: Experiment) -> dict[str, Any]:
+    return source_of(experiment.specification, experiment.task, experiment.meta_module())
+
+
 def _description(experiment: Experiment, path: Path) -> dict[str, Any]:
     """The content of ``run.json``."""
     specification = experiment.specification
-    source = source_of(specification, experiment.task, experiment.meta_module())
+    source = _source(experiment)
     learner = experiment.make_learner()
     layout = Layout.of(learner.module)
     samples = [len(part) for part in experiment.parts]
@@ -192,7 +212,7 @@ def _outcome(folder: RunFolder, resume: bool, observer: Observer | None) -> Iter
 
 def check_same(folder: Path, experiment: Experiment) -> None:
     """Raise UserError if the folder has another run."""
-    saved = RunFolder(folder).read_run()["specification"]
+    saved = with_defaults(RunFolder(folder).read_run()["specification"])
     before, now = (flatten(json.loads(json.dumps(each))) for each in (saved, experiment.specification.to_json()))
     if different := [name for name in now | before if before.get(name) != now.get(name)]:
         names = ", ".join(f"--{name.replace('_', '-')}" for name in different[:3])
@@ -201,11 +221,10 @@ def check_same(folder: Path, experiment: Experiment) -> None:
 
 
 def check_source(folder: Path, experiment: Experiment) -> None:
-    """Raise UserError if the run in the folder has begun with other code or data."""
+    """Raise UserError if the run in the folder has begun with other data, or with other code of yours."""
     before = RunFolder(folder).read_run().get("source")
-    now = source_of(experiment.specification, experiment.task, experiment.meta_module())
-    if before and identity(None, before) != identity(None, now):
-        raise UserError(f"{folder} cannot continue, because {changes(before, now)}: start again with --from {folder}")
+    if before and (changes := own_changes(before, _source(experiment))):
+        raise UserError(f"{folder} cannot continue, because {changes}: start again with --from {folder}")
 
 
 def as_chosen(run: RunFolder, specification: Specification) -> Specification:

@@ -61,6 +61,7 @@ class SourceRecord(TypedDict):
     """See `manyhands.runs.source`."""
 
     manyhands: str
+    revisions: NotRequired[list[int]]
     files: dict[str, str]
     data: str
     model: str

@@ -30,6 +30,7 @@ from manyhands.runs.files import (
 from manyhands.runs.folder import CLIENTS, EPISODE, OPERATIONS, WORKERS, read_record
 from manyhands.runs.format import RunRecord, StudyRecord
 from manyhands.runs.source import identity
+from manyhands.runs.specification import with_defaults
 
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
@@ -93,7 +94,7 @@ class RunView:
 
     @property
     def specification(self) -> Json:
-        return dict(self.record["specification"])
+        return with_defaults(self.record["specification"])
 
     @property
     def at_clients(self) -> Json:

@@ -3,7 +3,8 @@
 ``run.json`` has this under ``source``, so that a run is known by its content. Of your own files, only the code counts
 that a strategy, an optimizer, a model or another part of the run uses, there or in other files that it imports.
 Comments, docstrings and layout do not count, nor does the code that only lists the runs of a study. Of installed
-packages, the whole files count that define these parts, and the version of manyhands.
+packages, the whole files count that define these parts. The files and the version of manyhands do not count, only its
+revisions of behaviour (`manyhands.runs.revisions`).
 """
 
 import ast
@@ -13,6 +14,7 @@ import hashlib
 import inspect
 import json
 import re
+import reprlib
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -26,14 +28,15 @@ from typing import TYPE_CHECKING, Any
 from manyhands import __version__
 from manyhands.json_files import Json, read_bytes
 from manyhands.own_code import is_installed
-from manyhands.runs.specification import Specification
+from manyhands.runs.revisions import revised, revisions_of
+from manyhands.runs.specification import Specification, with_defaults
 
 if TYPE_CHECKING:
     from torch import nn
 
     from manyhands.tasks.task import Task
 
-_NOT_COUNTED = ("torch", *sys.stdlib_module_names)
+_NOT_COUNTED = ("manyhands", "torch", *sys.stdlib_module_names)
 ALL = "*"
 """instead of a name: all code of a file"""
 
@@ -41,8 +44,8 @@ Code = type | Callable[..., Any]
 _PLAIN = (bool, int, float, complex, str, bytes, type(None))
 _WRAPPED = ("__wrapped__", "__func__", "fget", "fset")
 """where static methods, properties and cached functions have the function itself"""
-_OF_DATACLASSES = ("<string>", dataclasses.__file__)
-"""files of the methods that ``dataclass`` makes"""
+_OF_DATACLASSES = ("<string>", dataclasses.__file__, reprlib.__file__)
+"""files of the methods that ``dataclass`` makes; since Python 3.13, ``reprlib`` wraps one of them"""
 
 
 def source_of(specification: Specification, task: "Task", model: "nn.Module") -> dict[str, Any]:
@@ -59,6 +62,7 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     about = repr((task.classes, task.mean, task.std, task.augmentation))
     return {
         "manyhands": __version__,
+        "revisions": revisions_of(specification, task, model),
         "files": _digests(codes),
         "data": _digest(task.train.digest, task.test.digest, groups, about),
         "model": _digest(str(model), *_weights(specification)),
@@ -85,19 +89,35 @@ def identity(specification: Json | None, source: Json | None) -> str:
     """
     if source is None:
         return ""
-    parts = [source[key] for key in ("manyhands", "data", "model")]
-    return _digest(json.dumps([specification, parts, sorted(source["files"].values())], sort_keys=True))
+    parts = [source.get("revisions", []), source["data"], source["model"], sorted(_files(source).values())]
+    return _digest(json.dumps([specification and with_defaults(specification), parts], sort_keys=True))
 
 
 def changes(before: Json | None, now: Json) -> str:
     """Why a run with the source ``now`` is not the one with the source ``before``: ``mine.py changed``."""
+    return (before and own_changes(before, now)) or new_behaviour(before, now)
+
+
+def own_changes(before: Json, now: Json) -> str:
+    """What has changed of your code, the data and the model: ``mine.py and the data changed``; empty if nothing has."""
+    old, new = _files(before), _files(now)
+    files = [name for name, digest in new.items() if digest not in old.values()]
+    if not files and sorted(old.values()) != sorted(new.values()):
+        files = ["its code"]
+    parts = [*files, *(f"the {part}" for part in ("data", "model") if before[part] != now[part])]
+    return f"{' and '.join(parts)} changed" if parts else ""
+
+
+def new_behaviour(before: Json | None, now: Json) -> str:
+    """What manyhands does differently for a run than when it began; empty if nothing."""
     if before is None:
         return "an earlier version of manyhands did not record its code"
-    if before["manyhands"] != now["manyhands"]:
-        return f"manyhands was {before.get('manyhands')} and is {now['manyhands']}"
-    files = [name for name, digest in now["files"].items() if digest not in before["files"].values()]
-    parts = [f"the {part}" for part in ("data", "model") if before[part] != now[part]]
-    return f"{' and '.join([*files, *parts]) or 'its code'} changed"
+    return revised(before.get("revisions", ()), now["revisions"])
+
+
+def _files(source: Json) -> dict[str, str]:
+    """The digests of the files that count; version 0.1.0 also recorded those of the package."""
+    return {name: digest for name, digest in source["files"].items() if not name.startswith("manyhands/")}
 
 
 def _parts(value: Any) -> Iterator[Any]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from math import ceil
 from types import NoneType
 from typing import Any, Literal, get_args, get_origin
@@ -214,6 +214,24 @@ def _to_json(value: Any) -> Any:
         named = {"name": value.name} if isinstance(value, Strategy | Cluster | Optimizer) else {}
         return named | {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
     return list(map(_to_json, value)) if isinstance(value, tuple) else value
+
+
+def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> dict[str, Any]:
+    """A specification as ``run.json`` has it, with the defaults of the options that were added since it was stored."""
+    filled = dict(stored)
+    for one in fields(kind):
+        if one.name not in stored:
+            default = one.default if one.default_factory is MISSING else one.default_factory()
+            filled |= {} if default is MISSING else {one.name: _to_json(default)}
+        elif isinstance(part := stored[one.name], dict) and (inner := _kind_of(one.name, part)):
+            filled[one.name] = with_defaults(part, inner)
+    return filled
+
+
+def _kind_of(option: str, part: dict[str, Any]) -> type[Any] | None:
+    """The class of a strategy, cluster or optimizer in a stored specification; None if it is not known."""
+    members = next((members for base, (members, _) in AXES.items() if base.__name__.lower() == option), {})
+    return members.get(str(part.get("name")))
 
 
 _OF_THE_MODEL = (

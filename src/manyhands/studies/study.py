@@ -15,7 +15,7 @@ from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.format import FORMAT
 from manyhands.runs.recorder import Observer
 from manyhands.runs.source import changes, identity, source_of
-from manyhands.runs.specification import Specification
+from manyhands.runs.specification import Specification, with_defaults
 from manyhands.studies.grid import StudyPlan, factors, label
 from manyhands.studies.jobs import side_by_side, usual_jobs
 from manyhands.tasks.registry import load_task, plain_name
@@ -46,8 +46,9 @@ def run_study(
     which no other command is working. If one is killed, the others take over its runs.
 
     A run is known by its content: its specification, and its data and code (`manyhands.runs.source`). Finished runs in
-    the folder stay as they are, and an interrupted one continues from its last checkpoint. Runs that no longer belong
-    to the study stay in the folder, but reports leave them out.
+    the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained again if
+    a fix of manyhands concerns it (`manyhands.runs.revisions`). Runs that no longer belong to the study stay in the
+    folder, but reports leave them out.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
     because their times are measured.
@@ -190,7 +191,7 @@ class _Kept:
         """Why a run is repeated that the folder has already; empty if it is new, or continues."""
         if run := self.runs.get(planned.identity):
             return "it failed" if run.read_run().get("status") == "failed" else ""
-        same = [record for record in self.records if record.get("specification") == planned.content]
+        same = [record for record in self.records if with_defaults(record["specification"]) == planned.content]
         return changes(same[-1].get("source"), planned.source) if same else ""
 
 

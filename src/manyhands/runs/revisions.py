@@ -1,0 +1,46 @@
+"""Revisions of behaviour: the fixes of this package that have changed results, and the runs that each concerns.
+
+A run records the numbers of those that concerned it when it began. If there are more today, its results may be wrong: a
+study trains it again, and a stopped run continues with a warning. No other change of the package matters to a run.
+
+If a fix changes the weights, times or bytes of any run, append a revision, and give the golden histories that change
+their new values under its number. Never remove or renumber one, and do not change which runs it concerns.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from manyhands.runs.specification import Specification
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from manyhands.tasks.task import Task
+
+
+@dataclass(frozen=True)
+class Revision:
+    """A fix that has changed results."""
+
+    change: str
+    """what is different, to follow the words "manyhands now" """
+    concerns: Callable[[Specification, "Task", "nn.Module"], bool]
+    """whether the results of a run may be different; the model can be on any device, also on "meta" """
+
+
+REVISIONS: dict[int, Revision] = {}
+
+
+def revisions_of(specification: Specification, task: "Task", model: "nn.Module") -> list[int]:
+    """The numbers of the revisions that concern a run."""
+    return [number for number, revision in REVISIONS.items() if revision.concerns(specification, task, model)]
+
+
+def revised(before: Iterable[int], now: Iterable[int]) -> str:
+    """What has changed for a run that began with the revisions ``before``; empty if nothing has."""
+    before, now = set(before), set(now)
+    if before - REVISIONS.keys():
+        return "a later version of manyhands began it"
+    changes = [REVISIONS[number].change for number in sorted(now - before)]
+    return f"manyhands now {', and '.join(changes)}" if changes else ""
