@@ -108,6 +108,7 @@ def scenarios() -> dict[str, dict[str, Any]]:
     for name, kind in OPTIMIZERS.items():
         runs[f"optimizer {name}"] = {"optimizer": kind(clip_norm=0.5)}
         runs[f"optimizer {name}, dense"] = {"optimizer": kind(), "model": dense}
+    runs["fedavg privacy dp"]["model"] = dense  # it refuses batch statistics
     return runs | {
         "fault crash": {"strategy": "all-reduce", "faults": "crash:1@step:1,rejoin@step:3", "partition": "iid"},
         "adasum": {"strategy": "all-reduce:combine=adasum", "workers": 4},

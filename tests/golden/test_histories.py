@@ -76,7 +76,9 @@ GOLDEN: dict[str, Result] = {
 """by strategy and, unless it is logistic regression, model: seconds on the simulated clock, test loss (of agents: the
 training loss) and bytes sent by all nodes, after the last epoch or round"""
 
-REVISED: dict[int, dict[str, Result]] = {}
+REVISED: dict[int, dict[str, Result]] = {
+    1: {"fedavg:compression=top-k:0.1 resnet": (0.060799907, 2.28523, 57664)},
+}
 """by revision of behaviour: the results that it has changed"""
 
 

@@ -1,5 +1,6 @@
 """What becomes of stored runs and studies when manyhands has changed."""
 
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -75,6 +76,21 @@ def test_a_stopped_run_of_a_release_continues(
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
     for lines in (capsys.readouterr().err.splitlines(), run.read_run()["warnings"]):
         assert ["although manyhands now mixes better" in line for line in lines] == [True] * concerned
+
+
+def test_a_stopped_run_of_the_first_release_continues(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It recorded no source, and its checkpoints had no checksum."""
+    specification = replace(ALL_REDUCE, epochs=3)
+    whole, run = lab.train(specification, out=tmp_path / "whole"), stopped(specification, tmp_path / "run")
+    record = run.read_run()
+    del record["source"], record["specification"]["evaluate_untrained"]
+    run.write_json("run.json", record)
+    for state in run.path.glob("checkpoints/*/state.json"):
+        state.write_text(json.dumps({k: v for k, v in json.loads(state.read_text()).items() if k != "checksum"}))
+    lab.train(specification, out=run.path)
+    assert run.read_run()["resumed"]
+    assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
+    assert "an earlier version of manyhands" in capsys.readouterr().err
 
 
 def test_an_option_that_a_release_lacked_had_its_default(tmp_path: Path) -> None:

@@ -212,7 +212,8 @@ def _outcome(folder: RunFolder, resume: bool, observer: Observer | None) -> Iter
 
 def check_same(folder: Path, experiment: Experiment) -> None:
     """Raise UserError if the folder has another run."""
-    saved = with_defaults(RunFolder(folder).read_run()["specification"])
+    derived = {"evaluate_untrained": experiment.specification.evaluate_untrained}  # the first release did not store it
+    saved = with_defaults(derived | RunFolder(folder).read_run()["specification"])
     before, now = (flatten(json.loads(json.dumps(each))) for each in (saved, experiment.specification.to_json()))
     if different := [name for name in now | before if before.get(name) != now.get(name)]:
         names = ", ".join(f"--{name.replace('_', '-')}" for name in different[:3])

@@ -100,6 +100,10 @@ class Layout:
             return (*self.shapes, (size - self.parameters,))
         return self.shapes if size == self.parameters else ((size,),)
 
+    def statistics_in(self, size: int) -> int:
+        """How many statistics end a vector of this many numbers: all weights, what a client can change, or no more."""
+        return size - self.parameters if size in (self.parameters + self.buffers, sum(map(len, self.trained))) else 0
+
     # ---- parts of the weights
 
     def others(self, ranges: Iterable[range]) -> Ranges:

@@ -14,6 +14,7 @@ from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Message
 from manyhands.nodes.travelling_mean import TravellingMean
 from manyhands.updates.compression import Coder, Uncompressed, Use
+from manyhands.updates.statistics import attach, detach, join, split
 
 EVERYTHING = slice(None)
 _LEAVING, _ARRIVED = "leaving/", "arrived/"  # what checkpoints include of a mean that travels
@@ -110,28 +111,40 @@ class TalkingNode(ActingNode):
         self.vector_bytes += 3 * len(tensors) * mean.nbytes
         return mean
 
-    # ---- compressed messages
+    # ---- compressed messages; statistics at the end of a vector always travel as they are
 
-    def compress(self, vector: Tensor, stream: str = "update") -> Tensor:
-        """The compressed form of an update. The error is added to the next update of the same stream."""
+    def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
+        """The compressed form of an update. The error is added to the next update of the same stream.
+
+        ``statistics``: how many end the vector. Give it only for a part of the weights that has some.
+        """
         if isinstance(self.compression, Uncompressed):
             return vector
-        with self.compressing("compress", vector.numel()):
-            return self._coder(stream, vector.numel()).encode(vector)
+        update, exact = split(vector, self._statistics(vector.numel(), statistics))
+        with self.compressing("compress", update.numel()):
+            return attach(self._coder(stream, update.numel()).encode(update), exact)
 
-    def decompress(self, payload: Tensor, size: int) -> Tensor:
+    def decompress(self, payload: Tensor, size: int, *, statistics: int | None = None) -> Tensor:
         """The vector that was sent as this payload, float32 [size]."""
         if isinstance(self.compression, Uncompressed):
             return payload
-        with self.compressing("decompress", size):
-            return self._coder("received", size).decode(payload)
+        count = self._statistics(size, statistics)
+        with self.compressing("decompress", size - count):
+            if not count:
+                return self._coder("received", size).decode(payload)
+            payload, exact = detach(payload, count)
+            return join(self._coder("received", size - count).decode(payload), exact)
 
     def encode(self, vector: Tensor) -> Tensor:
         """The compressed form of a vector that is not an update, such as whole weights; without error feedback."""
         if isinstance(self.compression, Uncompressed):
             return vector
-        with self.compressing("encode", vector.numel()):
-            return self._coder("vector", vector.numel()).encode(vector, feedback=False)
+        part, exact = split(vector, self._statistics(vector.numel()))
+        with self.compressing("encode", part.numel()):
+            return attach(self._coder("vector", part.numel()).encode(part, feedback=False), exact)
+
+    def _statistics(self, size: int, given: int | None = None) -> int:
+        return self.layout.statistics_in(size) if given is None else given
 
     async def mean(
         self, vector: Tensor, collective: Collective = NATIVE, stream: str = "update", decay: float = 1.0
@@ -142,6 +155,7 @@ class TalkingNode(ActingNode):
         """
         if isinstance(self.compression, Uncompressed):
             return await self.all_reduce(vector, collective)
+        vector, exact = split(vector, self._statistics(vector.numel()))
 
         async def all_reduce(part: Tensor) -> Tensor:
             if part.nbytes >= vector.nbytes:
@@ -153,7 +167,8 @@ class TalkingNode(ActingNode):
             return await self.all_combine(part, combine)
 
         with self.compressing("mean", vector.numel()):
-            return await self._coder(stream, vector.numel(), decay).mean(vector, all_reduce, all_combine)
+            mean = await self._coder(stream, vector.numel(), decay).mean(vector, all_reduce, all_combine)
+        return join(mean, await self.all_reduce(exact, collective)) if len(exact) else mean
 
     def _coder(self, stream: str, size: int, decay: float = 1.0) -> Coder:
         return Coder(

@@ -244,8 +244,22 @@ class RunFolder:
         for path in reversed(self.checkpoints()):
             with contextlib.suppress(UserError):
                 state, tensors = read_json(path / "state.json"), read_bytes(path / "tensors.safetensors")
-                if state.pop("checksum", None) == _checksum(state, tensors):
+                if "checksum" in state:
+                    if state.pop("checksum") == _checksum(state, tensors):
+                        yield state, tensors
+                elif "source" not in self.read_run() and _is_whole(state, tensors):  # the first release had neither
                     yield state, tensors
+
+
+def _is_whole(state: Any, tensors: bytes) -> bool:
+    """Whether a checkpoint without a checksum has all its parts."""
+    from safetensors import SafetensorError, deserialize
+
+    try:
+        deserialize(tensors)
+    except SafetensorError:
+        return False
+    return isinstance(state, dict) and {"completed", "rows", "cluster", "nodes"} <= state.keys()
 
 
 def read_record(file: Path, what: str, kind: Any) -> dict[str, Any]:

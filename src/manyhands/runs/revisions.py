@@ -12,6 +12,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.runs.specification import Specification
+from manyhands.strategies.fedbuff import FedBuff
+from manyhands.strategies.federated import Federated
+from manyhands.updates.compression import Uncompressed
 
 if TYPE_CHECKING:
     from torch import nn
@@ -29,7 +32,28 @@ class Revision:
     """whether the results of a run may be different; the model can be on any device, also on "meta" """
 
 
-REVISIONS: dict[int, Revision] = {}
+_COMPRESS_ONLY_PARAMETERS = (
+    *("single", "all-reduce", "data-parallel", "parameter-server", "peer-gradients", "demo", "dd-ppo"),
+    *("diloco", "decoupled-diloco", "eager-diloco", "streaming-diloco", "sparse-loco"),
+    *("pipeline", "tensor-parallel", "zero"),
+)
+
+
+def _changed_statistics(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.nodes.layout import Layout
+
+    strategy, layout = specification.strategy, Layout.of(model)
+    compresses = not isinstance(strategy.compression, Uncompressed)
+    if not isinstance(strategy, Federated):
+        return compresses and layout.buffers > 0 and strategy.name not in _COMPRESS_ONLY_PARAMETERS
+    attacked = any(fault.touches == "reply" for fault in specification.faults)
+    options = strategy.secure or not strategy.aggregation.coordinatewise or isinstance(strategy, FedBuff)
+    return strategy.shared_statistics(layout) > 0 and (compresses or attacked or options)
+
+
+REVISIONS: dict[int, Revision] = {
+    1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
+}
 
 
 def revisions_of(specification: Specification, task: "Task", model: "nn.Module") -> list[int]:

@@ -40,7 +40,7 @@ class FedAsync(Asynchronous):
     def merge(self, node: "Node", updates: list[ClientUpdate]) -> None:
         (update,) = updates
         samples = [float(node.samples_of(update.client))]
-        (change,) = self.aggregation.combine_replies([update.reply], samples, node)
+        (change,) = self.combine(node, [update.reply], samples)
         alpha = self.alpha * self.staleness.factor(update.staleness)
         node.weights.lerp_(update.start + change, alpha)
 

@@ -18,7 +18,7 @@ class FedBuff(Asynchronous):
 
     By default, stale updates are divided by √(1 + staleness). All updates have equal weights, as in the paper;
     ``aggregation=mean`` weights them by samples. At the end of the training, the server takes a last step with the rest
-    of the buffer.
+    of the buffer. Statistics move towards those of the clients: adding late changes could make a variance negative.
     """
 
     aggregation: Aggregation = UniformMean()
@@ -41,10 +41,13 @@ class FedBuff(Asynchronous):
         for update in updates:
             factor = self.staleness.factor(update.staleness)
             replies.append([vector * factor for vector in update.reply])
+            if len(node.buffers):
+                size = node.layout.parameters
+                replies[-1][0][size:].add_(update.start[size:] - node.buffers, alpha=factor)
             node.vector_bytes += 2 * sum(vector.nbytes for vector in update.reply)
         if len(replies) >= self.aggregation.min_clients:  # some clients may have dropped out
             samples = [float(node.samples_of(update.client)) for update in updates]
-            (change,) = self.aggregation.combine_replies(replies, samples, node)
+            (change,) = self.combine(node, replies, samples)
             self.apply(node, change, self.server_lr)
 
     def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:

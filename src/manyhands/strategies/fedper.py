@@ -52,6 +52,12 @@ class Personal(Federated):
     def reply_sizes(self, node: "Node") -> tuple[int, ...]:
         return (sum(map(len, self.shared(node.layout))),)
 
+    def shared_statistics(self, layout: "Layout") -> int:
+        return sum(len(range(max(part.start, layout.parameters), part.stop)) for part in self.shared(layout))
+
+    def statistics_in(self, layout: "Layout", size: int) -> int:
+        return self.shared_statistics(layout) if size == sum(map(len, self.shared(layout))) else 0
+
     def update(self, node: "Node", mean: Tensors, clients: Sequence[int]) -> None:
         (change,), shared = mean, self.shared(node.layout)
         node.layout.put(node.weights, shared, node.layout.take(node.weights, shared) + change)

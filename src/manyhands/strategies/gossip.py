@@ -10,6 +10,7 @@ from manyhands.nodes.mesh import Ranks
 from manyhands.strategies.base import Kept, Strategy, register
 from manyhands.strategies.topology import Ring, Topology
 from manyhands.updates.compression import Uncompressed
+from manyhands.updates.statistics import join, split
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -60,6 +61,7 @@ class Gossip(Decentralised):
     With compression, this is CHOCO-SGD (Koloskova et al. 2019, https://arxiv.org/abs/1902.00340): workers keep an
     estimate of each neighbour's weights, and send only what changes it. With a large consensus step γ, the errors of
     these estimates grow without limit. So the default is γ = δ, the quality of the compression (`Compression.quality`).
+    Statistics are sent and mixed as without compression.
     """
 
     order: Order = "adapt-with-combine"
@@ -93,12 +95,12 @@ class Gossip(Decentralised):
             own.clear()  # with compression, new neighbours have no estimate of each other: all start again
 
     def outgoing(self, node: "Node") -> "Tensor":
-        """What the neighbours receive: the weights, or the compressed change since the last message."""
+        """What the neighbours receive: the weights, or the compressed change of the parameters, and statistics."""
         if isinstance(self.compression, Uncompressed):
             return node.weights
-        sent = node.kept("sent")
-        payload = node.compress(node.weights - sent)
-        sent.copy_(node.weights)
+        sent = node.kept("sent")[: len(node.parameters)]
+        payload = node.compress(join(node.parameters - sent, node.buffers))
+        sent.copy_(node.parameters)
         return payload
 
     def combine(self, node: "Node", mixing: dict[int, float], own: "Tensor", messages: "list[Message]") -> "Tensor":
@@ -106,15 +108,21 @@ class Gossip(Decentralised):
         received = {message.source: message.tensors[0] for message in messages} | {node.rank: own}
         gamma = self.consensus_step
         if gamma == "auto":
-            gamma = self.compression.quality(node.layout.layers(len(node.weights)))
+            gamma = self.compression.quality(node.layout.layers(len(node.parameters)))
         if isinstance(self.compression, Uncompressed):
             mean = node.average([received[rank] for rank in mixing], list(mixing.values()))
             return mean if gamma == 1 else node.weights.lerp(mean, gamma)
-        estimates = {rank: node.kept(f"estimate-{rank}") for rank in mixing}
+        estimates, statistics = {rank: node.kept(f"estimate-{rank}")[: len(node.parameters)] for rank in mixing}, []
         for rank, estimate in estimates.items():
-            estimate += node.decompress(received[rank], len(estimate))
+            change, theirs = split(node.decompress(received[rank], len(node.weights)), len(node.buffers))
+            estimate += change
+            statistics.append(node.buffers if rank == node.rank else theirs)
         mean = node.average(list(estimates.values()), list(mixing.values()))
-        return node.weights.add(mean - estimates[node.rank], alpha=gamma)
+        parameters = node.parameters.add(mean - estimates[node.rank], alpha=gamma)
+        if not len(node.buffers):
+            return parameters
+        share = 1.0 if self.consensus_step == "auto" else gamma
+        return join(parameters, node.buffers.lerp(node.average(statistics, list(mixing.values())), share))
 
     def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
         """γ < 2δ · Re(1 − λ) / |1 − λ|² for all eigenvalues λ of W.

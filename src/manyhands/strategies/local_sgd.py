@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Literal
 from manyhands.bounds import Count
 from manyhands.strategies.base import Strategy, register
 from manyhands.updates.compression import Uncompressed
+from manyhands.updates.statistics import join
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -39,11 +40,12 @@ class Periodic(Strategy):
         return node.steps_per_epoch if self.period == "epoch" else self.period
 
     async def average(self, node: "Node", stream: str = "update") -> "Tensor":
-        """The mean of all workers' weights. With compression, workers send the change since the last average."""
+        """The mean of all workers' weights. With compression, workers send how their parameters have changed."""
         if isinstance(self.compression, Uncompressed):
             return await node.all_reduce(node.weights)
-        anchor = self.anchor(node)
-        return anchor + await node.mean(node.weights - anchor, stream=stream)
+        anchor = self.anchor(node)[: len(node.parameters)]
+        parameters = anchor + await node.mean(node.parameters - anchor, stream=stream)
+        return join(parameters, await node.all_reduce(node.buffers)) if len(node.buffers) else parameters
 
     def adopt(self, node: "Node", weights: "Tensor") -> None:
         """Continue from weights that all workers share."""

@@ -12,6 +12,7 @@ from manyhands import seeds
 from manyhands.bounds import Bounds, Count, Positive, Whole
 from manyhands.errors import UserError
 from manyhands.tensors import to_float64
+from manyhands.updates.statistics import join, split
 from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
@@ -76,9 +77,41 @@ class Aggregation(Value):
 
         if self.coordinatewise or len(replies[0]) == 1:
             return tuple([self.combine(vectors, samples, server) for vectors in zip(*replies, strict=True)])
-        joined = [torch.cat(list(reply)) for reply in replies]
-        server.vector_bytes += 2 * sum([vector.nbytes for vector in joined])
-        return torch.split(self.combine(joined, samples, server), [len(vector) for vector in replies[0]])
+        return torch.split(self.combine(_joined(replies, server), samples, server), list(map(len, replies[0])))
+
+    def combine_updates(
+        self, replies: "Sequence[Sequence[Tensor]]", statistics: int, samples: Sequence[float], server: Arithmetic
+    ) -> "tuple[Tensor, ...]":
+        """Combine replies whose first vector ends with so many statistics.
+
+        These never count towards a length or a distance: a single counter could outweigh all parameters.
+        """
+        import torch
+
+        if self.coordinatewise or not statistics:
+            return self.combine_replies(replies, samples, server)
+        starts, ends = zip(*(split(reply[0], statistics) for reply in replies), strict=True)
+        updates = [(start, *reply[1:]) for start, reply in zip(starts, replies, strict=True)]
+        whole, exact = self.combine_with_statistics(_joined(updates, server), ends, samples, server)
+        first, *others = torch.split(whole, list(map(len, updates[0])))
+        return join(first, exact), *others
+
+    def combine_with_statistics(
+        self, vectors: "Sequence[Tensor]", statistics: "Sequence[Tensor]", samples: Sequence[float], server: Arithmetic
+    ) -> "tuple[Tensor, Tensor]":
+        """If it compares whole vectors: what `combine` makes of them, and a mean of the clients' statistics."""
+        return self.combine(vectors, samples, server), server.average(statistics, samples)
+
+
+def _joined(replies: "Sequence[Sequence[Tensor]]", server: Arithmetic) -> "list[Tensor]":
+    """Each reply as one vector."""
+    import torch
+
+    if len(replies[0]) == 1:
+        return [reply[0] for reply in replies]
+    joined = [torch.cat(list(reply)) for reply in replies]
+    server.vector_bytes += 2 * sum([vector.nbytes for vector in joined])
+    return joined
 
 
 AGGREGATIONS: Family[Aggregation] = Family("aggregation", Aggregation)
@@ -197,6 +230,12 @@ class Krum(Aggregation):
     def combine(self, vectors: "Sequence[Tensor]", samples: Sequence[float], server: Arithmetic) -> "Tensor":
         return server.average([vectors[place] for place in self._best(vectors, server)])
 
+    def combine_with_statistics(
+        self, vectors: "Sequence[Tensor]", statistics: "Sequence[Tensor]", samples: Sequence[float], server: Arithmetic
+    ) -> "tuple[Tensor, Tensor]":
+        best = self._best(vectors, server)
+        return server.average([vectors[place] for place in best]), server.average([statistics[place] for place in best])
+
     def _best(self, vectors: "Sequence[Tensor]", server: Arithmetic) -> Sequence[int]:
         """The positions of the vectors with the lowest scores; if scores are equal, the first ones."""
         gram = _inner_products(vectors, server)
@@ -250,6 +289,12 @@ class GeometricMedian(Aggregation):
     def combine(self, vectors: "Sequence[Tensor]", samples: Sequence[float], server: Arithmetic) -> "Tensor":
         return server.average(vectors, self._weights(vectors, samples, server))
 
+    def combine_with_statistics(
+        self, vectors: "Sequence[Tensor]", statistics: "Sequence[Tensor]", samples: Sequence[float], server: Arithmetic
+    ) -> "tuple[Tensor, Tensor]":
+        weights = self._weights(vectors, samples, server)
+        return server.average(vectors, weights), server.average(statistics, weights)
+
     def _weights(self, vectors: "Sequence[Tensor]", samples: Sequence[float], server: Arithmetic) -> Sequence[float]:
         gram = _inner_products(vectors, server)
         if gram is None:
@@ -271,7 +316,7 @@ class Clipped(Aggregation):
     """The mean, weighted by numbers of samples, of vectors that are shortened to a length of at most ``norm``."""
 
     norm: Positive
-    """the largest Euclidean norm of a client's whole update"""
+    """the largest Euclidean norm of a client's update of the parameters"""
 
     paper = "Sun et al. 2019, Can You Really Backdoor Federated Learning?"
     url = "https://arxiv.org/abs/1911.07963"

@@ -395,4 +395,6 @@ class Coder:
 
     def _with_residual(self, vector: "Tensor") -> "Tensor":
         residual = self.stream.kept("residual")
-        return vector if residual is None else vector.add(residual, alpha=self.decay)
+        if residual is None:
+            return vector
+        return vector.add(residual[: len(vector)], alpha=self.decay)  # checkpoints of 0.1.0 go on with statistics

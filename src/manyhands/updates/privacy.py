@@ -157,6 +157,8 @@ SCALE = 2.0**32
 """a number x is sent as the integer nearest to SCALE · x"""
 RANGE = 2.0**62
 """the largest sum of all clients' integers; int64 holds twice that"""
+COARSE = 2.0**10
+"""the unit of the integer that carries the large part of a statistic"""
 
 
 @dataclass(frozen=True)
@@ -176,7 +178,8 @@ class SecureAggregation:
     This shows what secure aggregation costs and what it rules out. It does not protect real data: there is no key
     agreement, and anyone with the run's seed can remove the masks. In the paper, clients hold parts of each other's
     seeds, in case more of them drop out in the last step. Here, those who have replied always take this step. Numbers
-    are rounded to 2⁻³² and, with their weight, limited to 2³⁰ / clients.
+    are rounded to 2⁻³² and, with their weight, limited to 2³⁰ / clients. A variance can be far larger than any
+    update, so each statistic is sent as two such numbers: its multiples of `COARSE`, and the rest.
     """
 
     mask_traffic: ClassVar[int] = 32
@@ -204,11 +207,19 @@ class SecureAggregation:
         """Memory traffic of masking a reply, in bytes per number."""
         return 12 + self.mask_traffic * len(self.clients)
 
-    def mask(self, rank: int, reply: "Sequence[Tensor]", weight: float) -> "Tensor":
-        """What a client sends: the numbers of its reply and its weight, masked; int64 [numbers + 1]."""
+    def mask(self, rank: int, reply: "Sequence[Tensor]", weight: float, statistics: int = 0) -> "Tensor":
+        """What a client sends: the numbers of its reply and its weight, masked; int64 [statistics + numbers + 1].
+
+        ``statistics``: how many end the first vector of the reply.
+        """
         import torch
 
         numbers = to_float64(torch.cat([*reply, reply[0].new_ones(1)])) * (weight * SCALE)
+        if statistics:
+            rest = numbers[len(reply[0]) - statistics : len(reply[0])]
+            coarse = (rest / (COARSE * SCALE)).round()
+            rest -= coarse * (COARSE * SCALE)
+            numbers = torch.cat([coarse, numbers])
         limit = RANGE / len(self.clients)
         masked = numbers.round().nan_to_num(0.0, limit, -limit).clamp(-limit, limit).long()
         if masked.is_meta:
@@ -241,7 +252,7 @@ class SecureAggregation:
         return (24 * len(replies) + cls.mask_traffic * masks) * len(replies[0].masked)
 
     @staticmethod
-    def unmask(replies: "Sequence[Reply]", sizes: Sequence[int]) -> "tuple[Tensor, ...]":
+    def unmask(replies: "Sequence[Reply]", sizes: Sequence[int], statistics: int = 0) -> "tuple[Tensor, ...]":
         """The weighted mean of the replies: float32 vectors of these sizes."""
         import torch
 
@@ -251,7 +262,9 @@ class SecureAggregation:
         for reply in () if total.is_meta else replies:
             for other, seed in reply.secrets.tolist():
                 total.sub_(_mask(seed, len(total)).to(total.device), alpha=_sign(reply.client, other))
-        sums = to_float64(total)
+        sums = to_float64(total[statistics:])
+        if statistics:
+            sums[sizes[0] - statistics : sizes[0]] += to_float64(total[:statistics]) * (COARSE * SCALE)
         return torch.split((sums[:-1] / sums[-1]).float().to(total.device), list(sizes))
 
 
