@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from torch import Tensor, nn
 
 from manyhands import RunView, Specification, lab
+from manyhands.clusters.cluster import Processes
 from manyhands.errors import UserError
 from manyhands.report.series import collect_series
 from manyhands.runs.folder import RunFolder
@@ -17,6 +19,8 @@ from manyhands.runs.revisions import REVISIONS, Revision, revised
 from manyhands.strategies import Gossip
 from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import run_study
+from manyhands.tasks.models import build
+from manyhands.training.adapters import adapt
 
 ALL_REDUCE = Specification(task="mnist-mini/logistic", samples=128, test_samples=20, workers=2, epochs=2)
 GOSSIP = replace(ALL_REDUCE, strategy=Gossip())
@@ -139,3 +143,32 @@ def test_seeds_share_a_row_of_a_report_unless_a_revision_lies_between_them(
 
 def test_a_run_of_a_later_version() -> None:
     assert revised([1000], []) == "a later version of manyhands began it"
+
+
+def scores(x: Tensor) -> Tensor:
+    return x @ x.mT
+
+
+class Dense(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.linear = nn.Linear(4, 4)
+
+    def forward(self, x: Tensor) -> Any:
+        return self.linear(x)
+
+
+class Attending(Dense):
+    def forward(self, x: Tensor) -> Any:
+        return scores(self.linear(x))
+
+
+def test_the_count_of_operations_concerns_simulations_of_models_with_other_products() -> None:
+    def concerned(model: nn.Module, specification: Specification = ALL_REDUCE) -> bool:
+        return REVISIONS[2].concerns(specification, None, model)  # type: ignore[arg-type]
+
+    right = [Dense(), adapt(Dense(), 2, 1.0), *(build(name, (1, 28, 28), 10) for name in ("cnn", "lenet5", "mlp"))]
+    wrong = [Attending(), nn.GRU(2, 2), nn.ConvTranspose1d(2, 2, 2), build("gpt", (8,), 10, layers=1, width=8)]
+    assert not any(map(concerned, right))
+    assert all(map(concerned, wrong))
+    assert not concerned(wrong[0], replace(ALL_REDUCE, cluster=Processes()))

@@ -7,10 +7,14 @@ If a fix changes the weights, times or bytes of any run, append a revision, and 
 their new values under its number. Never remove or renumber one, and do not change which runs it concerns.
 """
 
+import dis
+import inspect
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING
 
+from manyhands.clusters.cluster import Simulated
 from manyhands.runs.specification import Specification
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
@@ -51,8 +55,45 @@ def _changed_statistics(specification: Specification, task: "Task", model: "nn.M
     return strategy.shared_statistics(layout) > 0 and (compresses or attacked or options)
 
 
+_COUNTED_RIGHT = ("Linear", "Conv1d", "Conv2d", "Conv3d", "Embedding", "Factor")
+_PRODUCTS = {"@", "@=", "matmul", "mm", "bmm", "addmm", "baddbmm", "mv", "einsum", "tensordot", "linear", "spmm"}
+_PRODUCTS |= {"scaled_dot_product_attention", "conv1d", "conv2d", "conv3d", "conv_transpose1d", "conv_transpose2d"}
+
+
+def _miscounted_operations(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Simulated times were right for models whose only products are those of dense and convolutional layers."""
+    if not isinstance(specification.cluster, Simulated):
+        return False
+    layers = [layer for layer in model.modules() if type(layer).__name__ not in _COUNTED_RIGHT]
+    if any(parameter.dim() > 1 for layer in layers for parameter in layer.parameters(recurse=False)):
+        return True
+    if len(list(model.parameters())) < len(list(model.named_parameters(remove_duplicate=False))):
+        return True  # tied weights were sent twice
+    kinds = {kind for layer in layers for kind in type(layer).__mro__ if not kind.__module__.startswith("torch.")}
+    children = {name for layer in layers for name, _ in layer.named_children()}  # self.linear is no product
+    return not _names_in(method for kind in kinds for method in vars(kind).values()).isdisjoint(_PRODUCTS - children)
+
+
+def _names_in(functions: Iterable[object]) -> set[str]:
+    """The attributes, global names and operators that functions use, and the functions that they call by name."""
+    names: set[str] = set()
+    left, seen = list(functions), set()
+    while left:
+        function = inspect.unwrap(found) if isinstance(found := left.pop(), FunctionType | staticmethod) else None
+        if not isinstance(function, FunctionType) or function in seen or str(function.__module__).startswith("torch."):
+            continue
+        seen.add(function)
+        codes = [function.__code__]
+        for code in codes:
+            codes += [inner for inner in code.co_consts if isinstance(inner, CodeType)]
+            names |= {*code.co_names, *(one.argrepr for one in dis.get_instructions(code) if one.opname == "BINARY_OP")}
+            left += [function.__globals__.get(name) for name in code.co_names]
+    return names
+
+
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
+    2: Revision("simulates the time of attention, recurrent and other layers correctly", _miscounted_operations),
 }
 
 

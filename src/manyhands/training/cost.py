@@ -1,11 +1,14 @@
 """The computing cost of a model: its floating-point operations, and when the backward pass finishes each gradient."""
 
 from dataclasses import dataclass
+from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
+from manyhands.tensors import trainable
 from manyhands.training.evaluation import evaluation_mode
+from manyhands.training.flops import Count, counting_flops, tensors_in
 
 
 @dataclass(frozen=True)
@@ -18,45 +21,29 @@ class Cost:
     """share of the operations of the forward pass that are in layers with a backward pass"""
 
 
-def measure_cost(module: nn.Module, *inputs: Tensor) -> Cost:
-    """Count the operations for one sample, whose ``inputs`` are [1, …] each; the module's state does not change.
+def measure_cost(module: nn.Module, *inputs: Any, samples: int | None = None) -> Cost:
+    """The cost of one sample, from a call of the module in evaluation mode. It may return anything.
 
-    Each weight counts as one multiply-add per position of its layer's output. This is exact for dense and convolutional
-    layers and ignores operations without weights (activations, pooling, attention scores). The backward pass is assumed
-    to go from the last layer to the first, with time in proportion to their operations. Layers before the first
-    trainable one have none. torch's FlopCounterMode gives the same counts for the models here, but takes a second to
-    start, because it imports the compiler.
+    ``samples``: how many the inputs have; by default, the length of the first tensor among them.
+
+    Products of matrices, convolutions and attention count (`manyhands.training.flops`); activations, norms and pooling
+    do not. The backward pass is assumed to take time in proportion to these operations, from the last to the first.
+    Those before the first trainable layer have none. Gradients are handed over in the reverse order of the parameters,
+    as in DistributedDataParallel. That of a tied weight is ready when the backward pass reaches its first use.
     """
-    flops: dict[nn.Module, int] = {}
-    frozen: set[nn.Module] = set()
-
-    def count(layer: nn.Module, _: object, output: Tensor | tuple[Tensor, ...]) -> None:
-        first = output[0] if isinstance(output, tuple) else output  # recurrent layers return a tuple
-        numbers = first.numel()
-        weights = [tensor for tensor in _weights(layer) if tensor.dim() > 1 and not isinstance(layer, nn.Embedding)]
-        flops[layer] = flops.get(layer, 0) + sum(2 * each.numel() * (numbers // each.shape[0]) for each in weights)
-        if not first.requires_grad:
-            frozen.add(layer)
-
-    layers = [layer for layer in module.modules() if _weights(layer)]
-    hooks = [layer.register_forward_hook(count) for layer in layers]
-    with torch.enable_grad(), evaluation_mode(module):
+    samples = samples or next((len(tensor) for tensor in tensors_in(inputs) if tensor.dim()), 1)
+    parameters = trainable(module)
+    # The backward pass goes through a dense layer with an adapter, although the layer's own weight is frozen.
+    adapted = {id(layer.weight) for layer in module.modules() if isinstance(layer, nn.Linear) and trainable(layer)}
+    count = Count(watched=set(map(id, parameters)), trained=adapted)
+    with torch.enable_grad(), evaluation_mode(module), counting_flops(count):
         module(*inputs)
-    for hook in hooks:
-        hook.remove()
-    total = sum(flops.values())
-    backward = total - sum(flops[layer] for layer in frozen)
     ready, done = [], 0
-    for layer in reversed(layers):
-        done += flops.get(layer, 0) if layer not in frozen else 0
-        own = [p.numel() for p in layer.parameters(recurse=False) if p.requires_grad]
-        ready += [(numbers, done / backward if backward else 1.0) for numbers in reversed(own)]
-    return Cost(forward_flops=total, ready=tuple(ready), backward=backward / total if total else 1.0)
-
-
-def _weights(layer: nn.Module) -> list[Tensor]:
-    """A layer's own parameters; the weight of a dense layer can also be a buffer (`training.adapters`)."""
-    return [layer.weight] if isinstance(layer, nn.Linear) else list(layer.parameters(recurse=False))
+    for parameter in reversed(parameters):
+        done = max(done, count.backward - count.before.get(id(parameter), count.backward))
+        ready.append((parameter.numel(), done / count.backward if count.backward else 1.0))
+    backward = count.backward / count.total if count.total else 1.0
+    return Cost(forward_flops=count.total // samples, ready=tuple(ready), backward=backward)
 
 
 def buckets(

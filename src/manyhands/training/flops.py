@@ -1,0 +1,162 @@
+"""Counts floating-point operations while a model computes, with the formulas of torch's ``FlopCounterMode``.
+
+Those cover products of matrices, convolutions and attention; a multiply-add counts as two. ``FlopCounterMode`` itself
+imports the compiler, which takes a second, and counts nothing for some kernels of processors, such as those for
+attention and LSTMs. Here a model has the same count on every device, also on "meta".
+"""
+
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from math import prod
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.flop_counter import flop_registry
+
+
+class Count:
+    """The operations so far."""
+
+    def __init__(self, watched: Collection[int] = (), trained: Collection[int] = ()) -> None:
+        """``watched``, ``trained``: ids of tensors. Products with the latter always count as with a backward pass."""
+        self.watched, self.trained = watched, trained
+        self.total = 0
+        self.backward = 0
+        """those of them that the backward pass goes through"""
+        self.before: dict[int, int] = {}
+        """for each watched tensor that was used, by id: how many of the latter came before its first use"""
+        self.in_trained_layer = False
+        self.paused = False
+
+    def use(self, tensors: Collection[Tensor]) -> None:
+        for tensor in tensors:
+            if id(tensor) in self.watched:
+                self.before.setdefault(id(tensor), self.backward)
+
+    def add(self, flops: int, inputs: Collection[Tensor]) -> None:
+        if self.paused:
+            return
+        self.total += flops
+        if torch.is_grad_enabled():
+            self.backward += flops * (self.in_trained_layer or any(tensor.requires_grad for tensor in inputs))
+        elif not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled()):
+            self.backward += flops  # not in no_grad, but in an autograd.Function, such as a reentrant checkpoint
+
+
+@contextmanager
+def counting_flops(count: Count) -> Iterator[None]:
+    """Add what this thread computes in the block to a count."""
+    with ExitStack() as stack:
+        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        stack.enter_context(_Functions(count))
+        stack.enter_context(_Kernels(count))
+        yield
+
+
+def tensors_in(value: Any) -> list[Tensor]:
+    """The tensors in a value, which can be nested."""
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, tuple | list):
+        return [tensor for one in value for tensor in tensors_in(one)]
+    return [value] if isinstance(value, Tensor) else []
+
+
+_RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
+
+
+class _Functions(TorchFunctionMode):
+    """Sees the functions that a model calls. While it does, torch's transformers avoid their fused kernels."""
+
+    def __init__(self, count: Count) -> None:
+        super().__init__()
+        self.count = count
+
+    def __torch_function__(
+        self,
+        function: Callable[..., Any],
+        types: Any,
+        arguments: tuple[Any, ...] = (),
+        options: Mapping[str, Any] | None = None,
+    ) -> Any:
+        count, tensors = self.count, tensors_in([arguments, options])
+        if getattr(function, "__name__", "") not in ("__get__", "size", "dim", "numel"):  # these only describe a tensor
+            count.use(tensors)
+        count.in_trained_layer = any(id(tensor) in count.trained for tensor in tensors)
+        if function in _RECURRENT:  # each device has other kernels for them
+            steps, weights = arguments[0], arguments[3 if isinstance(arguments[3], list | tuple) else 2]
+            matrices = sum(weight.numel() for weight in weights if weight.dim() == 2)
+            count.add(2 * prod(steps.shape[:-1]) * matrices, tensors)
+            count.paused = True
+        try:
+            return function(*arguments, **(options or {}))
+        finally:
+            count.in_trained_layer = count.paused = False
+
+
+class _Kernels(TorchDispatchMode):
+    """Sees the kernels that these functions run."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, count: Count) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.count = count
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # skipping it would import it
+
+    def __torch_dispatch__(
+        self, function: Any, types: Any, arguments: tuple[Any, ...] = (), options: Mapping[str, Any] | None = None
+    ) -> Any:
+        options, kernel = options or {}, getattr(function, "overloadpacket", function)
+        if kernel is not function and kernel not in flop_registry and torch.is_inference_mode_enabled():
+            with self:  # in this mode, functions such as linear arrive whole
+                if (result := function.decompose(*arguments, **options)) is not NotImplemented:
+                    return result
+        result, tensors = function(*arguments, **options), tensors_in([arguments, options])
+        self.count.use(tensors)
+        if kernel.__name__ in _PRODUCTS and any(tensor.layout != torch.strided for tensor in tensors[-2:]):
+            self.count.add(_sparse_product(*tensors[-2:]), tensors)
+        elif formula := _MORE.get(kernel.__name__):
+            self.count.add(formula(*arguments), tensors)
+        elif kernel in flop_registry:
+            self.count.add(flop_registry[kernel](*arguments, **options, out_val=result), tensors)
+        return result
+
+
+def _attention(query: Tensor, key: Tensor, value: Tensor, *_: Any) -> int:
+    """Q Kᵀ and its product with V. As in torch, a causal mask saves nothing."""
+    return 2 * prod(query.shape[:-1]) * key.shape[-2] * (query.shape[-1] + value.shape[-1])
+
+
+def _sparse_product(left: Tensor, right: Tensor) -> int:
+    if left.layout != torch.strided:
+        return 2 * left._nnz() * right.shape[-1]
+    return 2 * right._nnz() * left.shape[-2]
+
+
+def _grouped_product(left: Tensor, right: Tensor, *_: Any) -> int:
+    """Each row of the left side meets one of the matrices, as in a mixture of experts."""
+    return 2 * left.numel() * right.shape[-1] // (len(left) if left.dim() > right.dim() else 1)
+
+
+_PRODUCTS = ("mm", "addmm", "_sparse_addmm")
+_MORE: dict[str, Callable[..., int]] = {
+    "_scaled_dot_product_flash_attention_for_cpu": _attention,
+    "_scaled_dot_product_attention_math_for_mps": _attention,
+    "_scaled_dot_product_fused_attention_overrideable": _attention,
+    "_grouped_mm": _grouped_product,
+    "_trilinear": lambda left, weight, right, *_: 2 * len(left) * weight.numel(),  # nn.Bilinear
+    "addbmm": lambda _, left, right: 2 * left.numel() * right.shape[-1],
+    "addmv": lambda _, matrix, vector: 2 * matrix.numel(),
+    "mv": lambda matrix, vector: 2 * matrix.numel(),
+    "dot": lambda left, right: 2 * left.numel(),
+}
+"""formulas that torch lacks, by the name of the kernel"""
