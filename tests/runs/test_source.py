@@ -133,6 +133,21 @@ def test_a_dataclass_of_a_notebook_is_the_same_when_its_cell_runs_again(monkeypa
     assert first["files"] == second["files"] != {}
 
 
+def test_code_from_the_standard_input_is_known_by_what_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    from types import ModuleType
+
+    def run(text: str) -> dict[str, str]:
+        monkeypatch.setitem(sys.modules, "typed_of_mine", typed := ModuleType("typed_of_mine"))
+        typed.__dict__.update(__file__="<stdin>", Gossip=Gossip)
+        exec(compile(text, "<stdin>", "exec"), typed.__dict__)
+        return dict(of(Specification(task="mnist-mini/logistic", strategy=typed.Mine(), samples=300))["files"])
+
+    text = "class Mine(Gossip):\n    def cycle(self, workers, more=0): return sum(2 * one for one in (1, more))"
+    assert run(text) == run(f"\n{text}  # the same")
+    for old, new in (("2 *", "3 *"), ("2 *", "2 +"), ("=0", "=1"), ("sum", "max")):
+        assert run(text.replace(old, new)) != run(text)
+
+
 def test_code_of_a_notebook_is_known_by_its_text(monkeypatch: pytest.MonkeyPatch) -> None:
     import linecache
     from types import ModuleType

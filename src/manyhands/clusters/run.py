@@ -54,8 +54,6 @@ def carry_out(
             if place.rank != experiment.coordinators[0]:
                 launch.join(experiment, place, observer)
                 return Path()
-        else:
-            launch.check_found(specification)
 
     folder = RunFolder(path or new_run_path(Path("runs"), specification.strategy.name))
     with folder.locked():

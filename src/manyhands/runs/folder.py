@@ -256,7 +256,7 @@ def _is_whole(state: Any, tensors: bytes) -> bool:
     from safetensors import SafetensorError, deserialize
 
     try:
-        deserialize(tensors)
+        deserialize(tensors)  # type: ignore[no-untyped-call]
     except SafetensorError:
         return False
     return isinstance(state, dict) and {"completed", "rows", "cluster", "nodes"} <= state.keys()

@@ -144,8 +144,10 @@ def _file(code: Code) -> Path | None:
     """
     named = getattr(sys.modules.get(code.__module__), "__file__", None)
     file, name = _resolved(Path(named or "").absolute()), code.__qualname__.partition(".")[0]
-    if not named or is_installed(file) or name == "<lambda>":
-        return file if named else None
+    if not named or not file.is_file():  # such as <stdin>
+        return None
+    if is_installed(file) or name == "<lambda>":
+        return file
     defined = any(name in statement.defines for statement in _statements(file, file.stat().st_mtime_ns))
     return file if defined else None
 
@@ -353,14 +355,26 @@ class _Typed:
             self.texts.append(ast.unparse(_WithoutTexts().visit(ast.parse(source))))
         except SyntaxError:  # part of a statement, such as a lambda
             self.texts.append(source)
-        except OSError:
-            self.texts.append(str(id(function)))  # nobody can say whether it is the same as before
+        except OSError:  # from a prompt or the standard input
+            self.texts += _instructions(function.__code__)
+            self._add_all([function.__defaults__, function.__kwdefaults__])
         for name in sorted(_globals_of(function.__code__) & function.__globals__.keys()):
             self.texts.append(name)
             self.add(function.__globals__[name])
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # it has no value yet
                 self.add(cell.cell_contents)
+
+
+def _instructions(code: CodeType) -> Iterator[str]:
+    """What a function without a text does, for this version of Python."""
+    yield str(code.co_varnames)
+    for step in dis.get_instructions(code):
+        if isinstance(step.argval, CodeType):
+            yield from _instructions(step.argval)
+        else:
+            values = sorted(map(repr, step.argval)) if isinstance(step.argval, frozenset) else step.argrepr
+            yield f"{step.opname} {values}"
 
 
 def _globals_of(code: CodeType) -> set[str]:

@@ -2,11 +2,9 @@
 
 import json
 import os
-import sys
 import time
-from dataclasses import fields, replace
+from dataclasses import replace
 from datetime import timedelta
-from pathlib import Path
 
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
@@ -37,18 +35,6 @@ def check_world(specification: Specification, world: int) -> None:
         raise UserError(
             f"torchrun started {world} processes, but --workers {specification.size}{servers} "
             f"need {specification.nodes}: set --workers, or --nnodes and --nproc-per-node of torchrun"
-        )
-
-
-def check_found(specification: Specification) -> None:
-    """Raise UserError if other processes cannot import the program, or a class that the specification uses."""
-    program = getattr(sys.modules["__main__"], "__file__", None)  # each process imports it again
-    parts = [type(getattr(specification, field.name)) for field in fields(specification)]
-    typed = program is None and any(part.__module__ == "__main__" for part in parts)
-    if typed or (program and not Path(program).exists()):
-        raise UserError(
-            "other processes cannot import code from a prompt, a notebook or the standard input: "
-            "put it into a file, or use a simulated cluster"
         )
 
 

@@ -16,7 +16,6 @@ from multiprocessing import connection, resource_tracker
 from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
-from pickle import PicklingError
 from typing import Any
 
 from torch._C._distributed_c10d import Store, TCPStore
@@ -25,6 +24,7 @@ from manyhands.clusters.cluster import Processes
 from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.members import Members
+from manyhands.clusters.processes import program
 from manyhands.clusters.processes.store import read_progress
 from manyhands.clusters.processes.worker_process import (
     LOOPBACK,
@@ -35,6 +35,7 @@ from manyhands.clusters.processes.worker_process import (
     serve,
     train,
 )
+from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError, UserError
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.recorder import Checkpoint, Follower, Observer, RunProgress, Starter
@@ -70,7 +71,7 @@ class _Worker:
                 if isinstance(answer, Failure):
                     self.failure = answer
                 else:
-                    self.results.append(answer)
+                    self.results.append(answer.open())
 
 
 class ProcessPool:
@@ -91,6 +92,7 @@ class ProcessPool:
         self._calls = 0
         self._now = options
         """the current options of the hosts"""
+        self._imported = program.imported_names()
 
     def __enter__(self) -> "ProcessPool":
         options = self.options
@@ -186,8 +188,8 @@ class ProcessPool:
     ) -> list[Any]:
         """Run ``function(place, *arguments)`` in the first processes, as one process group; returns results by rank.
 
-        Emulated hosts stay as they are, or get the network and the cores of ``options``. The processes must be able to
-        import the function, and its results must be picklable. Raises RunError if it fails.
+        Emulated hosts stay as they are, or get the network and the cores of ``options``. Raises UserError if an
+        argument cannot be sent to the processes, and RunError if the function fails.
         """
         nodes = nodes or self.nodes
         if options:
@@ -263,7 +265,8 @@ class ProcessPool:
         self._check_size(nodes)
         assert self._port, "use the pool as a context manager"
         self._calls += 1
-        call = Call(self._calls, nodes, options, function, arguments, grouped)
+        work = Shipment.of((function, arguments), known=self._imported or ())
+        call = Call(self._calls, nodes, options, work, grouped)
         try:
             if self._workers:
                 own = self._workers[:nodes]
@@ -274,13 +277,8 @@ class ProcessPool:
                 for rank in range(self.nodes):  # one by one: if this is interrupted, the others must be known
                     self._workers.append(self._start(rank, call if rank < nodes else None))
             return self._wait(self._workers[:nodes], partial(look, call.store_in(self._store)))
-        except BaseException as error:
+        except BaseException:
             self._end()
-            if isinstance(error, AttributeError | TypeError | PicklingError) and "pickle" in str(error):
-                raise UserError(
-                    f"your code cannot be sent to other processes ({error}): define its functions and classes at the "
-                    "top level of a file, without lambda"
-                ) from None
             raise
 
     def _start(self, rank: int, call: Call | None) -> _Worker:
@@ -294,7 +292,7 @@ class ProcessPool:
             name=f"manyhands-node-{rank}",
             daemon=True,
         )
-        with _interrupts_blocked():
+        with _interrupts_blocked(), program.hidden() if self._imported is None else contextlib.nullcontext():
             process.start()
         theirs.close()
         return _Worker(process, ours, [])

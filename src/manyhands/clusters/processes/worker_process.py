@@ -28,6 +28,7 @@ from manyhands.clusters.hardware import choose_hardware, step_seconds
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.store import ProgressWriter
 from manyhands.clusters.processes.wire import PeerLost
+from manyhands.clusters.shipment import Shipment
 from manyhands.cores import available_cores
 from manyhands.errors import RunError, UserError
 from manyhands.runs.folder import RunFolder
@@ -75,9 +76,8 @@ class Call:
     """each call of a pool has its own"""
     world: int
     options: Processes
-    function: Callable[..., Any]
-    """gets the place of the process, the store of the group, and the arguments"""
-    arguments: tuple[Any, ...]
+    work: Shipment
+    """the function and its arguments; before these, it gets the place of the process and the store of the group"""
     grouped: bool
     """whether even a single process needs a process group"""
 
@@ -128,9 +128,10 @@ def serve(
             return
 
 
-def _carry_out(call: Call, place: Place, store: Store, pipe: Connection) -> Any:
+def _carry_out(call: Call, place: Place, store: Store, pipe: Connection) -> Shipment:
     """The result of a call. If it fails, this process ends, and the others notice it when they wait for this one."""
     try:
+        function, arguments = call.work.open()
         own = call.store_in(store)
         grouped = call.grouped or call.world > 1
         if grouped:
@@ -138,7 +139,7 @@ def _carry_out(call: Call, place: Place, store: Store, pipe: Connection) -> Any:
             dist.init_process_group(BACKEND, store=own, rank=place.rank, world_size=place.world, timeout=timeout)
             dist.all_reduce(torch.zeros(1))  # nobody may end before all are connected
         set_threads(call.options, place)
-        result = call.function(place, own, *call.arguments)
+        result = Shipment.of(function(place, own, *arguments))
         if grouped:
             dist.destroy_process_group()
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError
 from manyhands.forks import fork, portable
 from manyhands.training.learner import Learner
@@ -66,7 +67,7 @@ class Helper:
     def _ask(self, compute: Callable[..., Any], *arguments: Any) -> Any:
         try:
             _send(self._pipe, (compute, arguments))
-            answer = pickle.loads(self._pipe.recv_bytes())
+            answer = _receive(self._pipe)
         except (EOFError, OSError):
             raise RunError("a process that computes for the simulation was ended, perhaps for lack of memory") from None
         if isinstance(answer, Exception):
@@ -102,7 +103,7 @@ def _serve(pipe: Connection, learner: Learner, places: Tensor) -> None:
     torch.set_num_threads(1)
     while True:
         try:
-            compute, arguments = pickle.loads(pipe.recv_bytes())
+            compute, arguments = _receive(pipe)
         except (EOFError, OSError):
             return
         try:
@@ -116,7 +117,16 @@ def _serve(pipe: Connection, learner: Learner, places: Tensor) -> None:
 def _send(pipe: Connection, content: Any) -> None:
     """Send tensors as arrays: torch would create a file in shared memory for each."""
     buffer = BytesIO()
-    pickler = pickle.Pickler(buffer, protocol=5)
-    pickler.dispatch_table = {Tensor: lambda tensor: (torch.from_numpy, (tensor.numpy(),))}
-    pickler.dump(content)
-    pipe.send_bytes(buffer.getbuffer())
+    try:
+        pickler = pickle.Pickler(buffer, protocol=5)
+        pickler.dispatch_table = {Tensor: lambda tensor: (torch.from_numpy, (tensor.numpy(),))}
+        pickler.dump(content)
+    except (pickle.PicklingError, AttributeError, TypeError):  # a lambda, a local class or a type that numpy lacks
+        pipe.send(Shipment.of(content))
+    else:
+        pipe.send_bytes(buffer.getbuffer())
+
+
+def _receive(pipe: Connection) -> Any:
+    content = pipe.recv()
+    return content.open() if isinstance(content, Shipment) else content

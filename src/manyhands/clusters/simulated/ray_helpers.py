@@ -16,6 +16,7 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
 from manyhands.clusters.experiment import Experiment
+from manyhands.clusters.shipment import check_sendable
 from manyhands.errors import RunError
 from manyhands.own_code import own_modules
 from manyhands.ray_cluster import connected
@@ -33,7 +34,12 @@ class RayCluster:
         for module in own_modules():  # other machines lack these files
             ray.cloudpickle.register_pickle_by_value(module)  # type: ignore[no-untyped-call]
         ray.util.register_serializer(Tensor, serializer=_to_numpy, deserializer=_from_numpy)
-        self._experiment = ray.put(replace(experiment))
+        try:
+            self._experiment = ray.put(replace(experiment))
+        except Exception:
+            self.close()
+            check_sendable(replace(experiment))
+            raise
         self.cores = int(ray.cluster_resources().get("CPU", 1))
 
     def helper(self) -> "RayHelper":
@@ -109,11 +115,12 @@ class _Computer:
 
 
 def _to_numpy(tensor: Tensor) -> Any:
-    return tensor.detach().numpy()
+    numbers = tensor.view(torch.int16) if tensor.dtype == torch.bfloat16 else tensor  # numpy lacks this type
+    return numbers.detach().numpy(), tensor.dtype
 
 
-def _from_numpy(array: Any) -> Tensor:
+def _from_numpy(sent: tuple[Any, torch.dtype]) -> Tensor:
     """A tensor in the memory that all actors of a machine share."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # it cannot be written to
-        return torch.from_numpy(array)
+        return torch.from_numpy(sent[0]).view(sent[1])

@@ -1,0 +1,167 @@
+"""Sends your objects to other processes, also those that no file defines: lambdas, and classes of a notebook."""
+
+import pickle
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from io import BytesIO
+from types import FunctionType, MethodType
+from typing import Any
+
+import cloudpickle
+import torch
+from torch import UntypedStorage
+from torch.storage import TypedStorage
+
+from manyhands.errors import UserError
+
+LARGE = 2**16
+"""bytes from which on processes share the memory of a tensor"""
+MOST_SHARED = 200
+"""each is an open file, and a new process can be given 256 of them"""
+_Cached = type(lru_cache(print))
+
+
+@dataclass(frozen=True)
+class Shipment:
+    """A value as multiprocessing can send it, to any number of processes. They share its large tensors."""
+
+    pickled: bytes
+    memory: tuple[UntypedStorage | bytes, ...]
+    """of its tensors"""
+
+    @classmethod
+    def of(cls, value: Any, *, known: Collection[str] = ()) -> "Shipment":
+        """Raises UserError, which names the object, if a part of the value cannot be sent.
+
+        ``known``: functions and classes of the program that the receivers have, too. If they cannot be sent with all
+        that they use, such as an open file, their names are enough.
+        """
+        try:
+            return _Packer().pack(value)
+        except Exception:
+            check_sendable(value, known)
+            return _Packer(known).pack(value)
+
+    def open(self) -> Any:
+        """A copy of the value."""
+        return _Opener(self).load()
+
+
+class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles code that cannot be imported as a whole, and keeps the memory of tensors apart.
+
+    ``known``: functions and classes of the program of which it sends only the names.
+    """
+
+    def __init__(self, known: Collection[str] = ()) -> None:
+        self.file = BytesIO()
+        super().__init__(self.file, pickle.HIGHEST_PROTOCOL)
+        self.known = known
+        self.storages: dict[int, tuple[int, UntypedStorage]] = {}
+
+    def pack(self, value: Any) -> Shipment:
+        self.dump(value)
+        storages = [storage.cpu() for _, storage in self.storages.values()]  # type: ignore[no-untyped-call]
+        largest = sorted(storages, key=UntypedStorage.nbytes, reverse=True)[:MOST_SHARED]
+        shared = {id(storage) for storage in largest if storage.nbytes() >= LARGE}
+        return Shipment(self.file.getvalue(), tuple(one if id(one) in shared else _bytes(one) for one in storages))
+
+    def persistent_id(self, value: Any) -> tuple[int, torch.dtype | None, str] | None:
+        if not isinstance(value, TypedStorage | UntypedStorage):
+            return None
+        storage, dtype = (value._untyped_storage, value.dtype) if isinstance(value, TypedStorage) else (value, None)
+        place, _ = self.storages.setdefault(storage._cdata, (len(self.storages), storage))
+        return place, dtype, str(storage.device)
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, cached_property):  # it has a lock in Python 3.11
+            return cached_property, (value.func,), {"attrname": value.attrname}
+        if isinstance(value, type | FunctionType | _Cached):
+            named: Any = value
+            local = "<" in named.__qualname__
+            if named.__module__ == "__main__" and named.__qualname__.partition(".")[0] in self.known and not local:
+                return NotImplemented
+            if isinstance(value, _Cached) and (named.__module__ == "__main__" or local):
+                return _cached, (named.__wrapped__, named.cache_parameters())
+        return super().reducer_override(value)
+
+
+def _bytes(storage: UntypedStorage) -> bytes:
+    return torch.empty(0, dtype=torch.uint8).set_(storage).numpy().tobytes()
+
+
+def _cached(function: FunctionType, options: dict[str, Any]) -> Any:
+    return lru_cache(**options)(function)
+
+
+class _Opener(pickle.Unpickler):
+    def __init__(self, shipment: Shipment) -> None:
+        super().__init__(BytesIO(shipment.pickled))
+        self.memory = shipment.memory
+        self.storages: dict[int, UntypedStorage] = {}
+
+    def persistent_load(self, key: tuple[int, torch.dtype | None, str]) -> Any:
+        place, dtype, device = key
+        if place not in self.storages:
+            if isinstance(memory := self.memory[place], bytes):
+                memory = UntypedStorage.from_buffer(memory, dtype=torch.uint8)
+            self.storages[place] = memory if device == "cpu" else memory.to(device=torch.device(device))
+        storage = self.storages[place]
+        return TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True) if dtype else storage  # type: ignore[no-untyped-call]
+
+
+# ---- what cannot be sent
+
+
+class _Watcher(_Packer):
+    """Remembers all that it has begun to pickle."""
+
+    def __init__(self, known: Collection[str]) -> None:
+        super().__init__(known)
+        self.seen: list[Any] = []
+
+    def persistent_id(self, value: Any) -> Any:
+        self.seen.append(value)
+        return super().persistent_id(value)
+
+
+def check_sendable(value: Any, known: Collection[str] = ()) -> None:
+    """Raise UserError, which names the object and where it is, if a part of a value cannot be sent."""
+    watcher = _Watcher(known)
+    try:
+        watcher.dump(value)
+    except Exception as error:
+        reason = str(error).strip().partition("\n")[0]
+        raise UserError(
+            f"{_name_of_last(watcher.seen)} cannot be sent to other processes ({reason}): create it where it is used, "
+            "or use a simulated cluster on this machine"
+        ) from None
+
+
+def _name_of_last(seen: Sequence[Any]) -> str:
+    """``Net.lock, a lock,``: the last of the objects, by its name in an earlier one."""
+    kind, parts = type(seen[-1]).__name__, {id(seen[-1])}
+    for holder in reversed(seen):
+        for name, part in _named_parts(holder):
+            if id(part) in parts:
+                return f"{name}, an object of type {kind},"
+        if isinstance(holder, dict | list | tuple | set):
+            inside = holder.values() if isinstance(holder, dict) else holder
+            parts |= set() if parts.isdisjoint(map(id, inside)) else {id(holder)}
+    return f"an object of type {kind}"
+
+
+def _named_parts(holder: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(holder, FunctionType):
+        code = holder.__code__
+        where = f"of {holder.__name__} ({code.co_filename}, line {code.co_firstlineno})"
+        for name, cell in zip(code.co_freevars, holder.__closure__ or (), strict=True):
+            with suppress(ValueError):  # it has no value yet
+                yield f"the variable {name} {where}", cell.cell_contents
+        for name in holder.__globals__.keys() & code.co_names:
+            yield f"the variable {name} {where}", holder.__globals__[name]
+    elif not isinstance(holder, MethodType) and hasattr(holder, "__dict__"):
+        owner = holder.__name__ if isinstance(holder, type) else type(holder).__name__
+        yield from ((f"{owner}.{name}", part) for name, part in list(vars(holder).items()))

@@ -1,0 +1,75 @@
+import pickle
+import threading
+from functools import cache, cached_property
+from multiprocessing.reduction import ForkingPickler
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from manyhands.clusters.shipment import MOST_SHARED, Shipment
+from manyhands.errors import UserError
+
+
+def sent(value: Any) -> Any:
+    return pickle.loads(ForkingPickler.dumps(Shipment.of(value))).open()
+
+
+def test_large_tensors_are_shared_and_small_ones_copied() -> None:
+    large, small = torch.zeros(1000, 100), torch.zeros(3)
+    rows, closure, copy = sent((list(large), lambda: large, small))
+    large += 1
+    small += 1
+    assert (float(rows[999][0]), float(closure()[0, 0]), float(copy[0])) == (1, 1, 0)
+    assert len(Shipment.of(list(large)).memory) == 1
+
+
+def test_there_are_not_more_shared_tensors_than_a_process_can_be_given() -> None:
+    tensors = [torch.zeros(2**14 + size) for size in range(300)]
+    shared = [not isinstance(memory, bytes) for memory in Shipment.of(tensors).memory]
+    assert shared == [False] * (300 - MOST_SHARED) + [True] * MOST_SHARED
+
+
+def test_tensors_of_all_kinds_arrive_as_they_are() -> None:
+    base = torch.arange(12.0).view(3, 4)
+    tensors = [base, base.T[1:], base.bfloat16(), base > 3, torch.empty(0, 2), base.to_sparse(), torch.tensor(7)]
+    found = sent(tensors)
+    torch.testing.assert_close(found, tensors, rtol=0, atol=0)
+    found[0].zero_()
+    assert not found[1].any(), "a view stays a view"
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2, device="meta"))
+    model[0].bias = model[1].bias
+    copy = sent(model)
+    assert copy[0].bias is copy[1].bias
+    assert [(p.requires_grad, p.device) for p in copy.parameters()] == [
+        (p.requires_grad, p.device) for p in model.parameters()
+    ]
+
+
+def test_local_classes_and_cached_functions() -> None:
+    @cache
+    def factorial(number: int) -> int:
+        return number * factorial(number - 1) if number else 1
+
+    class Local:
+        @cached_property
+        def value(self) -> int:
+            return factorial(4)
+
+    assert sent(Local()).value == 24
+
+
+def test_what_cannot_be_sent_is_named() -> None:
+    lock, model = threading.Lock(), nn.Linear(2, 2)
+    model.extras = {"locks": [lock]}  # type: ignore[assignment]
+    for value, name in (
+        (model, "Linear.extras, an object of type lock,"),
+        (lambda: lock, r"the variable lock of <lambda> \(.*test_shipment.py, line \d+\), an object of type lock,"),
+        (SimpleNamespace(items=(one for one in "ab")), "SimpleNamespace.items, an object of type generator,"),
+        ([lock], "an object of type lock"),
+    ):
+        with pytest.raises(UserError, match=f"^{name} cannot be sent to other processes") as refusal:
+            Shipment.of(value)
+        assert "\n" not in str(refusal.value)
