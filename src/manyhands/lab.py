@@ -1,7 +1,7 @@
 """Train a specification, and resume, replay, predict or evaluate a run."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -13,7 +13,7 @@ from torch.nn import Module
 
 from manyhands.clusters import checks
 from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.clusters.evaluator import AT_ONCE
+from manyhands.clusters.evaluator import part_size
 from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.hardware import choose_hardware
 from manyhands.clusters.members import as_happened
@@ -21,19 +21,25 @@ from manyhands.clusters.run import as_chosen, carry_out, check_same, check_sourc
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
 from manyhands.machine_memory import check_memory
-from manyhands.nodes.faults import Crash
+from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.nodes.layout import Layout
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
 from manyhands.runs.recorder import Observer
 from manyhands.runs.specification import QUICKLY_TESTED, Specification, read_specification
+from manyhands.strategies.base import DividedModel
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.models.shapes import without_weights
+from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.registry import load_task
+from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
+from manyhands.training.adoption import adopt, made_once
 from manyhands.training.device import repeatable
 from manyhands.training.evaluation import Evaluation
+from manyhands.training.optimizer import FromTask
 from manyhands.training.precision import Precision
+from manyhands.training.trial import examine
 
 if TYPE_CHECKING:
     from manyhands.clusters.processes.pool import ProcessPool
@@ -175,11 +181,11 @@ def evaluate(
     except (RuntimeError, KeyError):
         name = experiment.task.name
         raise UserError(f"{run.path / 'model.safetensors'} does not fit {name}: it has different tensors") from None
-    parts, evaluations = experiment.placed_task.test.parts(AT_ONCE), []
+    parts, evaluations = experiment.placed_task.test.parts(size := part_size(experiment.task)), []
     with repeatable(experiment.device):
         for number, part in enumerate(parts):
             progress(number / len(parts))
-            evaluations.append(learner.evaluate(weights, part))
+            evaluations.append(learner.evaluate(weights, part, first=number * size))
     return Evaluation.merge(evaluations)
 
 
@@ -205,22 +211,9 @@ def _prepare(
     trains: bool = True,
 ) -> AnyExperiment:
     task = task or load_task(specification.task, data_dir, augment=specification.augment)
-    if task.acting and specification.strategy.algorithm:
-        task = learning_by(task, specification.strategy.algorithm)
-    optimizer = specification.optimizer or task.optimizer
-    specification = replace(specification, task=task.name, optimizer=optimizer).resolved()
-    if (samples := specification.samples) and not task.acting:
-        if samples > len(task.train):
-            raise UserError(f"--samples {samples} is more than the {len(task.train)} training samples of {task.name}")
-        task = task.first(samples)
-    if samples := specification.test_samples:
-        if samples > len(task.test):
-            raise UserError(f"--test-samples {samples} is more than the {len(task.test)} test samples of {task.name}")
-        task = task.first_tests(samples)
-    if specification.pretrained:
-        task = _pretrained(task, RunFolder(Path(specification.pretrained)))
-    if specification.lora:
-        task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
+    task = _with_model(_with_data(task, specification), specification)
+    specification = _for_task(specification, task)
+    task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
         specification = replace(specification, evaluate_untrained=True)  # so there is a checkpoint from the start
     undecided = Precision(name="fp32", why="not yet chosen")
@@ -238,6 +231,64 @@ def _prepare(
         specification.cluster.computing_factors(specification.size, specification.seed)
         specification.cluster.link_factors(specification.size, specification.seed)
     return experiment
+
+
+def _with_data(task: Task, specification: Specification) -> Task:
+    """The task with the samples that the run uses."""
+    if task.acting:
+        if specification.validation:
+            raise UserError(f"--validation splits a dataset, but the workers of {task.name} make their own data")
+        task = learning_by(task, specification.strategy.algorithm) if specification.strategy.algorithm else task
+    task = task.without_streams(specification.samples, specification.test_samples)
+    if (samples := specification.samples) and not task.acting:
+        if samples > len(task.train):
+            raise UserError(f"--samples {samples} is more than the {len(task.train)} training samples of {task.name}")
+        task = task.first(samples)
+    if samples := specification.test_samples:
+        if samples > len(task.test):
+            raise UserError(f"--test-samples {samples} is more than the {len(task.test)} test samples of {task.name}")
+        task = task.first_tests(samples)
+    if specification.validation and task.validation is not None:
+        raise UserError(f"{task.name} has validation data already: remove --validation")
+    return task.with_validation(specification.validation) if specification.validation else task
+
+
+def _with_model(task: Task, specification: Specification) -> Task:
+    """The task with the model that the run trains, after its trial."""
+    adopted, loads = adopt(task)
+    task = adopted
+    if specification.pretrained:
+        task = _pretrained(task, RunFolder(Path(specification.pretrained)))
+    if specification.lora:
+        task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
+    return examine(made_once(task, specification.seed) if loads else task, saved_as=adopted)
+
+
+def _for_task(specification: Specification, task: Task) -> Specification:
+    """The specification with the defaults that the task has."""
+    optimizer = specification.optimizer or (FromTask() if callable(task.optimizer) else task.optimizer)
+    lr = specification.lr or (task.traits.lr if task.traits and isinstance(optimizer, FromTask) else None)
+    partition, strategy = specification.partition, specification.strategy
+    if task.clients and isinstance(partition, Iid) and specification.size > 1 and not strategy.pools_data:
+        partition = Groups()
+        if (
+            specification.size > (clients := len(task.clients))
+            and not isinstance(strategy, DividedModel)
+            and not specification.mesh
+        ):
+            raise UserError(f"{task.name} has {clients} clients, not {specification.size}: use --workers {clients}")
+    return replace(specification, task=task.name, optimizer=optimizer, lr=lr, partition=partition).resolved()
+
+
+def _notes(specification: Specification, task: Task) -> Iterator[str]:
+    """What else the run does differently from the user's own loop."""
+    if task.loader and (replaced := task.loader.replaced(specification.batch_size)):
+        yield replaced
+    if task.scheduler and not isinstance(specification.optimizer, FromTask):
+        yield f"the run uses --optimizer {specification.optimizer} instead of the task's optimizer and scheduler"
+    flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
+    if isinstance(task.train, Items) and (specification.partition.skews or flips):
+        yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"
 
 
 def _pretrained(task: Task, run: RunFolder) -> Task:

@@ -21,6 +21,11 @@ class Measure:
         """Its name in the history of a run, e.g. ``test_accuracy``."""
         return f"test_{self.name.replace(' ', '_')}"
 
+    @property
+    def validation_key(self) -> str:
+        """The same for validation data, e.g. ``validation_accuracy``."""
+        return f"validation_{self.key.removeprefix('test_')}"
+
     def is_reached(self, value: float, target: float) -> bool:
         """Whether the value is as good as the target, or better."""
         return value >= target if self.higher_is_better else value <= target

@@ -174,9 +174,20 @@ def _at(path: Path, error: BaseException) -> UserError:
     return UserError(f"{where}: {kind}{str(error) or 'no reason given'}")
 
 
+def is_own_fault(error: BaseException) -> bool:
+    """Whether an error comes from your own code or a model's forward pass, and not from a defect of the package."""
+    frames = traceback.extract_tb(error.__traceback__)
+    files = [Path(frame.filename).resolve() for frame in frames if not frame.filename.startswith("<")]
+    in_model = any(
+        file.parts[-3:] in (("nn", "modules", "module.py"), ("torch", "nn", "functional.py")) for file in files
+    )
+    return in_model or len(files) < len(frames) or not all(map(is_installed, files))
+
+
 def in_one_line(error: BaseException) -> str:
     """An error in one line: what went wrong, and where in your own code, if it was there."""
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<")]
+    generated = "<frozen", "<string", "<eval"
+    frames = [one for one in traceback.extract_tb(error.__traceback__) if not one.filename.startswith(generated)]
     own = [frame for frame in frames if not is_installed(Path(frame.filename).resolve())]
     message = str(error).strip().partition("\n")[0]
     where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""

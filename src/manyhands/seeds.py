@@ -1,10 +1,18 @@
 """Independent random streams, one for each (seed, node, purpose)."""
 
 import hashlib
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
+
+if TYPE_CHECKING:
+    import torch
 
 
 def entropy(*keys: int | str) -> int:
@@ -18,6 +26,11 @@ def stream(*keys: int | str) -> np.random.Generator:
     return np.random.Generator(np.random.Philox(_Key(entropy(*keys))))  # type: ignore[arg-type]
 
 
+def of_weights(seed: int) -> int:
+    """The seed of the global generators while the model of a run is made."""
+    return entropy(seed, "weights") % 2**63
+
+
 class _Key(ISeedSequence):
     """Passes the key to Philox. ``Philox(key=…)`` takes twice as long, because it also reads a seed from the system."""
 
@@ -27,3 +40,32 @@ class _Key(ISeedSequence):
     def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:
         """The key as two words of 64 bits."""
         return np.array([self._key & (2**64 - 1), self._key >> 64], dtype=np.uint64)
+
+
+GLOBAL = threading.RLock()
+"""to be held while the global generators of torch, NumPy and Python are in use"""
+
+
+@contextmanager
+def seeded(seed: int, device: "torch.device | None" = None) -> Iterator[None]:
+    """Seed the global generators of torch, NumPy and Python, and keep other threads from using them.
+
+    Afterwards, those of the processor go on where they were. ``seed`` is below 2⁶³.
+    """
+    import torch
+
+    with GLOBAL:
+        before = torch.default_generator.get_state(), np.random.get_state(legacy=False), random.getstate()
+        torch.default_generator.manual_seed(seed)  # torch.manual_seed takes as long as a small step
+        np.random.seed(seed % 2**32)
+        random.seed(seed)
+        if device and device.type == "cuda":
+            torch.cuda.manual_seed_all(seed)  # this GPU need not be the current one
+        elif device and device.type == "mps":
+            torch.mps.manual_seed(seed)
+        try:
+            yield
+        finally:
+            torch.default_generator.set_state(before[0])
+            np.random.set_state(before[1])
+            random.setstate(before[2])

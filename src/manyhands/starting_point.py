@@ -1,14 +1,15 @@
 """What a run starts with and what it draws at random, for those who repeat a run with a loop of their own."""
 
-from copy import deepcopy
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from torch import Tensor, nn
 
 from manyhands import lab
 from manyhands.nodes.node import Node
 from manyhands.runs.specification import Specification
+from manyhands.tasks.models.shapes import copy_of
 from manyhands.tasks.task import Task
 from manyhands.training.sampler import Batch, TurnSampler
 
@@ -27,7 +28,7 @@ class StartingPoint:
         self._experiment = lab.prepare(specification, task, data_dir)
         learner = self._experiment.make_learner()
         self._node = cache(self._experiment.make_nodes(learner))
-        self.model: nn.Module = deepcopy(learner.module)  # nodes that have a part of it take this from the learner's
+        self.model: nn.Module = copy_of(learner.module)  # nodes that have a part of it take this from the learner's
         """with the initial weights. Workers that make their own data act with the weights that it has at that time"""
         self.workers = len(self._experiment.workers)
         self.samples = [len(part) for part in self._experiment.parts]
@@ -36,8 +37,8 @@ class StartingPoint:
         self.algorithm = acting.algorithm if acting else None
         """how workers learn that make their own data"""
 
-    def batch(self, worker: int, drawn: int | None = None, acted: int | None = None) -> tuple[Tensor, ...]:
-        """A worker's next batch: the inputs [b, …] as the model takes them, and last the targets [b, …].
+    def batch(self, worker: int, drawn: int | None = None, acted: int | None = None) -> Any:
+        """A worker's next batch as the step takes it: often the inputs [b, …], and last the targets [b, …].
 
         ``drawn``: how many batches all workers have drawn before, if they share the steps of an epoch. ``acted``: for
         how many samples the worker last acted in each of its environments, if others stopped it early.
@@ -46,11 +47,11 @@ class StartingPoint:
         if acted is not None and isinstance(node.sampler, TurnSampler):
             node.sampler.taken = acted
             node.sampler.actor.act(self._copy(), node.sampler.drawn, range(acted))
-        return self._load(node.next_batch(None if drawn is None else drawn // self.workers))
+        return self._load(node.next_batch(None if drawn is None else drawn // self.workers), worker)
 
-    def one_pass(self, worker: int) -> list[tuple[Tensor, ...]]:
+    def one_pass(self, worker: int) -> list[Any]:
         """The batches of a client's next pass over its own samples."""
-        return [self._load(batch) for batch in self._node(worker).local_batches(epochs=1)]
+        return [self._load(batch, worker) for batch in self._node(worker).local_batches(epochs=1)]
 
     def lr(self, number: float) -> float:
         """The learning rate of a step, counted from 0; in strategies with rounds, that of a round."""
@@ -67,12 +68,12 @@ class StartingPoint:
         """A random choice of ``size`` places in proportion to their shares, as `Node.draw` makes it."""
         return self._node(0).draw(size, shares, *purpose)
 
-    def _load(self, batch: Batch) -> tuple[Tensor, ...]:
+    def _load(self, batch: Batch, worker: int) -> Any:
         if batch.actor:
             return batch.actor.data(self._copy(), batch)
         task = self._experiment.placed_task
-        return task.unpack(task.train.each(lambda tensor: tensor[batch.indices]))
+        return task.unpack(task.train.read(batch.indices, batch.seed(self.specification.seed, worker, "data")))
 
     def _copy(self) -> nn.Module:
         """The model as it is now, in the precision in which workers act."""
-        return deepcopy(self.model).float()
+        return copy_of(self.model).float()

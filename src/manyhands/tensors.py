@@ -1,5 +1,6 @@
 """Small helpers for tensors: which of a model's make up its weights, how vectors are cut, and what GPUs need."""
 
+from math import prod
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -37,9 +38,52 @@ def trainable(module: "nn.Module") -> "list[nn.Parameter]":
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
 
 
+MARKS = "_manyhands_statistics"
+"""attribute of a layer: for each of its own tensors whose name is in it, whether the model changes it itself"""
+
+
+def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor]]":
+    """The tensors that a model changes itself, such as batch statistics, each with its layer and its name in it.
+
+    The trial before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
+    """
+    seen = set()
+    for layer in module.modules():
+        marks = vars(layer).get(MARKS, {})
+        frozen = {name: one for name, one in layer._parameters.items() if marks.get(name)}
+        for name, tensor in (layer._buffers | frozen).items():
+            if tensor is not None and id(tensor) not in seen and marks.get(name, tensor.is_floating_point()):
+                seen.add(id(tensor))
+                yield layer, name, tensor
+
+
 def floating(module: "nn.Module") -> "list[Tensor]":
-    """The buffers that belong to the weights, in their order after the parameters."""
-    return [buffer for buffer in module.buffers() if buffer.is_floating_point()]
+    """The tensors of `statistics_of`: they belong to the weights, in this order, after the parameters."""
+    return [tensor for _, _, tensor in statistics_of(module)]
+
+
+def without_gradient(gradient: "Tensor", shapes: "Sequence[Sequence[int]]") -> list[bool]:
+    """For each tensor in a gradient [T], whether the loss did not depend on it.
+
+    Gradients start as -0.0, and adding 0.0 makes that 0.0. Means of workers keep the sign too, so nothing else has to
+    be sent to say that no worker has used a tensor.
+    """
+    import torch
+
+    parts = gradient.split_with_sizes([prod(shape) for shape in shapes])
+    starts = torch.cat([part[:1] if len(part) else part.new_ones(1) for part in parts])
+    suspects = ((starts == 0) & starts.signbit()).tolist()
+    return [
+        suspect and bool(((part == 0) & part.signbit()).all()) for suspect, part in zip(suspects, parts, strict=True)
+    ]
+
+
+def bytes_of(tensor: "Tensor") -> "Tensor":
+    """The content of a tensor of any type, uint8 [n]."""
+    import torch
+
+    dense = tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()
+    return dense.contiguous().flatten().view(torch.uint8) if dense.numel() else torch.empty(0, dtype=torch.uint8)
 
 
 def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, Tensor]]":

@@ -20,9 +20,9 @@ from manyhands.errors import UserError
 from manyhands.runs.specification import Specification
 from manyhands.strategies import Single
 from manyhands.tasks.task import Task
-from manyhands.training.cost import measure_cost
 from manyhands.training.device import repeatable, synchronize
 from manyhands.training.memory import keep_freed_memory
+from manyhands.training.specimen import cost_of
 from manyhands.units import format_seconds
 
 BATCH_SIZES = (8, 32, 128, 512, 2048)
@@ -157,8 +157,7 @@ def measure_peak(experiment: Experiment) -> tuple[int, float]:
 
 def _table(experiment: Experiment, timers: Sequence[_Timer], peak: float) -> ResultTable:
     samples, task = len(experiment.task.train), experiment.placed_task
-    *inputs, _ = task.unpack(task.train.first(1))
-    forward = measure_cost(task.model().to(experiment.device), *inputs).forward_flops
+    forward = cost_of(task, task.model().to(experiment.device)).forward_flops
     rows: list[Row] = []
     for timer in timers:
         step, batch = Spread.of(timer.seconds), timer.batch

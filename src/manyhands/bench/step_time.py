@@ -38,11 +38,11 @@ class Steps:
         self._device = experiment.device
 
     def take(self, steps: int = 1, parallel: DistributedDataParallel | None = None) -> None:
-        """Take some steps and wait until they are done. ``parallel`` wraps the module of the learner."""
+        """Take some steps and wait until they are done. ``parallel`` wraps ``stepping`` of the learner."""
         self.learner.bind(self._node.weights)
         self.learner.collect(self._gradient)
         for _ in range(steps):
-            self._gradient.zero_()
+            self.learner.clear(self._gradient)
             self.learner.backward(self._node.next_batch(), self._node.rank, parallel)
             self._node.step(self._gradient, SMALL)
         synchronize(self._device)
@@ -88,7 +88,7 @@ def time_overlap(place: Place, experiment: Experiment, repeats: int) -> dict[str
     steps.take()  # binds the parameters before they are wrapped
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", FutureWarning)
-        parallel = DistributedDataParallel(steps.learner.module, process_group=group, broadcast_buffers=False)
+        parallel = DistributedDataParallel(steps.learner.stepping, process_group=group, broadcast_buffers=False)
     parallel.register_comm_hook(None, hook.reduce)
 
     def compute() -> None:

@@ -2,6 +2,8 @@
 
 from math import prod
 
+from torch import Tensor
+
 from manyhands.clusters.cluster import Processes
 from manyhands.clusters.experiment import Experiment
 from manyhands.errors import UserError
@@ -13,15 +15,22 @@ from manyhands.strategies.ape_x import ApeX
 from manyhands.strategies.base import DividedModel, Strategy
 from manyhands.strategies.ditto import Ditto
 from manyhands.strategies.fedavg import FedAvg
+from manyhands.strategies.fednova import FedNova
 from manyhands.strategies.fedper import FedPer
 from manyhands.strategies.fedrep import FedRep
 from manyhands.strategies.moon import Moon
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.pipeline_timeline import check_schedule
+from manyhands.strategies.scaffold import Scaffold
+from manyhands.strategies.slow_momentum import SlowMomentum
+from manyhands.tasks.batches import leaves
 from manyhands.tasks.partition import Iid
+from manyhands.tensors import floating, statistics_of
 from manyhands.training.device import read_device
 from manyhands.training.loss import CrossEntropy
-from manyhands.training.trial import try_model
+from manyhands.training.optimizer import FromTask
+from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.training.trial import skeleton, try_model
 
 
 def check_task(experiment: Experiment) -> None:
@@ -68,10 +77,10 @@ def check_task(experiment: Experiment) -> None:
             f"partition '{spec.partition}' divides a dataset, but the workers of {task.name} make their own data: "
             "remove --partition"
         )
+    if spec.loss != CrossEntropy() and (task.loss is not None or (task.traits and task.traits.own_loss)):
+        raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
     if task.classes:
         return
-    if spec.loss != CrossEntropy():
-        raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
     if spec.partition.assigning.by_class:
         raise UserError(f"partition '{spec.partition}' divides classes, but {task.name} has none: use iid")
     if any(isinstance(fault, LabelFlip) for fault in spec.faults):
@@ -88,10 +97,13 @@ def _adds_mean(strategy: Strategy) -> bool:
 def check_strategy(experiment: Experiment) -> None:
     """A strategy, optimizer, partition or kernels that do not work with the model or the data."""
     spec, task = experiment.specification, experiment.task
-    spec.partition.check_inputs(task.train.inputs)
-    try_model(task, 2)
+    if spec.partition.skews:
+        spec.partition.check_inputs(task.train.first(1).in_memory.inputs)
     strategy, optimizer = spec.strategy, spec.chosen_optimizer
     strategy.check_model(Layout.of(experiment.meta_module()))
+    _check_own_optimizer(experiment)
+    _check_validation(experiment)
+    _check_messages(experiment)
     if strategy.sharded and not optimizer.elementwise:
         needs = "norms of whole layers" if optimizer.layerwise else "the norm of the whole gradient to clip it"
         raise UserError(
@@ -104,6 +116,61 @@ def check_strategy(experiment: Experiment) -> None:
     check_division(experiment)
     if spec.kernels == "native":
         experiment.choose_kernels()
+
+
+def _check_own_optimizer(experiment: Experiment) -> None:
+    """An optimizer of torch, if nodes do not step with whole parameters, or must know how far a step goes."""
+    spec, task = experiment.specification, experiment.task
+    if not isinstance(spec.chosen_optimizer, FromTask):
+        return
+    name, instead = spec.strategy.name, "use a built-in one, such as --optimizer sgd or adamw, with --schedule"
+    if not callable(task.optimizer):
+        raise UserError(f"--optimizer torch is the optimizer of the task, but {task.name} has none: {instead}")
+    if experiment.divided or spec.strategy.sharded:
+        raise UserError(f"the optimizer of {task.name} needs the whole model, but {name} divides it here: {instead}")
+    optimizer = experiment.optimizer
+    assert isinstance(optimizer, TorchOptimizer)
+    if isinstance(spec.strategy, Scaffold | FedNova | SlowMomentum) and (task.scheduler or not optimizer.has_one_rate):
+        raise UserError(
+            f"{name} divides steps by their learning rate, but the optimizer of {task.name} has several, from its "
+            f"groups or its scheduler: {instead}"
+        )
+    if experiment.follows and spec.strategy.asynchronous:
+        raise UserError(
+            f"ReduceLROnPlateau needs workers that wait for each evaluation, unlike those of {name}: {instead}"
+        )
+
+
+def _check_validation(experiment: Experiment) -> None:
+    """Options that need validation data."""
+    spec, task = experiment.specification, experiment.task
+    needs = {"--patience": spec.patience, "--keep best": spec.keep == "best", "ReduceLROnPlateau": experiment.follows}
+    if task.validation is None and (option := next((option for option, given in needs.items() if given), None)):
+        raise UserError(f"{option} needs validation data: add --validation 0.1, or give the task validation=")
+    if spec.keep == "best" and spec.strategy.personal(Layout.of(experiment.meta_module())) is not None:
+        raise UserError(
+            f"the clients of {spec.strategy.name} have weights of their own, so --keep best cannot keep them"
+        )
+
+
+def _check_messages(experiment: Experiment) -> None:
+    """Batches or statistics that the strategy could not send."""
+    spec, task = experiment.specification, experiment.task
+    if spec.strategy.pools_data and not task.acting:
+        parts = [leaf for _, leaf in leaves(task.example(2))]
+        if len(parts) > 6 or not all(isinstance(part, Tensor) and part.shape[:1] == (2,) for part in parts):
+            raise UserError(
+                f"{spec.strategy.name} cuts batches and sends them, so they must be at most 6 tensors with one row for "
+                "each sample: use all-reduce"
+            )
+    averages = spec.nodes > 1 and not spec.strategy.averages_gradients
+    if averages and task.traits and not task.traits.known and floating(experiment.meta_module()):
+        for _, name, tensor in statistics_of(skeleton(task.model)):
+            if not tensor.is_meta and not tensor.isfinite().all():
+                raise UserError(
+                    f"workers cannot average the changes of the buffer '{name}', because it starts with an infinite "
+                    "value: start with a large number instead"
+                )
 
 
 def check_division(experiment: Experiment) -> None:

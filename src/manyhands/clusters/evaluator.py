@@ -11,7 +11,6 @@ from threading import Lock
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from manyhands.clusters.experiment import Experiment
@@ -19,8 +18,9 @@ from manyhands.nodes.layout import Layout
 from manyhands.nodes.node import Node
 from manyhands.runs.recorder import Clients, RunProgress
 from manyhands.strategies import Strategy
+from manyhands.tasks.batches import is_flat
 from manyhands.tasks.images import are_images, picture
-from manyhands.tasks.task import Samples
+from manyhands.tasks.task import Metric, Task
 from manyhands.training.evaluation import ByClient, Evaluation, evaluation_mode
 from manyhands.training.learner import Learner
 
@@ -31,6 +31,11 @@ CONFUSED = 10
 """pairs of classes of which the report shows mistakes"""
 EXAMPLES = 3
 """mistakes to show of each pair"""
+
+
+def part_size(task: Task) -> int:
+    """Samples in a part of the test set. A metric such as the AUC needs them all."""
+    return len(task.test) if any(isinstance(one, Metric) and one.whole for one in task.metrics) else AT_ONCE
 
 
 class AtClient(NamedTuple):
@@ -97,35 +102,57 @@ class Evaluator:
         """
         if self.personal is not None:
             return []
-        parts = self.experiment.placed_task.test.parts(AT_ONCE)
+        task = self.experiment.placed_task
+        size = part_size(task)
+        parts = task.test.parts(size)
         owners: list[np.ndarray | None] = [None] * len(parts)
         if self.by_client:
-            owners = [*np.split(self._owners, range(AT_ONCE, len(self._owners), AT_ONCE))]
+            owners = [*np.split(self._owners, range(size, len(self._owners), size))]
         clients = self.experiment.specification.size if self.by_client else 0
         samples, self._tested = len(self.experiment.task.test), (0, len(self.experiment.task.test))
 
         def evaluate(learner: Learner, part: int) -> Evaluation:
-            found = learner.evaluate(weights, parts[part], owners[part], clients, first=part * AT_ONCE)
+            found = learner.evaluate(weights, parts[part], owners[part], clients, first=part * size)
+            if task.validation is not None and not part:
+                found = replace(found, validation=learner.evaluate(weights, task.validation))
             with self._counting:
                 self._tested = min(samples, self._tested[0] + sharing * len(parts[part])), samples
             return found
 
         return [partial(evaluate, part=part) for part in range(place, len(parts), sharing)]
 
+    def kept(
+        self, learner: Learner, best: Tensor | None, last: Tensor, evaluation: Evaluation
+    ) -> tuple[Tensor, Evaluation]:
+        """The weights that the run saves, and their evaluation: the ``best`` ones if there are any, or the last."""
+        if best is None or best.equal(last.cpu()):
+            return last, evaluation
+        best = best.to(last.device)
+        return best, Evaluation.merge([job(learner) for job in self.on_test_set(best)])
+
     def confused(self, evaluation: Evaluation) -> list[dict[str, Any]]:
         """The most frequent mistakes: ``{"true", "predicted", "count", "images"}``, with the classes as numbers.
 
         The images are the first test samples with this mistake, as PNG in base64. Empty if the inputs are not images.
         """
-        inputs = self.experiment.placed_task.test.inputs
-        if evaluation.mistakes is None or not are_images(inputs):
+        test = self.experiment.placed_task.test
+
+        def image(place: int) -> Tensor | None:
+            batch = test.read(np.array([place]), 0)
+            return batch[0][0] if is_flat(batch) and are_images(batch[0]) else None
+
+        if evaluation.mistakes is None or image(0) is None:
             return []
         return [
             {
                 "true": true,
                 "predicted": predicted,
                 "count": count,
-                "images": [picture(inputs[place]) for place in evaluation.examples(true, predicted, EXAMPLES)],
+                "images": [
+                    picture(one)
+                    for one in map(image, evaluation.examples(true, predicted, EXAMPLES))
+                    if one is not None
+                ],
             }
             for true, predicted, count in evaluation.most_confused(CONFUSED)
         ]
@@ -149,12 +176,15 @@ class Evaluator:
         train_loss = node.account.loss_sum / node.account.loss_samples if node.account.loss_samples else None
         own = given = None
         if self.tests_at(node):
-            samples = self._samples_of(node.rank)
+            task = self.experiment.placed_task
+            samples = task.test.select(self.experiment.test_parts[node.rank])
             if self._has_own(node):
-                own = learner.evaluate(node.weights, samples)
+                own = learner.evaluate(node.weights, samples, measured=False)
             if self.personal is not None:
                 assert weights is not None
-                given = learner.evaluate(self._given(node, weights, self.personal), samples)
+                given = learner.evaluate(mixed := self._given(node, weights, self.personal), samples)
+                if task.validation is not None and len(places := self.experiment.validation_parts[node.rank]):
+                    given = replace(given, validation=learner.evaluate(mixed, task.validation.select(places)))
         return AtClient(train_loss, own, given)
 
     def tests_at(self, node: Node) -> bool:
@@ -172,24 +202,19 @@ class Evaluator:
         mixed[mask] = node.initial_weights[mask] if kept is None else kept
         return mixed
 
-    def _samples_of(self, rank: int) -> Samples:
-        """A client's test samples."""
-        places = torch.from_numpy(self.experiment.test_parts[rank]).to(self.experiment.device)
-        return self.experiment.placed_task.test.each(lambda tensor: tensor[places])
-
     def sum_up(
         self, on_test_set: Sequence[Evaluation], at_clients: Mapping[int, AtClient]
     ) -> tuple[Evaluation, Clients | None]:
         """The run's evaluation and that of its clients, from the parts of the test set and the clients by rank."""
         metrics = self.experiment.task.metrics  # parts from other processes come without them
         if not self.by_client:
-            return replace(Evaluation.merge(on_test_set), metrics=metrics), None
+            return Evaluation.merge(on_test_set).measuring(metrics), None
         if self.personal is None:
-            evaluation = replace(Evaluation.merge(on_test_set), metrics=metrics)
+            evaluation = Evaluation.merge(on_test_set).measuring(metrics)
             given = evaluation.by_client
         else:
             found = {rank: client.given for rank, client in sorted(at_clients.items()) if client.given}
-            evaluation = replace(Evaluation.merge(list(found.values())), metrics=metrics)
+            evaluation = Evaluation.merge(list(found.values())).measuring(metrics)
             given = ByClient.gather(found, self.experiment.specification.size)
         assert given is not None
         trained = {rank: client.train_loss for rank, client in at_clients.items() if client.train_loss is not None}
@@ -199,6 +224,6 @@ class Evaluator:
             right=given.right,
             samples=given.samples,
             trained=trained,
-            own={rank: (client.loss_sum or 0.0, client.right) for rank, client in own.items()},
-            has_classes=bool(self.experiment.task.classes),
+            own={rank: (client.loss_of_samples, client.right) for rank, client in own.items()},
+            has_classes=bool(evaluation.classes),
         )

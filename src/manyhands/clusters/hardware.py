@@ -1,11 +1,13 @@
 """Chooses the device, the precision and the kernels of a run; ``auto`` finds out which are faster."""
 
+from functools import partial
+
 import torch
-from torch import Tensor
 
 from manyhands.clusters.experiment import Experiment
 from manyhands.training.device import faster_device, read_device, repeatable
 from manyhands.training.precision import Precision, choose, time_step
+from manyhands.training.specimen import Specimen
 
 _FASTER: dict[tuple[object, ...], tuple[torch.device, str]] = {}
 """what ``--device auto`` has measured, so that runs of a comparison do not measure it again"""
@@ -20,11 +22,12 @@ def choose_hardware(experiment: Experiment, *, at_once: int = 1, nodes: int = 1)
     Raises UserError if this machine does not have the device.
     """
     task, specification = experiment.task, experiment.specification
-    batch = _first_batch(experiment)
+    specimen = _specimen(experiment)
+    batch = specimen.batch
 
     def precision(device: torch.device) -> Precision:
         with repeatable(device):  # as in the run
-            return choose(specification.precision, task.model, batch, experiment.loss, device)
+            return choose(specification.precision, partial(specimen.build, task), batch, specimen.loss, device)
 
     if specification.device != "auto":
         experiment.device, experiment.device_why = read_device(specification.device), "asked for"
@@ -41,11 +44,12 @@ def choose_hardware(experiment: Experiment, *, at_once: int = 1, nodes: int = 1)
 
 def step_seconds(experiment: Experiment, precision: Precision, device: torch.device) -> float:
     """Seconds of a training step on a device. The first call in a process also loads what a GPU needs for it."""
+    specimen = _specimen(experiment)
     with repeatable(device):
-        return time_step(precision, experiment.task.model, _first_batch(experiment), experiment.loss, device)
+        return time_step(precision, partial(specimen.build, experiment.task), specimen.batch, specimen.loss, device)
 
 
-def _first_batch(experiment: Experiment) -> tuple[Tensor, ...]:
-    """The first training samples, prepared for the model."""
+def _specimen(experiment: Experiment) -> Specimen:
+    """With the first training samples."""
     task = experiment.task
-    return task.unpack(task.train.first(experiment.specification.batch_size))
+    return Specimen.of(task, min(experiment.specification.batch_size, len(task.train)), experiment.loss)

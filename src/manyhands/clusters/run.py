@@ -30,6 +30,7 @@ from manyhands.runs.source import new_behaviour, own_changes, source_of
 from manyhands.runs.specification import Specification, own_code, with_defaults
 from manyhands.stability import warnings
 from manyhands.training.device import repeatable
+from manyhands.training.rehearsal import unmark
 
 if TYPE_CHECKING:
     from manyhands.clusters.processes.pool import ProcessPool
@@ -57,6 +58,7 @@ def carry_out(
 
     folder = RunFolder(path or new_run_path(Path("runs"), specification.strategy.name))
     with folder.locked():
+        experiment = _as_begun(folder, experiment)
         stage = _stage(folder, experiment)
         if stage != "new":
             _warn_of_revisions(folder, experiment, stage)
@@ -75,6 +77,8 @@ def carry_out(
         if not resume:
             files = {"run.json": _description(experiment, folder.path), "partition.json": partition_json(experiment)}
             folder.fill(files)  # and nothing else: a command may have been killed before the first checkpoint
+            if observer is None:  # which would show them
+                terminal.warn(experiment.task.notes)
         with _outcome(folder, resume, observer):
             if place:
                 launch.join(experiment, place, observer, folder, stage)
@@ -104,6 +108,17 @@ def _simulate(
         recorder.go_on_from(checkpoint)
     with repeatable(experiment.device):
         Simulation(experiment, recorder, orders).run(checkpoint)
+
+
+def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
+    """The experiment with the vector of weights that the run has: in version 0.1.0, it included constant buffers."""
+    if not folder.is_begun():
+        return experiment
+    buffers = folder.read_run().get("model", {}).get("buffers")
+    if buffers in (None, Layout.of(experiment.meta_module()).buffers):
+        return experiment
+    earlier = replace(experiment, task=experiment.task.with_model(unmark))
+    return earlier if Layout.of(earlier.meta_module()).buffers == buffers else experiment
 
 
 def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
@@ -174,7 +189,7 @@ def _description(experiment: Experiment, path: Path) -> dict[str, Any]:
         "nodes": workers + servers,
         "method": specification.strategy.method(),
         "facts": specification.strategy.facts(specification.size, specification.total) | tested | arranged | learning,
-        "warnings": warned,
+        "warnings": [*experiment.task.notes, *warned],
     }
     if all(name.endswith(".py") for name in source["files"]) and not specification.task.startswith("custom/"):
         record["command"] = command_for(record, "--from", path / "run.json")  # nothing was typed into a notebook

@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import accumulate, pairwise
+from math import prod
 from typing import NamedTuple, Self
 
 import torch
@@ -75,7 +77,7 @@ class Layout:
             norms=_places(_tensors([layer for layer in layers if isinstance(layer, NORMS)]), places),
             linears=tuple(_places(_tensors([layer]), places) for layer in layers if isinstance(layer, nn.Linear)),
             variances=_places([t for name, t in module.named_buffers() if name.endswith("running_var")], places),
-            frozen=sum(parameter.numel() for parameter in module.parameters() if not parameter.requires_grad),
+            frozen=sum(parameter.numel() for parameter in module.parameters() if id(parameter) not in places),
             corrected=tuple(
                 Corrected.of(layer.weight, adapter, places)
                 for layer in layers
@@ -92,6 +94,14 @@ class Layout:
     def shard(self, place: int, shards: int) -> slice:
         """One of ``shards`` parts of the T parameters, of nearly the same size, as in tensor_split."""
         return shard(self.parameters, place, shards)
+
+    def pieces(self, part: slice) -> tuple[tuple[int, ...], ...]:
+        """The shapes of the tensors in a part of the parameters. Unless that is all of them, they are flat."""
+        start, stop, _ = part.indices(self.parameters)
+        if stop - start == self.parameters:
+            return self.shapes
+        ends = [min(stop, max(start, end)) for end in accumulate(map(prod, self.shapes), initial=0)]
+        return tuple((end - begin,) for begin, end in pairwise(ends) if end > begin)
 
     def layers(self, size: int) -> tuple[tuple[int, ...], ...]:
         """The shapes of the tensors in a vector of this many numbers: parameters, all weights, or just a part."""

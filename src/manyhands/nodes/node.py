@@ -7,6 +7,9 @@ Shapes: a model has T trainable parameters and P numbers in all, with batch stat
 """
 
 from collections.abc import AsyncIterator, Sequence
+from copy import copy
+from dataclasses import replace
+from itertools import pairwise
 
 import numpy as np
 from torch import Tensor
@@ -17,7 +20,7 @@ from manyhands.nodes.layout import Ranges
 from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.talking import TalkingNode
 from manyhands.training.loss import Contrast, Objective
-from manyhands.training.sampler import Batch, TurnSampler
+from manyhands.training.sampler import Batch, Sampler, TurnSampler
 from manyhands.updates.compression import Uncompressed
 
 
@@ -128,11 +131,15 @@ class Node(TalkingNode):
         ``step``: counts from the start of the run; by default, the number of batches that this worker has drawn.
         """
         assert self.sampler is not None, "servers hold no samples"
-        number = self.sampler.drawn
+        batch = self._draw(self.sampler, step)
+        return replace(batch, upcoming=self._draw(copy(self.sampler), batch.step + 1)) if self.reads_ahead else batch
+
+    def _draw(self, sampler: Sampler, step: int | None) -> Batch:
+        number = sampler.drawn
         step = number if step is None else step
         ends_epoch = (step + 1) % self.plan.steps_per_epoch == 0
-        indices = self.sampler.next_batch(self.plan.last_batch if ends_epoch else None)
-        return Batch(indices, number, step, ends_epoch, actor=self.sampler.actor)
+        indices = sampler.next_batch(self.plan.last_batch if ends_epoch else None)
+        return Batch(indices, number, step, ends_epoch, actor=sampler.actor)
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
         """The batches of ``epochs`` whole passes over this worker's samples, or ``steps`` batches of the stream."""
@@ -144,6 +151,8 @@ class Node(TalkingNode):
             number = self.sampler.drawn
             passed = enumerate(self.sampler.one_pass(), number)
             batches += [Batch(indices, each, actor=self.sampler.actor) for each, indices in passed]
+        if self.reads_ahead:
+            batches[:-1] = [replace(batch, upcoming=upcoming) for batch, upcoming in pairwise(batches)]
         return batches
 
     def whole_batch(self) -> Batch:
@@ -222,7 +231,10 @@ class Node(TalkingNode):
         """
         await self._act_for(*batches)
         if "optimizer" not in self.account.ledger.memory:
-            self.note_memory(self.optimizer.init(self.parameters))
+            self.note_memory(self.optimizer.state_like(self.parameters))
+        if self.optimizer.position(self._epoch, 0) is not None:  # as if this client had taken part in every round
+            steps = enumerate(batches, self._epoch * len(batches))
+            batches = [replace(batch, position=self.optimizer.position(self._epoch, step)) for step, batch in steps]
         before = self.weights.clone() if self.keeps_weights and self.job != NOTHING else None
         objective = Objective(pull, anchor, offset, fixed)
         done = await self._train(batches, objective, Contrast(*contrast) if contrast else None)
@@ -236,6 +248,11 @@ class Node(TalkingNode):
         """Take the steps, which change the node's weights. False if ``job`` was halted before the last."""
         raise NotImplementedError
 
+    @property
+    def _epoch(self) -> int:
+        """The number of the current epoch or round, which workers know from the messages of their server."""
+        return int(self.progress * self.plan.total + 1e-9)
+
     def reach(self, steps: int, pull: float = 0.0) -> float:
         """How far local steps go if every gradient is 1, in learning rates; with plain SGD, the number of steps."""
         return self.optimizer.reach(steps, self.lr * pull)
@@ -245,9 +262,14 @@ class Node(TalkingNode):
         parameters = self.parameters
         if not self.optimizer_state:
             self.optimizer_state = self.optimizer.init(parameters)
-            self.note_memory(self.optimizer_state)
+            self.note_memory(self.optimizer.state_like(parameters))
         mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
-        self.optimizer.step(parameters, gradient, self.optimizer_state, self.lr * scale, mask, self.layout.shapes)
+        self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
+        if self.uses_all:
+            self.optimizer.step(parameters, gradient, self.optimizer_state, self.lr * scale, mask, self.layout.shapes)
+        else:
+            shapes = self.layout.pieces(self.shard)
+            self.optimizer.step_used(parameters, gradient, self.optimizer_state, self.lr * scale, mask, shapes)
         self.vector_bytes += 3 * gradient.nbytes + 2 * sum(state.nbytes for state in self.optimizer_state.values())
         self.matrix_flops += self.optimizer.flops(self.layout.shapes)
 

@@ -54,6 +54,10 @@ class NodeState:
     """for each parameter of such a part, one over the number of workers that have it, float32 [T]"""
     activations: int = 0
     """bytes that a forward pass of the whole model keeps for the backward pass; 0 for nodes that compute none"""
+    uses_all: bool = True
+    """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
+    reads_ahead: bool = False
+    """whether each batch names the one after it, so that a Dataset can be read in the meantime"""
     accumulated: int = 1
     """batches whose gradients are accumulated for one step"""
     compression: Compression = field(default_factory=Uncompressed)

@@ -124,7 +124,7 @@ class LayoutPredictor:
     def _outline(self) -> Outline:
         """The run with a copy of the model at each worker. Raises UserError if it is impossible."""
         samples, build = self.run.size * self.run.samples_per_step, self.task.model
-        first = self.task.train.each(lambda tensor: tensor[:1].expand(samples, *tensor.shape[1:]))
+        first = self.task.train.first(1).in_memory.each(lambda tensor: tensor[:1].expand(samples, *tensor.shape[1:]))
         task = replace(self.task, train=first, model=(lambda: _half(build())) if self.numbers == "mixed" else build)
         return lab.outline(replace(self.run, strategy=AllReduce(), mesh=None, epochs=1), task)
 

@@ -24,9 +24,9 @@ from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import Backend
 from manyhands.json_files import Json
 from manyhands.nodes.node import Node
-from manyhands.training.cost import measure_cost
 from manyhands.training.learner import Learner
 from manyhands.training.sampler import Batch
+from manyhands.training.specimen import cost_of
 from manyhands.units import format_rate
 
 Nodes = list[list[Json]]
@@ -254,7 +254,7 @@ def fit_device(learner: Learner, nodes: Nodes) -> tuple[Json, list[Json], float]
         point["residual"] = (a + b * point["batch"]) / point["seconds"] - 1
     optimizer = median([point["optimizer"] for point in points])
     ratio = median([point["backward"] / point["forward"] for point in points])
-    flops = measure_cost(learner.module, *learner.task.unpack(learner.task.train.first(1))[:-1]).forward_flops
+    flops = cost_of(learner.task, learner.module).forward_flops
     device = {
         "flops_per_second": (1 + ratio) * flops / b,
         "overhead_seconds": max(0.0, a - optimizer),

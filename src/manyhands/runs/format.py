@@ -126,6 +126,7 @@ class RunRecord(Formatted):
     changes: NotRequired[list[ChangeRecord]]
     networks: NotRequired[list[ElsewhereRecord]]
     host: NotRequired[str]
+    kept: NotRequired[Whole]
 
 
 class TrialRecord(TypedDict):

@@ -258,11 +258,16 @@ def find_runs(path: Path) -> list[Path]:
 
 
 def final(run: RunView, quantity: str) -> float | None:
-    """The value in the last evaluation, e.g. ``test_accuracy``; None if it is missing or not a finite number.
+    """The value for the saved model, e.g. ``test_accuracy``; None if it is missing or not a finite number.
 
-    This is never the best value, because nothing may be selected by the test set.
+    That is the last evaluation, unless the run has kept the best on validation data. The test set selects nothing.
     """
-    return run.history[-1].get(quantity) if run.history else None
+    return kept_row(run.record, run.history).get(quantity) if run.history else None
+
+
+def kept_row(record: Json, history: list[Json]) -> Json:
+    """The row of the weights that a run has saved."""
+    return next((row for row in history if "kept" in record and row["completed"] == record["kept"]), history[-1])
 
 
 def seconds(run: RunView) -> float | None:

@@ -2,9 +2,9 @@
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from math import isfinite
+from math import inf, isfinite, nan
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
@@ -12,6 +12,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from manyhands.errors import RunError, UserError
+from manyhands.measures import ACCURACY, LOSS, Measure, headline_of
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace, encode
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
@@ -22,6 +23,9 @@ from manyhands.training.evaluation import Evaluation
 
 DIGITS = 5
 """decimal places in ``clients.jsonl`` and ``workers.jsonl``, which can be large"""
+
+BEST = "best/weights"
+"""in a checkpoint: those that ``--keep best`` would save"""
 
 Row = dict[str, Any]
 Observer = Callable[[Row], None]
@@ -196,6 +200,11 @@ class Recorder:
     """if this run repeats another one: the epochs or rounds that the other one had, whatever the metrics say now"""
     rows: int = 0
     """number of rows in the history"""
+    best: Tensor | None = None
+    """with ``--keep best``: the weights with the best validation so far"""
+    _validated: list[Row] = field(default_factory=list)
+    """the rows after the first epoch or round, if there are validation data"""
+    _headline: Measure = ACCURACY
 
     def follow(self, progress: Callable[[], RunProgress]) -> None:
         """Pass the progress of the training to the observer if it is a `Follower`."""
@@ -208,7 +217,23 @@ class Recorder:
             self.folder.cut_rows(name, checkpoint.rows)
         orders = self.folder.read_rows(ORDER, OrderRow)  # an epoch can have several, if workers have changed
         self.folder.cut_rows(ORDER, sum(row["completed"] <= checkpoint.completed for row in orders))
-        self.rows = checkpoint.rows
+        self.rows, self.best = checkpoint.rows, checkpoint.tensors.get(BEST)
+        self._validated = [row for row in self.folder.read_history() if row["completed"] and "validation_loss" in row]
+        self._headline = headline_of(self.folder.read_run())
+
+    def saved(self) -> dict[str, Tensor]:
+        """What a checkpoint must have of the recorder."""
+        return {} if self.best is None else {BEST: self.best}
+
+    def scores(self, mode: str) -> list[float]:
+        """The result of each validation: with ``min`` the loss, with ``max`` the first metric; otherwise nothing."""
+        key = {"min": LOSS, "max": self._headline}[mode].validation_key if mode else ""
+        return [nan if row[key] is None else row[key] for row in self._validated] if mode else []
+
+    def _best_row(self) -> Row:
+        """The first of those with the best validation."""
+        key, sign = self._headline.validation_key, 1 if self._headline.higher_is_better else -1
+        return max(self._validated, key=lambda row: -inf if row[key] is None else sign * row[key])
 
     def record(
         self,
@@ -216,6 +241,7 @@ class Recorder:
         evaluation: Evaluation,
         nodes: Sequence[NodeAccount],
         *,
+        weights: Tensor | None = None,
         seconds: float,
         consensus: float,
         clients: Clients | None = None,
@@ -225,9 +251,9 @@ class Recorder:
 
         If the training has diverged, raise RunError and write nothing.
 
-        ``nodes`` are all nodes by rank, and ``figures`` what the coordinator has counted since the start. ``clients``
-        adds a row to ``clients.jsonl``. Without it, the training losses of several workers go to ``workers.jsonl``.
-        Also writes ``trace.json`` when it is due.
+        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``figures`` what the coordinator has
+        counted since the start. ``clients`` adds a row to ``clients.jsonl``. Without it, the training losses of several
+        workers go to ``workers.jsonl``. Also writes ``trace.json`` when it is due.
         """
         unit = self.specification.strategy.unit
         if evaluation.loss is not None and not isfinite(evaluation.loss):
@@ -254,6 +280,12 @@ class Recorder:
             "consensus": consensus,
             "bytes": sum(node.ledger.bytes_sent for node in nodes),
         }
+        if validation := evaluation.validation:
+            row |= {one.validation_key: _finite(validation.value(one)) for one in (LOSS, *validation.metrics)}
+            self._headline = validation.metrics[0]
+            self._validated += [row] * bool(completed)
+            if completed and self.specification.keep == "best" and weights is not None and self._best_row() is row:
+                self.best = weights.to("cpu", copy=True)
         if clients:
             row |= clients.figures()
             self.folder.append_row(CLIENTS, clients.row(completed))
@@ -275,12 +307,16 @@ class Recorder:
     def _over(self, completed: int, evaluation: Evaluation) -> bool:
         if self.repeated is not None:
             return completed == self.repeated
+        if (patience := self.specification.patience) and self._validated:
+            since = sum(row["completed"] > self._best_row()["completed"] for row in self._validated[-patience:])
+            if since == patience:
+                return True
         return completed == self.specification.total or (completed > 0 and self._reached(evaluation))
 
     def _reached(self, evaluation: Evaluation) -> bool:
         """Whether the first metric is what the run trains for, or better."""
         first, until = evaluation.metrics[0], self.specification.until
-        return until is not None and first.is_reached(evaluation.value(first), until)
+        return until is not None and first.is_reached((evaluation.validation or evaluation).value(first), until)
 
     def record_order(self, completed: int, order: Mapping[int, list[int]]) -> None:
         """Append the random outcomes at each node since the last row, from which `lab.replay` can repeat the run."""
@@ -304,6 +340,8 @@ class Recorder:
         """
         if self.specification.until is not None:
             self.folder.update_run(reached=self._reached(evaluation))
+        if self.best is not None:
+            self.folder.update_run(kept=self._best_row()["completed"])
         self.folder.write_json("evaluation.json", evaluation.to_json() | ({"confused": confused} if confused else {}))
         if episode:
             self.folder.write_json(EPISODE, episode)

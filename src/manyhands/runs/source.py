@@ -55,11 +55,14 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     used += [type(part) for part in model.modules()]
     codes: list[Code] = [kind for part in dict.fromkeys(used) if part is not Specification for kind in part.__mro__]
     functions = [task.model, task.loss, *(getattr(metric, "of", None) for metric in task.metrics)]
+    functions += [task.step, task.scheduler, task.optimizer if callable(task.optimizer) else None]
+    functions += [getattr(part, "collate", None) for part in (task.train, task.test)]
     codes += [_code(function) for function in functions if function is not None]
     codes = [code for code in codes if code.__module__.partition(".")[0] not in _NOT_COUNTED]
     groups = "" if task.groups is None else str(list(task.groups))
     groups += "" if task.test_groups is None else str(task.test_groups.tolist())
-    about = repr((task.classes, task.mean, task.std, task.augmentation))
+    about = repr((tuple(task.classes), task.mean, task.std, task.augmentation))
+    about += "" if task.validation is None else task.validation.digest
     return {
         "manyhands": __version__,
         "revisions": revisions_of(specification, task, model),

@@ -5,9 +5,9 @@ from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from math import ceil
 from types import NoneType
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
-from manyhands.bounds import Count, Finite, NotNegative, Positive, Whole, check_bounds
+from manyhands.bounds import Bounds, Count, Finite, NotNegative, Positive, Whole, check_bounds
 from manyhands.clusters.cluster import CLUSTERS, Cluster, Simulated
 from manyhands.errors import UserError
 from manyhands.json_files import check_type, make
@@ -66,12 +66,19 @@ class Training:
     rounds: Count | None = None
     """communication rounds of federated strategies, instead of --epochs"""
     until: Finite | None = None
-    """stop at the first evaluation with this test accuracy, e.g. 0.95, or this value of the task's first metric;
-    --epochs or --rounds is then the upper limit"""
+    """stop at the first evaluation with this accuracy, e.g. 0.95, or this value of the task's first metric, on the
+    validation data or else on the test set; --epochs or --rounds is then the upper limit"""
+    validation: Annotated[float, Bounds(above=0, below=1)] | None = None
+    """share of the training samples to hold out as validation data, e.g. 0.1; default: those of the task, if any"""
+    patience: Count | None = None
+    """stop after this many evaluations in a row without a better first metric on the validation data"""
+    keep: Literal["last", "best"] = "last"
+    """the weights to save: those at the end, or those with the best first metric on the validation data"""
     accumulate: Count = 1
     """batches whose gradients a worker accumulates for one step; batch norm treats each batch separately"""
     lr: Positive | None = None
-    """learning rate for a worker's batch; default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001"""
+    """learning rate for a worker's batch; default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
+    torch: its own"""
     lr_scaling: LrScaling = "none"
     """linear: multiply the learning rate by the number of batches per step; sqrt: by its square root. A step has a
     batch of every worker that takes part, or only one batch if the strategy applies each worker's update separately"""
@@ -80,7 +87,7 @@ class Training:
     warm_up: NotNegative = 0.0
     """epochs or rounds at the start in which the learning rate rises linearly"""
     optimizer: Optimizer | None = None
-    """optimizer of each node; default: that of the strategy, usually sgd"""
+    """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
     loss: CrossEntropy = field(default_factory=CrossEntropy)
     pretrained: str = ""
     """folder of a finished run with the same model: start with its final weights; default: random ones"""
@@ -188,7 +195,12 @@ class Specification(Training, Variables):
 
     def traces_after(self, completed: int) -> bool:
         """Whether the trace may be written then: early on, for those who watch the run, and at its end."""
-        return completed in (self.evaluate_every, self.total) or self.until is not None
+        return completed in (self.evaluate_every, self.total) or self.may_stop_early
+
+    @property
+    def may_stop_early(self) -> bool:
+        """Whether an evaluation can end the training."""
+        return self.until is not None or self.patience is not None
 
     def to_json(self) -> dict[str, Any]:
         """The specification as nested dictionaries of plain values; values such as partitions become short strings."""

@@ -1,126 +1,33 @@
-"""A task: training samples, test samples, a model, a loss and metrics."""
+"""A task: data, a model, a loss and metrics."""
 
-import hashlib
-import math
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
+from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
+from manyhands.tasks.data import Data, Loader, Reading, Stream
+from manyhands.tasks.metrics import Metric, PerSample, as_measures
+from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
+from manyhands.tasks.sources import Indices, Samples, Source
 from manyhands.tensors import to_device
 from manyhands.training.optimizer import Optimizer
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Acting
 
-
-@dataclass(frozen=True, eq=False)
-class Samples:
-    """Inputs and their targets: classes, or whatever the loss of the task compares the outputs with."""
-
-    inputs: Tensor
-    """[n, …]: images uint8 [n, C, H, W], or float32 or whole numbers (such as tokens) of any shape"""
-    targets: Tensor
-    """[n, …]: whole numbers as int64, others as float32"""
-    extra: tuple[Tensor, ...] = ()
-    """[n, …] each: what the model takes after the inputs, such as a padding mask"""
-
-    def __post_init__(self) -> None:
-        tensors = *self.all_inputs, self.targets
-        if not all(tensor.dim() and len(tensor) == len(self.targets) > 0 for tensor in tensors):
-            shapes = " and ".join(str(list(one.shape)) for one in self.all_inputs)
-            raise UserError(
-                f"inputs {shapes} and targets {list(self.targets.shape)} must have the same number of samples, "
-                "at least one"
-            )
-        inputs, *extra = (one.float() if one.is_floating_point() else one for one in self.all_inputs)
-        targets = self.targets.float() if self.targets.is_floating_point() else self.targets.long()
-        for field, value in {"inputs": inputs, "targets": targets, "extra": tuple(extra)}.items():
-            object.__setattr__(self, field, value)
-
-    def __len__(self) -> int:
-        return len(self.targets)
-
-    @property
-    def all_inputs(self) -> tuple[Tensor, ...]:
-        """The inputs and the extra ones, in the order in which the model takes them."""
-        return self.inputs, *self.extra
-
-    @cached_property
-    def digest(self) -> str:
-        """A short text that is the same for the same samples."""
-        text = hashlib.sha256()
-        for tensor in self.all_inputs:
-            text.update(repr((tensor.dtype, tensor.shape)).encode())
-        for tensor in (*self.all_inputs, self.targets):
-            text.update(tensor.cpu().contiguous().numpy().data)
-        return text.hexdigest()[:16]
-
-    def each(self, change: Callable[[Tensor], Tensor]) -> "Samples":
-        """The samples with all their tensors changed in the same way."""
-        return Samples(change(self.inputs), change(self.targets), tuple(map(change, self.extra)))
-
-    def first(self, count: int) -> "Samples":
-        """The first ``count`` samples, or all if there are fewer, as views."""
-        return self.each(lambda tensor: tensor[:count])
-
-    def parts(self, size: int) -> list["Samples"]:
-        """The samples in parts of ``size``, the last of which may be smaller, as views."""
-        return [self.each(itemgetter(slice(start, start + size))) for start in range(0, len(self), size)]
-
-    @classmethod
-    def of(cls, data: Any) -> Self:
-        """Make samples from tensors or arrays (inputs, targets), or from a map-style Dataset of such pairs.
-
-        If the model takes several inputs, all of them come before the targets. Samples are returned as they are. Raises
-        UserError if `data` is something else or its items differ in shape.
-        """
-        if isinstance(data, cls):
-            return data
-        if isinstance(data, tuple) and len(data) > 1:
-            inputs, *extra, targets = map(_tensor, data)
-        elif hasattr(data, "__getitem__") and hasattr(data, "__len__") and not isinstance(data, (str, Tensor)):
-            if len(data) == 0:
-                raise UserError("the Dataset is empty: it must have at least one sample")
-            inputs, *extra, targets = _stack(data)
-        else:
-            raise UserError(f"samples must be (inputs, targets) or a Dataset of pairs, not {type(data).__name__}")
-        return cls(inputs, targets, tuple(extra))
-
-
-def _stack(dataset: Any) -> list[Tensor]:
-    items = [dataset[index] for index in range(len(dataset))]
-    if not all(isinstance(item, (tuple, list)) and len(item) == max(2, len(items[0])) for item in items):
-        raise UserError("the items of a Dataset must be pairs (input, target), or all have the same number of inputs")
-    try:
-        return [torch.stack(list(map(_tensor, values))) for values in zip(*items, strict=True)]
-    except RuntimeError as error:
-        raise UserError(f"the items of a Dataset must all have the same shape: {error}") from None
-
-
-def _tensor(value: Any) -> Tensor:
-    if not isinstance(value, (Tensor, np.ndarray, np.generic, int, float, list, tuple)):
-        raise UserError(f"inputs and targets must be tensors, arrays or numbers, not {type(value).__name__}")
-    try:
-        tensor = torch.as_tensor(value)
-        if tensor.is_complex():
-            raise TypeError("complex numbers are not supported: use torch.view_as_real")
-        return tensor
-    except (TypeError, ValueError, RuntimeError) as error:
-        raise UserError(
-            "samples must be (inputs, targets), or (inputs, more inputs, targets), each of them a tensor or an array "
-            f"of numbers: {error}"
-        ) from None
+__all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 
 
 @dataclass(frozen=True)
@@ -159,55 +66,91 @@ class Augmentation:
         return images
 
 
-PerSample = Callable[[Any, Tensor], Tensor]
-"""Compares the outputs of a model with the targets of a batch [b, …], and returns one number per sample, [b]."""
+class Guess(tuple[Any, ...]):
+    """Classes or metrics that the user has not chosen. The trial replaces them when it has seen the model."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Metric(Measure):
-    """A measure of your own: the mean of ``of`` over the test samples, e.g. ``Metric(name="error", of=distance)``."""
+class Traits:
+    """How a model behaves, as far as that matters for the way in which a run computes (`manyhands.training.trial`)."""
 
-    of: PerSample
-    finish: Callable[[float], float] | None = None
-    """applied to the mean, e.g. ``math.exp`` for a perplexity"""
-
-    def of_mean(self, mean: float) -> float:
-        """The metric from the mean over the samples; NaN if there is none, such as the logarithm of 0."""
-        if self.finish is None:
-            return mean
-        try:
-            value = self.finish(mean)
-        except (ArithmeticError, ValueError):  # also an overflow, such as the perplexity of a model that diverges
-            return math.nan
-        return float(value)
+    known: bool = False
+    """whether it has only layers of torch and of this package, which do nothing unexpected, and no step of its own"""
+    draws: bool = True
+    """whether it may use the global random generators, which threads cannot share"""
+    direct: bool = False
+    """whether its step is ``loss(model(*inputs), targets)``, with tensors in float32 or of whole numbers"""
+    regular: bool = False
+    """whether that step also uses every parameter, and changes nothing but batch statistics"""
+    overlaps: bool = False
+    """whether DistributedDataParallel can average its gradients during the backward pass"""
+    own_loss: bool = False
+    """whether the model or the step computes the loss"""
+    classifies: bool = True
+    """whether it is known which of the task's classes the model predicts"""
+    per_sample: bool = True
+    """whether the loss of each sample is known"""
+    input_type: torch.dtype = torch.float32
+    """of the real numbers that the model takes"""
+    evaluation_batch: int = 500
+    """samples that can be evaluated at once"""
+    lr: float | None = None
+    """of the task's optimizer, if that is one of torch"""
+    item_seconds: float = 0.0
+    """how long it takes to read a training sample; no result depends on it"""
 
 
 def _changed(build: Callable[[], nn.Module], change: Callable[[nn.Module], nn.Module]) -> nn.Module:
     return change(build())
 
 
+def _like(optimizer: torch.optim.Optimizer, original: nn.Module, model: nn.Module) -> torch.optim.Optimizer:
+    """The optimizer of a model, for a copy of this model."""
+    own = dict(model.named_parameters())
+    return deepcopy(optimizer, {id(one): own[name] for name, one in original.named_parameters() if name in own})
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Task:
-    """A dataset and a model, e.g. ``Task(model=Net, train=(x, y), test=(x, y))``.
+    """A model and its data, e.g. ``Task(model=net, train=(x, y), test=dataset)``.
 
-    `train` and `test` can be anything that `Samples.of` takes. Without a `loss`, the targets are classes. Raises
+    Data can be tensors or arrays ``(inputs, …, targets)``, a dict of them, a pandas table, a Dataset of torch or
+    Hugging Face, any sequence, or a DataLoader. A list or dict of such data has one dataset for each client. Raises
     UserError if the parts do not fit each other.
     """
 
     model: Callable[[], nn.Module]
-    """returns a new module, which maps a prepared batch [b, …] to what the loss takes; logits [b, classes] for classes.
-    If the samples have several inputs, it takes them in their order"""
-    train: Samples
-    test: Samples
+    """a module, which is copied, or a class or function that makes one"""
+    train: Source
+    test: Source
+    validation: Source | None = None
+    """what ``--until``, ``--patience``, ``--keep best`` and tuning look at"""
+    collate: Collate | None = None
+    """makes a batch from a list of items; default: that of the DataLoader, or torch's"""
+    step: Callable[[Any, Any], Any] | None = None
+    """``step(model, batch)`` returns the loss of a batch. Default: the ``training_step`` of a LightningModule; for a
+    dict ``model(**batch)``; otherwise ``loss(model(*inputs), targets)``"""
     name: str = ""
     """default: ``custom/`` and the model's name"""
     classes: tuple[str, ...] = ()
-    """names; default: the class numbers, from 0 to the largest target; with a `loss`, there are none"""
-    loss: PerSample | None = None
-    """what training minimises, averaged over the samples; default: the cross-entropy of the classes"""
+    """names; default: those in the data, or the class numbers"""
+    loss: Callable[[Any, Any], Tensor] | None = None
+    """compares outputs with targets, and returns one number for the batch or for each sample; default: the loss that
+    the model returns, or the cross-entropy"""
     metrics: tuple[Measure, ...] = ()
-    """what a test measures. The first is the headline: tables, reports and ``--until`` use it. Default: `ACCURACY` if
-    there are classes, otherwise `LOSS`"""
+    """what a test measures: metrics of torchmetrics, functions of all outputs and targets, or `Metric`. The first is
+    the headline: tables, reports and ``--until`` use it. Default: `ACCURACY` if there are classes, otherwise `LOSS`"""
+    optimizer: Optimizer | Callable[[Any], torch.optim.Optimizer] | None = None
+    """a function that makes a ``torch.optim`` optimizer for the model, or a built-in optimizer. The run can choose
+    another one. Default: that of a LightningModule, or of the strategy"""
+    scheduler: Callable[..., Any] | None = None
+    """a function that makes one of torch's schedulers for that optimizer. If it takes a second argument, that is the
+    number of times that the scheduler will step"""
+    scheduler_interval: Literal["step", "epoch"] = "step"
+    """when the scheduler steps: after each step of the optimizer, or after each epoch or round"""
+    statistics: tuple[str, ...] = ()
+    """names of buffers and frozen parameters that the model changes itself, with * for any text. You need them only for
+    tensors that do not change in the first steps"""
     mean: tuple[float, ...] | None = None
     """per channel (dimension 1 of a batch), to normalise the inputs, or the first of several; uint8 images are scaled
     to 0 to 1 before"""
@@ -218,45 +161,133 @@ class Task:
     """natural group of each training sample, whole numbers or names [n], for the partition `groups`"""
     test_groups: Any = None
     """the same for the test samples; the partition `groups` then tests each worker on its own groups"""
-    optimizer: Optimizer | None = None
-    """the one that suits the task, unless the run chooses another; default: that of the strategy"""
     acting: "Acting | None" = None
     """how the workers make their own data; the training samples are then empty, and the test samples are the seeds of
     episodes (`manyhands.acting_task`)"""
 
+    # The task and the preparation of a run fill these in.
+    clients: tuple[str, ...] = field(default=(), repr=False)
+    """their names, if each has its own dataset; `groups` then has their numbers"""
+    validation_groups: Any = field(default=None, repr=False)
+    loader: Loader | None = field(default=None, repr=False)
+    """of the training data, if they came with one"""
+    notes: tuple[str, ...] = field(default=(), repr=False)
+    """what a run does differently from the user's own loop, a line each"""
+    traits: Traits | None = field(default=None, repr=False)
+
     def __post_init__(self) -> None:
-        train, test = Samples.of(self.train), Samples.of(self.test)
-        kinds = [f"{one.targets.dtype} {list(one.targets.shape[1:])}" for one in (train, test)]
-        if kinds[0] != kinds[1] and not self.acting:
-            raise UserError(f"training and test targets differ in type or shape: {kinds[0]} and {kinds[1]}")
-        if self.loss is None and (train.targets.dim() != 1 or train.targets.is_floating_point()):
-            raise UserError(
-                f"targets must be classes, whole numbers of shape [n], not {train.targets.dtype} of "
-                f"{list(train.targets.shape)}; for other targets, give the task a loss"
-            )
-        top = int(max(train.targets.max(), test.targets.max())) if self.loss is None else -1
-        label = str(getattr(self.model, "__name__", type(self.model).__name__)).lower()
-        defaults = {
-            "train": train,
-            "test": test,
-            "name": self.name or f"custom/{label}",
-            "classes": tuple(self.classes) or tuple(map(str, range(top + 1))),
-            "metrics": tuple(self.metrics) or ((ACCURACY,) if self.loss is None else (LOSS,)),
-            "groups": None if self.groups is None else check_groups(self.groups, len(train), "the task"),
-            "test_groups": None if self.test_groups is None else match_groups(self.groups, self.test_groups, len(test)),
+        self._take_code()
+        classes = () if isinstance(self.classes, Guess) else tuple(map(str, self.classes))
+        given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
+        data = Reading(self.collate, self.step is not None).all({"train": None, "test": None} | given, classes)
+        self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
+        self._take_groups(data)
+        if self.traits is None:
+            self._guess(classes, data["train"].classes)
+        self._check_metrics()
+        self._check_inputs()
+
+    def _set(self, **values: Any) -> None:
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
+
+    def _take_code(self) -> None:
+        """Check the model, the step and the optimizer. Objects become functions that copy them."""
+        model: Any = self.model
+        optimizer: Any = self.optimizer
+        label = str(getattr(model, "__name__", type(model).__name__)).lower()
+        self._set(name=self.name or f"custom/{label}")
+        if isinstance(model, nn.Module):
+            self._set(model=partial(copy_of, model))
+        if isinstance(optimizer, torch.optim.Optimizer):
+            own = set(model.parameters()) if isinstance(model, nn.Module) else set()
+            if not all(one in own for group in optimizer.param_groups for one in group["params"]):
+                raise UserError("the optimizer has parameters of another model: write optimizer=lambda model: …")
+            self._set(optimizer=partial(_like, optimizer, model))
+        forms = {
+            "model": "a module, or a function that makes one",
+            "collate": "a function of a list of items",
+            "step": "a function of (model, batch)",
+            "loss": "a function of (outputs, targets)",
+            "optimizer": "a function such as lambda model: torch.optim.Adam(model.parameters())",
+            "scheduler": "a function such as lambda optimizer: StepLR(optimizer, 10)",
         }
-        for field, value in defaults.items():
-            object.__setattr__(self, field, value)
-        self._validate()
-        if self.loss is None:
-            self._check_classes(int(min(train.targets.min(), test.targets.min())), top)
+        for name, form in forms.items():
+            value = getattr(self, name)
+            allowed = (value is None and name != "model") or isinstance(value, Optimizer)
+            is_class = isinstance(value, type) and name in ("loss", "optimizer")
+            if not allowed and (is_class or not callable(value)):
+                raise UserError(f"{name}= must be {form}, not {value if is_class else type(value).__name__}")
+        if self.step and self.loss is not None:
+            raise UserError("give step= or loss=, not both: the step computes the loss itself")
+        if self.scheduler and not callable(self.optimizer):
+            raise UserError(f"scheduler= needs optimizer= with {forms['optimizer']}")
+        if self.scheduler_interval not in ("step", "epoch"):
+            raise UserError(f"scheduler_interval must be 'step' or 'epoch', not {self.scheduler_interval!r}")
+        if isinstance(self.loss, nn.Module) and any(one.requires_grad for one in self.loss.parameters()):
+            raise UserError(
+                "the loss has trainable parameters, which workers would not share: make it a part of the model and "
+                "call "
+                "it in step=, or freeze it with requires_grad_(False)"
+            )
 
-    def _check_classes(self, bottom: int, top: int) -> None:
-        if bottom < 0 or top >= len(self.classes):
-            wrong = bottom if bottom < 0 else top
-            raise UserError(f"targets must be from 0 to {len(self.classes) - 1}, one for each class, not {wrong}")
+    def _take_groups(self, data: Mapping[str, Data]) -> None:
+        """Number the groups of the samples. If each client has its own dataset, the clients are the groups."""
+        if clients := data["train"].clients:
+            if self.groups is not None and not self.clients:
+                raise UserError("with one dataset for each client, the clients are the groups: remove groups=")
+            self._set(clients=tuple(clients))
+        numbers = {client: number for number, client in enumerate(self.clients)}
+        for name, part in data.items():
+            if unknown := [client for client in part.clients if client not in numbers]:
+                raise UserError(f"{name}= has a dataset for the client '{unknown[0]}', but train= has none")
+            if part.clients:
+                groups = np.repeat([numbers[client] for client in part.clients], list(part.clients.values()))
+                self._set(**{"groups" if name == "train" else f"{name}_groups": groups})
+        if self.test_groups is not None:
+            self._set(test_groups=match_groups(self.groups, self.test_groups, len(self.test)))
+        if self.groups is not None:
+            self._set(groups=check_groups(self.groups, len(self.train), "the task"))
 
-    def _validate(self) -> None:
+    def _guess(self, chosen: tuple[str, ...], listed: tuple[str, ...]) -> None:
+        """Fill in the classes and metrics, as far as the data show them."""
+        classes = chosen or Guess(listed or (() if isinstance(self.train, Samples) else self.classes))
+        tensors = {name: part for name, part in self._parts.items() if isinstance(part, Samples)}
+        if "train" in tensors and self.loss is None and self.step is None:
+            classes = self._classes_in(tensors, classes)
+        metrics = () if isinstance(self.metrics, Guess) else as_measures(self.metrics)
+        usual = ACCURACY if classes or (self.loss is None and self.step is None and not tensors) else LOSS
+        self._set(classes=classes, metrics=metrics or Guess([usual]))
+
+    def _classes_in(self, tensors: Mapping[str, Samples], classes: tuple[str, ...]) -> tuple[str, ...]:
+        """The classes for the cross-entropy; raises UserError if that is the loss, and the targets do not suit it."""
+        targets = tensors["train"].targets
+        if targets.is_floating_point():
+            problem = (
+                f"targets must be classes, whole numbers of shape [n], not {targets.dtype} of {list(targets.shape)}; "
+                "for other targets, give the task a loss"
+            )
+        elif not are_classes(targets):
+            return classes  # one for each pixel or token
+        else:
+            bottom = int(min(part.targets.min() for part in tensors.values()))
+            top = int(max(part.targets.max() for part in tensors.values()))
+            count = max(len(classes), top + 1) if isinstance(classes, Guess) else len(classes)
+            if bottom >= 0 and top < count:
+                named = len(classes) == count and not all(map(str.isdigit, classes))
+                return classes if named or not isinstance(classes, Guess) else Guess(map(str, range(count)))
+            problem = f"targets must be from 0 to {count - 1}, one for each class, not {bottom if bottom < 0 else top}"
+        module = without_weights(self.model)
+        if not (hasattr(module, "training_step") or hasattr(module, "config")):  # these bring their own loss
+            raise UserError(problem)
+        return Guess()
+
+    @property
+    def _parts(self) -> dict[str, Source]:
+        parts = {"train": self.train, "validation": self.validation, "test": self.test}
+        return {name: part for name, part in parts.items() if part is not None}
+
+    def _check_metrics(self) -> None:
         for metric in self.metrics:
             if not isinstance(metric, Metric) and metric not in (ACCURACY, LOSS):
                 raise UserError(f"metrics must be ACCURACY, LOSS or a Metric, not {metric!r:.60}")
@@ -264,21 +295,18 @@ class Task:
                 raise UserError(f"the name of a metric must be words such as 'largest error', not {metric.name!r:.60}")
             if metric.key == ACCURACY.key and not metric.share:
                 raise UserError("a metric called 'accuracy' must be a share from 0 to 1, with share=True")
-        if self.loss is not None and (self.classes or ACCURACY in self.metrics):
-            raise UserError("a task with a loss of its own has no classes and no accuracy: define a Metric")
         keys = Counter(metric.key for metric in self.metrics if metric != LOSS) + Counter([LOSS.key])
         if twice := [key for key, count in keys.items() if count > 1]:
             raise UserError(f"two metrics are called '{twice[0].removeprefix('test_')}'")
-        kinds = [
-            ", ".join(f"{one.dtype} {list(one.shape[1:])}" for one in samples.all_inputs)
-            for samples in (self.train, self.test)
-        ]
-        if kinds[0] != kinds[1] and not self.acting:
-            raise UserError(f"training and test inputs differ in type or shape: {kinds[0]} and {kinds[1]}")
-        if self.augmentation and len(self.input_shape) != 3:
-            raise UserError(f"augmentation needs images [C, H, W], not inputs of shape {list(self.input_shape)}")
+
+    def _check_inputs(self) -> None:
+        for name, part in self._parts.items():
+            if isinstance(part, Samples) and isinstance(self.train, Samples) and not self.acting:
+                _check_alike(self.train, part, name)
         if (self.mean is None) != (self.std is None):
             raise UserError("give both mean and std, or neither")
+        if self.augmentation and len(self.input_shape) != 3:
+            raise UserError(f"augmentation needs images [C, H, W], not inputs of shape {list(self.input_shape)}")
         if self.mean is not None and self.std is not None:
             channels = self.input_shape[0] if self.input_shape else 0
             if not len(self.mean) == len(self.std) == channels:
@@ -288,6 +316,8 @@ class Task:
                 )
             if not all(std > 0 for std in self.std):
                 raise UserError(f"std must be above 0, not {self.std}")
+
+    # ---- other tasks from this one
 
     def first(self, count: int) -> "Task":
         """The same task with the first ``count`` of its training samples, or all if there are fewer."""
@@ -299,6 +329,36 @@ class Task:
         groups = None if self.test_groups is None else self.test_groups[:count]
         return replace(self, test=self.test.first(count), test_groups=groups)
 
+    def without_streams(self, samples: int | None, test_samples: int | None) -> "Task":
+        """The same task after its streams have been read, to their end or to these numbers of samples."""
+        limits = {"train": samples, "validation": test_samples, "test": test_samples}
+        streams = {name: part for name, part in self._parts.items() if isinstance(part, Stream)}
+        read: dict[str, Any] = {name: part.first(limits[name] or len(part)) for name, part in streams.items()}
+        notes = [
+            f"the IterableDataset of {name}= was read once: its {len(part):,} samples stay the same in every epoch"
+            for name, part in read.items()
+        ]
+        return replace(self, **read, notes=(*self.notes, *notes)) if read else self
+
+    def with_validation(self, share: float) -> "Task":
+        """The same task with a share of its training samples as validation data: in every run the same ones.
+
+        Each group keeps at least one training sample. Raises UserError if that leaves none for one of the two.
+        """
+        order = seeds.stream("validation").permutation(len(self.train))
+        groups = np.zeros(len(order), np.int64) if self.groups is None else self.groups
+        free = np.delete(order, np.unique(groups[order], return_index=True)[1])
+        if not 0 < (count := round(share * len(order))) <= len(free):
+            raise UserError(
+                f"--validation {share:g} cannot be split off the {len(order)} training samples of {self.name}"
+            )
+        held = np.sort(free[:count])
+        kept = np.delete(np.arange(len(order)), held)
+        split: dict[str, Any] = (
+            {} if self.groups is None else {"groups": groups[kept], "validation_groups": groups[held]}
+        )
+        return replace(self, train=self.train.select(kept), validation=self.train.select(held), **split)
+
     def with_model(self, change: Callable[[nn.Module], nn.Module]) -> "Task":
         """The same task with another model: what ``change`` returns for the one that the task makes."""
         model = partial(_changed, self.model, change)
@@ -306,14 +366,22 @@ class Task:
         return replace(self, model=model)
 
     def to(self, device: torch.device) -> "Task":
-        """The same task with its samples on ``device``."""
-        train, test = (samples.each(lambda tensor: tensor.to(device)) for samples in (self.train, self.test))
-        return replace(self, train=train, test=test)
+        """The same task with its loss, and the samples that it has in memory, on ``device``."""
+        moved: dict[str, Any] = {name: part.to(device) for name, part in self._parts.items()}
+        if isinstance(self.loss, nn.Module) and device.type != "cpu":  # it may have class weights
+            moved["loss"] = copy_of(self.loss).to(device)
+        return replace(self, **moved)
+
+    # ---- samples, and batches as the model takes them
 
     @property
     def input_shape(self) -> tuple[int, ...]:
         """The shape of one input, the first if there are several: (C, H, W) for images."""
-        return tuple(self.train.inputs.shape[1:])
+        if isinstance(self.train, Samples):
+            return tuple(self.train.inputs.shape[1:])
+        if not is_flat(batch := self.train.example(2)):
+            raise UserError("mean, std and augmentation need items (input, target): change other items in the Dataset")
+        return tuple(batch[0].shape[1:])
 
     @property
     def epoch_length(self) -> int:
@@ -322,12 +390,27 @@ class Task:
             return len(self.train)
         return len(self.train) * self.acting.algorithm.length // self.acting.algorithm.passes
 
-    def labels(self, samples: Samples) -> np.ndarray:
-        """The classes of the samples, int64 [n], for partitions; all 0 if the task has none."""
-        return samples.targets.cpu().numpy() if self.classes else np.zeros(len(samples), np.int64)
+    def labels(self, samples: Source, *, needed: bool = False) -> Indices:
+        """The classes of the samples, int64 [n], for partitions; all 0 if the task has none.
+
+        If a Dataset does not list them, they are all 0 as well, unless they are ``needed``: then all items are read.
+        """
+        labels = samples.labels(read=needed) if self.classes else None
+        if labels is None and needed and self.classes:
+            raise UserError(
+                f"the partition needs the classes of {self.name}: make them the last part of each item, or call them "
+                "'label'"
+            )
+        return np.zeros(len(samples), np.int64) if labels is None else labels
+
+    def example(self, count: int) -> Any:
+        """A batch of the first training samples, as the model and the loss take it."""
+        return self.unpack(self.train.example(count))
 
     def prepared(self, limit: int) -> Tensor | None:
-        """All of ``train.inputs`` as `prepare` returns them; None if that needs more than ``limit`` bytes."""
+        """All training inputs as `prepare` returns them; None if they are not in memory, or above ``limit`` bytes."""
+        if not isinstance(self.train, Samples) or self.step:
+            return None
         inputs = self.train.inputs
         if inputs.dtype != torch.uint8 and self.mean is None:
             return inputs
@@ -339,9 +422,25 @@ class Task:
             whole[part] = self.prepare(inputs[part])
         return whole
 
-    def unpack(self, samples: Samples) -> tuple[Tensor, ...]:
-        """What the model and the loss take: the prepared inputs, any extra ones as they are, and last the targets."""
-        return self.prepare(samples.inputs), *samples.extra, samples.targets
+    def unpack(self, samples: Any, generator: torch.Generator | None = None) -> Any:
+        """What the model and the loss take, from samples or from a batch that was read; augmented with a ``generator``.
+
+        Of inputs and targets, this is the prepared inputs, any extra ones, and last the targets. Real numbers become
+        float32. A step of your own gets its batch as it was read, apart from ``mean``, ``std`` and ``augmentation``.
+        """
+        batch = samples
+        if isinstance(samples, Samples):
+            batch = *samples.all_inputs, samples.targets
+        elif isinstance(samples, Source):
+            return self.unpack(samples.read(np.arange(len(samples)), 0), generator)
+        elif self.step is None:
+            batch = map_tensors(lambda tensor: tensor.float() if tensor.is_floating_point() else tensor, batch)
+            if is_flat(batch) and not batch[-1].is_floating_point():
+                batch = *batch[:-1], batch[-1].long()
+        if not is_flat(batch) or (self.step and not self.augmentation and self.mean is None):
+            return batch
+        inputs = self.augmentation(batch[0], generator) if generator and self.augmentation else batch[0]
+        return self.prepare(inputs), *batch[1:]
 
     def prepare(self, inputs: Tensor) -> Tensor:
         """A batch as the model takes it, on the same device: uint8 becomes float32 from 0 to 1, and is normalised."""
@@ -356,4 +455,14 @@ class Task:
     @cached_property
     def _scaling(self) -> Tensor:
         """``mean`` and ``std`` on the device of the samples, float32 [2, C]."""
-        return torch.tensor([self.mean, self.std], device=self.train.inputs.device)
+        device = self.train.inputs.device if isinstance(self.train, Samples) else "cpu"
+        return torch.tensor([self.mean, self.std], device=device)
+
+
+def _check_alike(train: Samples, other: Samples, name: str) -> None:
+    """Raise UserError if samples differ from the training samples in type or shape."""
+    for what in ("targets", "inputs"):
+        tensors = [[part.targets] if what == "targets" else part.all_inputs for part in (train, other)]
+        kinds = [", ".join(f"{one.dtype} {list(one.shape[1:])}" for one in own) for own in tensors]
+        if kinds[0] != kinds[1]:
+            raise UserError(f"training and {name} {what} differ in type or shape: {kinds[0]} and {kinds[1]}")

@@ -5,22 +5,27 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Self
 
 import numpy as np
 import torch
 import torch.nn.functional as F
-from torch import nn
+from torch import Tensor, nn
 
-from manyhands.errors import UserError
+from manyhands import seeds
+from manyhands.errors import RunError, UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
-from manyhands.tasks.task import Metric
+from manyhands.own_code import in_one_line, is_own_fault
+from manyhands.tasks.batches import is_flat, map_tensors, on_device
+from manyhands.tasks.metrics import Metric, Tally, accumulates
+from manyhands.tasks.sources import Samples, Source
 from manyhands.tensors import to_float64
-from manyhands.training.loss import per_sample
+from manyhands.training.loss import CrossEntropy, OwnLoss, per_sample
+from manyhands.training.step import Outcome, Step, logits_of
 
 if TYPE_CHECKING:
-    from manyhands.tasks.task import Samples, Task
+    from manyhands.tasks.task import Task
     from manyhands.training.precision import Precision
 
 
@@ -49,7 +54,7 @@ class ByClient:
         """Collect separate evaluations of clients, by the client's number; the others have no test samples."""
         places = np.array(list(found), dtype=np.int64)
         sums = {key: np.zeros(clients, dtype=kind) for key, kind in _SUMS.items()}
-        sums["loss_sums"][places] = [one.loss_sum for one in found.values()]
+        sums["loss_sums"][places] = [one.loss_of_samples for one in found.values()]
         sums["right"][places] = [one.right for one in found.values()]
         sums["samples"][places] = [one.samples for one in found.values()]
         return cls(**sums)
@@ -79,6 +84,8 @@ class Evaluation:
     samples: int
     loss_sum: float | None
     """of the task's own loss, or else of the cross-entropy without label smoothing; None if episodes were played"""
+    loss_weight: float | None = None
+    """what the loss is a mean over, such as tokens; None: the samples"""
     metrics: tuple[Measure, ...] = ()
     """those of the task"""
     sums: Mapping[str, float] = field(default_factory=dict)
@@ -90,10 +97,14 @@ class Evaluation:
     """only if requested"""
     mistakes: np.ndarray | None = None
     """int64 [m, 3]: position in the test set, class and predicted class of misclassified samples; only if requested"""
+    validation: Self | None = None
+    """the same on validation data, if there are any"""
 
     @classmethod
     def merge(cls, parts: Sequence[Self]) -> Self:
         """The evaluation of the samples of all parts; needs at least one part."""
+        validations = [part.validation for part in parts if part.validation]
+        weighed = any(part.loss_weight is not None for part in parts)
         by_client = [part.by_client for part in parts if part.by_client]
         mistakes = [part.mistakes for part in parts if part.mistakes is not None]
         return cls(
@@ -101,6 +112,8 @@ class Evaluation:
             samples=sum(part.samples for part in parts),
             classes=parts[0].classes,
             loss_sum=None if parts[0].loss_sum is None else sum(part.loss_sum or 0.0 for part in parts),
+            loss_weight=sum(part._weight for part in parts) if weighed else None,
+            validation=cls.merge(validations) if validations else None,
             sums={name: sum(part.sums[name] for part in parts) for name in parts[0].sums},
             confusion=np.sum([part.confusion for part in parts], axis=0),
             by_client=ByClient.merge(by_client) if by_client else None,
@@ -109,8 +122,21 @@ class Evaluation:
 
     @property
     def loss(self) -> float | None:
-        """The mean over the samples."""
-        return None if self.loss_sum is None else self.loss_sum / self.samples
+        """The mean over the samples, or over their tokens."""
+        return None if self.loss_sum is None else self.loss_sum / self._weight if self._weight else math.nan
+
+    @property
+    def _weight(self) -> float:
+        return self.samples if self.loss_weight is None else self.loss_weight
+
+    @property
+    def loss_of_samples(self) -> float:
+        """The loss times the number of samples."""
+        return (self.loss_sum or 0.0) if self.loss_weight is None else (self.loss or 0.0) * self.samples
+
+    def measuring(self, metrics: tuple[Measure, ...]) -> Self:
+        """The same evaluation with the metrics of its task, which ``state`` does not have."""
+        return replace(self, metrics=metrics, validation=self.validation and self.validation.measuring(metrics))
 
     @property
     def right(self) -> int:
@@ -120,7 +146,7 @@ class Evaluation:
     @property
     def accuracy(self) -> float:
         """Share of correctly classified samples, 0 to 1."""
-        return self.right / self.samples
+        return self.right / max(1, int(self.confusion.sum()))
 
     def value(self, measure: Measure) -> float:
         """What the test found for one of the task's metrics."""
@@ -168,6 +194,10 @@ class Evaluation:
 
     def to_json(self) -> dict[str, Any]:
         """The content of a run's ``evaluation.json``."""
+        if self.validation:
+            found = self.validation.to_json()
+            validation = {key: found[key] for key in ("accuracy", "loss", "metrics") if key in found}
+            return replace(self, validation=None).to_json() | {"validation": validation}
         own = {metric.name: self.value(metric) for metric in self.metrics if isinstance(metric, Metric)}
         measured = {name: value if math.isfinite(value) else None for name, value in own.items()}
         if not self.classes:
@@ -188,6 +218,8 @@ class Evaluation:
             "samples": self.samples,
             "classes": list(self.classes),
             "loss_sum": self.loss_sum,
+            "loss_weight": self.loss_weight,
+            "validation": self.validation.state() if self.validation else None,
             "sums": dict(self.sums),
             "confusion": self.confusion.tolist(),
             "by_client": self.by_client.state() if self.by_client else None,
@@ -201,6 +233,8 @@ class Evaluation:
             samples=state["samples"],
             classes=tuple(state["classes"]),
             loss_sum=state["loss_sum"],
+            loss_weight=state.get("loss_weight"),
+            validation=cls.from_state(state["validation"]) if state.get("validation") else None,
             sums=state["sums"],
             confusion=np.array(state["confusion"], dtype=np.int64).reshape(2 * [len(state["classes"])]),
             by_client=ByClient.from_state(state["by_client"]) if state.get("by_client") else None,
@@ -211,122 +245,146 @@ class Evaluation:
 def evaluate(
     module: nn.Module,
     task: Task,
-    samples: Samples,
+    samples: Source,
     precision: Precision,
     *,
     batch: int = 500,
     owners: np.ndarray | None = None,
     clients: int = 0,
     first: int | None = None,
+    measured: bool = True,
 ) -> Evaluation:
     """Evaluate the module on the samples, ``batch`` at a time, on its device and in evaluation mode.
 
     ``owners`` int64 [n], the client of each sample, and the number of ``clients`` add ``by_client`` to the result.
-    ``first``, the position of the first sample in the test set, adds ``mistakes``. Each submodule returns to its mode
-    afterwards. Raises UserError if the outputs are not [b, classes], or not what the task's own loss takes.
+    ``first``, the position of the first sample in the test set, adds ``mistakes``. Without ``measured``, the task's own
+    metrics are skipped. Each submodule returns to its mode afterwards. Raises UserError if the outputs are not [b,
+    classes], or not what the task's own loss takes.
     """
-    device = next((parameter.device for parameter in module.parameters()), samples.inputs.device)
-    if task.loss is not None:
-        return _evaluate_own(module, task, samples, precision, device, batch, owners, clients)
-    classes, own = len(task.classes), _Sums(task, device)
-    loss_sum = to_float64(torch.zeros((), device=device))
-    pairs = torch.zeros(classes**2, dtype=torch.int64, device=device)  # true class * classes + predicted
-    each: list[tuple[torch.Tensor, torch.Tensor]] = []  # losses, and whether each sample was classified correctly
-    predicted: list[torch.Tensor] = []
+    device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
+    step = Step(task, OwnLoss(task.loss if task.loss is not None else _cross_entropy))
+    per_batch = bool(task.traits and not task.traits.per_sample)
+    sums = _Sums(task, device, measured)
+    batches = list(_batches(len(samples), batch, owners if per_batch else None))
     with torch.no_grad(), evaluation_mode(module):
-        for part in samples.parts(batch):
-            logits, targets = _forward(module, task, part, precision, device)
-            if logits.shape != (len(targets), classes):
-                shape = list(logits.shape)
-                raise UserError(f"the model must return [b, {classes}], one number per class, not {shape}")
-            logits = logits.float()
-            own.add(logits, targets)
-            losses, guesses = F.cross_entropy(logits, targets, reduction="none"), logits.argmax(1)
-            loss_sum += to_float64(losses.sum())
-            pairs += torch.bincount(targets * classes + guesses, minlength=classes**2)
-            if owners is not None:
-                each.append((losses, guesses == targets))
-            if first is not None:
-                predicted.append(guesses)
-    confusion = pairs.view(classes, classes).cpu().numpy()
-    by_client = None
-    if owners is not None:
-        of_each, right = (torch.cat(parts).cpu().numpy() for parts in zip(*each, strict=True))
-        by_client = ByClient.count(owners, of_each, right, clients)
-    mistakes = None if first is None else _mistakes(samples.targets, torch.cat(predicted), first)
-    return Evaluation(
-        samples=len(samples),
-        metrics=task.metrics,
-        loss_sum=float(loss_sum),
-        sums=own.read(),
-        classes=task.classes,
-        confusion=confusion,
-        by_client=by_client,
-        mistakes=mistakes,
+        for number, places in enumerate(batches):
+            data = samples.read(places, seeds.entropy("test", first or 0, number) % 2**63)
+            data = task.unpack(
+                data if isinstance(samples, Samples) and samples.targets.device == device else on_device(data, device)
+            )
+            if task.acting:
+                sums.add_metrics(Outcome(torch.empty(0), task.acting.play(module, data[0]), data[-1]))
+                continue
+            if is_flat(data) and not task.step:
+                data = *map(precision.layout, data[:-1]), data[-1]
+            with _naming(f"the evaluation of {task.name} fails"):
+                with precision.autocast(device):
+                    outcome = step(module, data, look=per_batch)
+                sums.add(outcome, len(places))
+    with _naming(f"a metric of {task.name} fails"):
+        return sums.evaluation(np.concatenate(batches), owners, clients, first)
+
+
+def _batches(samples: int, size: int, owners: np.ndarray | None) -> Iterator[np.ndarray]:
+    """The positions of the samples of each batch; with ``owners``, a batch has those of a single client."""
+    groups = [np.arange(samples)] if owners is None else [np.flatnonzero(owners == one) for one in np.unique(owners)]
+    for group in groups:
+        yield from np.split(group, range(size, len(group), size))
+
+
+def _cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
+    """Without label smoothing, and of each sample if that has one class."""
+    if targets.dim() > 1:
+        return CrossEntropy()(logits, targets)
+    return F.cross_entropy(logits.float(), targets, reduction="none")
+
+
+@contextmanager
+def _naming(what: str) -> Iterator[None]:
+    try:
+        yield
+    except (UserError, RunError, torch.OutOfMemoryError):
+        raise
+    except Exception as error:
+        if not is_own_fault(error):
+            raise
+        raise RunError(f"{what}: {in_one_line(error)}") from error
+
+
+def given_to(metric: Metric, outputs: Any) -> Any:
+    """What a metric gets of the outputs of a model."""
+    if accumulates(metric.of) or (metric.whole and hasattr(outputs, "logits")):
+        outputs = logits_of(outputs)
+    return (
+        map_tensors(lambda one: one.float() if one.is_floating_point() else one, outputs) if metric.whole else outputs
     )
-
-
-def _forward(
-    module: nn.Module, task: Task, part: Samples, precision: Precision, device: torch.device
-) -> tuple[Any, torch.Tensor]:
-    """What the module returns for some samples, and their targets."""
-    *inputs, targets = task.unpack(part.each(lambda tensor: tensor.to(device)))
-    if task.acting:
-        return task.acting.play(module, part.inputs), targets
-    with precision.autocast(device):
-        return module(*map(precision.layout, inputs)), targets
 
 
 class _Sums:
-    """Adds up a task's own metrics over the samples."""
+    """Adds up the loss and the metrics of a task, batch by batch. A GPU is read only at the end."""
 
-    def __init__(self, task: Task, device: torch.device) -> None:
-        self._metrics = [metric for metric in task.metrics if isinstance(metric, Metric)]
-        self._sums = [to_float64(torch.zeros((), device=device)) for _ in self._metrics]
+    def __init__(self, task: Task, device: torch.device, measured: bool) -> None:
+        self._task, zero = task, to_float64(torch.zeros((), device=device))
+        own = [metric for metric in task.metrics if isinstance(metric, Metric) and measured]
+        self._means = {metric: zero for metric in own if not metric.whole}
+        self._tallies = {metric: Tally(metric, device) for metric in own if metric.whole}
+        self._classifies = bool(task.classes) and (task.traits is None or task.traits.classifies)
+        self._loss, self._weight = zero, 0.0
+        self._losses: list[Tensor] = []
+        """of each sample, or the mean of its batch"""
+        self._classes: list[Tensor] = []
+        """[2, b] each: the true classes and the predicted ones"""
 
-    def add(self, outputs: Any, targets: torch.Tensor) -> None:
-        for place, metric in enumerate(self._metrics):
-            self._sums[place] += to_float64(per_sample(metric.of, outputs, targets).sum())
+    def add(self, outcome: Outcome, count: int) -> None:
+        weight = count if outcome.weight is None else outcome.weight
+        mean = outcome.loss.float() / count if outcome.summed else outcome.loss.float()
+        if outcome.each is not None:
+            self._loss = self._loss + (
+                to_float64(outcome.each.sum()) if self._classifies else to_float64(outcome.each).sum()
+            )
+        elif weight:  # a mean over no tokens is NaN
+            self._loss = self._loss + to_float64(mean) * weight
+        self._weight += weight
+        self._losses.append(
+            (mean if weight else mean.nan_to_num()).expand(count) if outcome.each is None else outcome.each
+        )
+        if self._classifies:
+            logits, classes = logits_of(outcome.outputs), len(self._task.classes)
+            if logits.shape != (count, classes):
+                raise UserError(f"the model must return [b, {classes}], one number per class, not {list(logits.shape)}")
+            self._classes.append(torch.stack([outcome.targets.long(), logits.argmax(1)]))
+        self.add_metrics(outcome)
 
-    def read(self) -> dict[str, float]:
-        return {metric.name: float(total) for metric, total in zip(self._metrics, self._sums, strict=True)}
+    def add_metrics(self, outcome: Outcome) -> None:
+        for metric, total in self._means.items():
+            self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
+        for metric, tally in self._tallies.items():
+            tally.add(given_to(metric, outcome.outputs), outcome.targets)
 
-
-def _evaluate_own(
-    module: nn.Module,
-    task: Task,
-    samples: Samples,
-    precision: Precision,
-    device: torch.device,
-    batch: int,
-    owners: np.ndarray | None,
-    clients: int,
-) -> Evaluation:
-    """As `evaluate`, for a task with a loss of its own, which has no classes."""
-    assert task.loss is not None
-    own, each = _Sums(task, device), []
-    with torch.no_grad(), evaluation_mode(module):
-        for part in samples.parts(batch):
-            outputs, targets = _forward(module, task, part, precision, device)
-            own.add(outputs, targets)
-            if not task.acting:
-                each.append(to_float64(per_sample(task.loss, outputs, targets)).cpu().numpy())
-    losses = np.concatenate(each) if each else np.zeros(len(samples))
-    nothing = np.zeros(len(losses), bool)
-    by_client = None if owners is None else ByClient.count(owners, losses, nothing, clients)
-    return Evaluation(
-        samples=len(samples),
-        metrics=task.metrics,
-        loss_sum=float(losses.sum()) if each else None,
-        sums=own.read(),
-        by_client=by_client,
-    )
-
-
-def _mistakes(targets: torch.Tensor, predicted: torch.Tensor, first: int) -> np.ndarray:
-    true, guesses = targets.cpu().numpy(), predicted.cpu().numpy()
-    (wrong,) = np.nonzero(true != guesses)
-    return np.stack([first + wrong, true[wrong], guesses[wrong]], axis=1)
+    def evaluation(self, places: np.ndarray, owners: np.ndarray | None, clients: int, first: int | None) -> Evaluation:
+        """The result; ``places``: the positions of the samples, in the order in which they were added."""
+        count, classes = len(places), self._task.classes if self._classifies else ()
+        sums = {metric.name: float(total) for metric, total in self._means.items()}
+        sums |= {metric.name: tally.value() * count for metric, tally in self._tallies.items()}
+        true, guesses = torch.cat(self._classes, 1).cpu().numpy() if classes else np.full((2, count), -1)
+        known = (true >= 0) & (true < len(classes))  # a loss may ignore the others
+        by_client = None
+        if owners is not None:
+            losses = torch.cat(self._losses).cpu().numpy() if self._losses else np.zeros(count)
+            by_client = ByClient.count(owners[places], losses, known & (true == guesses), clients)
+        wrong = known & (true != guesses)
+        pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
+        return Evaluation(
+            samples=count,
+            metrics=self._task.metrics,
+            loss_sum=float(self._loss) if self._losses else None,
+            loss_weight=self._weight if self._losses and self._weight != count else None,
+            sums=sums,
+            classes=classes,
+            confusion=pairs.reshape(len(classes), len(classes)),
+            by_client=by_client,
+            mistakes=None if first is None or not classes else np.stack([first + places, true, guesses], axis=1)[wrong],
+        )
 
 
 @contextmanager

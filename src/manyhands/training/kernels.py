@@ -15,15 +15,17 @@ from typing import ClassVar, Self
 import torch
 from torch import Tensor, nn
 
+from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.task import Task
 from manyhands.tensors import trainable
-from manyhands.training.layer_table import NoKernel, describe, is_known
+from manyhands.training.layer_table import NoKernel, describe
 from manyhands.training.loss import CrossEntropy, Objective
 from manyhands.training.optimizer import SGD, Optimizer
 from manyhands.training.precision import Precision
+from manyhands.training.traits import irregularity, is_known
 
 MOST_WEIGHTS = 500_000
 """``auto`` leaves larger models to PyTorch, which computes them about as fast"""
@@ -93,7 +95,7 @@ def choose_kernels(
             raise NoKernel(f"as fast for models with more than {MOST_WEIGHTS:,} weights")
         if wanted == "auto" and threads > MOST_THREADS:
             raise NoKernel(f"each process has {threads} threads, and the kernels use only one")
-        with torch.random.fork_rng(devices=[]):
+        with seeds.seeded(0):
             module = task.model()
         describe(module, task, loss)
     except NoKernel as reason:
@@ -115,6 +117,8 @@ def _no_graph(task: Task, loss: object, device: torch.device, wanted: str) -> st
     layers = list(without_weights(task.model).modules())
     if any(isinstance(layer, Dropout | nn.modules.dropout._DropoutNd) for layer in layers):
         return "a model with dropout draws other random numbers in each step"
+    if reason := irregularity(task):
+        return reason
     if wanted == "auto" and not all(map(is_known, [*map(type, layers), getattr(loss, "of", type(loss))])):
         return "the model or its loss has code of its own, which may do something else in each step"
     return ""
@@ -134,6 +138,7 @@ class NativeGradient:
 
     def __init__(self, module: nn.Module, task: Task, loss: object) -> None:
         assert isinstance(loss, CrossEntropy)
+        self.input_shape = task.input_shape
         self._table, self._smoothing = describe(module, task, loss), loss.label_smoothing
         try:
             self._library = library()

@@ -1,9 +1,7 @@
 """Describes a model to the kernels as a table of layers, if there is a kernel for each of them."""
 
 from collections.abc import Callable, Mapping
-from dis import get_instructions
 from math import prod
-from types import FunctionType
 from typing import Any
 
 import torch
@@ -15,6 +13,7 @@ from manyhands.tasks.task import Task
 from manyhands.tensors import trainable
 from manyhands.training.adapters import Adapter
 from manyhands.training.loss import CrossEntropy
+from manyhands.training.traits import hooks_of, irregularity, may_branch
 
 
 class NoKernel(Exception):
@@ -30,15 +29,19 @@ def describe(module: nn.Module, task: Task, loss: object) -> "LayerTable":
     """Describe a model for the kernels, from one forward pass; raises NoKernel if they cannot compute its gradients."""
     if type(loss) is not CrossEntropy:
         raise NoKernel("there is a kernel only for the cross-entropy")
-    if task.train.extra or task.train.inputs.dtype not in (torch.uint8, torch.float32):
-        raise NoKernel("there are no kernels for several inputs, or for whole numbers")
+    if task.traits and not task.traits.direct:
+        raise NoKernel(irregularity(task))
+    inputs, *extra, targets = task.example(BATCH)
+    if extra or inputs.dtype != torch.float32 or targets.dim() != 1:
+        raise NoKernel("there are no kernels for several inputs or targets, or for whole numbers")
+    if getattr(task.train, "collate", None):
+        raise NoKernel("collate may make batches of different shapes")
     if any(isinstance(layer, Adapter) for layer in module.modules()):
         raise NoKernel("there is no kernel for the adapters of --lora")
-    if any(map(_has_hooks, [*module.modules(), *module.parameters()])):
+    if any(map(hooks_of, [*module.modules(), *module.parameters()])):
         raise NoKernel("the model has hooks")
     if any(one.dtype != torch.float32 for one in module.parameters()):
         raise NoKernel("some weights are not float32")
-    inputs = task.prepare(task.train.inputs[:1].expand(BATCH, *task.input_shape))
     table = LayerTable(module, inputs)
     try:
         with torch.random.fork_rng(devices=[]), table:
@@ -48,8 +51,10 @@ def describe(module: nn.Module, task: Task, loss: object) -> "LayerTable":
             hook.remove()
     if outputs is not table.now or outputs.shape != (BATCH, len(task.classes)) or not table.layers:
         raise NoKernel("the model does not end with one number for each class")
-    if any(map(_decides, set(map(type, module.modules())))):
+    if may_branch(map(type, module.modules())):
         raise NoKernel("the model has code with conditions, which may do something else in another step")
+    if reason := irregularity(task):
+        raise NoKernel(reason)
     return table
 
 
@@ -199,22 +204,3 @@ class LayerTable(TorchFunctionMode):
         channels, height, width = shapes[0]
         padded = channels * (height + 2 * padding) * (width + 2 * padding)
         self.scratch = max(self.scratch, padded + 8 * channels * side * side)
-
-
-def is_known(code: Any) -> bool:
-    """Whether a class or function is part of PyTorch's layers or of this package: it does the same in each step."""
-    return f"{code.__module__}.".startswith(("torch.nn.", "manyhands."))
-
-
-def _decides(kind: type[nn.Module]) -> bool:
-    """Whether a layer of your own has code with conditions."""
-    if is_known(kind):
-        return False
-    own = [code for name, code in vars(kind).items() if isinstance(code, FunctionType) and name != "__init__"]
-    return any({"JUMP", "IF"} <= {*step.opname.split("_")} for code in own for step in get_instructions(code))
-
-
-def _has_hooks(part: object) -> bool:
-    """Whether a layer or a parameter has functions that PyTorch calls during a step."""
-    names = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
-    return any(getattr(part, name, None) for name in names)

@@ -13,6 +13,7 @@ from manyhands.training.optimizer import (
     AdamMoments,
     AdamW,
     EmbeddingShape,
+    FromTask,
     Mask,
     Optimizer,
     Shapes,
@@ -172,7 +173,7 @@ def orthogonal(matrix: Tensor) -> Tensor:
     return wide if matrix.shape[0] <= matrix.shape[1] else wide.T
 
 
-OPTIMIZERS: dict[str, type[Optimizer]] = {kind.name: kind for kind in (SGD, AdamW, LARS, LAMB, Muon, SignSGD)}
+OPTIMIZERS: dict[str, type[Optimizer]] = {kind.name: kind for kind in (SGD, AdamW, LARS, LAMB, Muon, SignSGD, FromTask)}
 
 
 def _layers(shapes: Shapes) -> Iterator[slice]:

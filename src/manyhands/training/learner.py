@@ -1,8 +1,8 @@
-"""A model as flat vectors: its parameters are views of one vector of weights, and its gradients of another."""
+"""One worker's computing: gradients, local steps and evaluations of a task's model, at any vector of weights."""
 
 import warnings
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from math import isfinite, prod
 from typing import TYPE_CHECKING, Any
@@ -12,19 +12,25 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
-from manyhands.own_code import in_one_line
+from manyhands.errors import RunError, UserError
+from manyhands.own_code import in_one_line, is_own_fault
+from manyhands.tasks.batches import are_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.models.simple import Dropout
-from manyhands.tasks.task import Samples, Task
-from manyhands.tensors import cut, floating, to_device, trainable
+from manyhands.tasks.sources import Samples, Source
+from manyhands.tasks.task import Task
+from manyhands.tensors import to_device
 from manyhands.training.cuda_graph import CudaGraph
-from manyhands.training.device import seed_torch
 from manyhands.training.evaluation import Evaluation, evaluate, evaluation_mode
 from manyhands.training.kernels import NativeGradient
 from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of, last_linear
 from manyhands.training.many_clients import ClientSteps, ManyClients
 from manyhands.training.optimizer import Optimizer, shapes_of
 from manyhands.training.precision import Precision
+from manyhands.training.reader import Reader
 from manyhands.training.sampler import Batch, micro_sizes
+from manyhands.training.state import Constants, ModelState, counts_batches
+from manyhands.training.step import Step, Stepping
+from manyhands.training.traits import traits_of_layers
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
@@ -36,8 +42,7 @@ FETCHED = 2**20
 class Learner:
     """One instance of a task's model, which computes with any node's weights.
 
-    Weights are float32 [P]: the T trainable parameters in the order of ``module.named_parameters()``, then the float
-    buffers in the order of ``module.named_buffers()``. Gradients are float32 [T].
+    Weights are float32 [P], as `manyhands.training.state` defines them. Gradients are float32 [T].
     """
 
     def __init__(
@@ -56,23 +61,31 @@ class Learner:
         """most samples in one computation; larger batches are split, and their gradients added up"""
         self.prepared: Tensor | None = None
         """all training inputs as the model takes them; None prepares each batch when it is needed"""
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(seeds.entropy(seed, "weights") % 2**63)
-            self.module = task.model().to(device)
-        self._parameters = trainable(self.module)
-        self._buffers = floating(self.module)
-        self._pieces = [*self._parameters, *self._buffers]
-        # Whole-number buffers, such as batch norm's count of batches, are not part of the weights.
-        self._counters = {n: b.clone() for n, b in self.module.named_buffers() if not b.is_floating_point()}
+        self.reader: Reader | None = None
+        """reads batches ahead; None reads each when it is needed"""
+        with seeds.seeded(seeds.of_weights(seed)):
+            self.module = task.model().to(device).train()
+        self.traits = task.traits or traits_of_layers(self.module)
+        self.state = ModelState(self.module)
+        self.step = Step(task, loss)
+        self.stepping = Stepping(self.module, self.step)
+        """the module and its step as one module"""
+        self._constants = None if self.traits.known else Constants(self.module)
+        self._counters = {
+            f"{path}.{name}".lstrip("."): buffer.clone()
+            for path, layer in self.module.named_modules(remove_duplicate=False)
+            for name, buffer in layer.named_buffers(recurse=False)
+            if counts_batches(layer, name)
+        }
         self.shapes = shapes_of(self.module)
         """shapes of the trainable tensors, in their order in the vector"""
-        self.parameters = sum(p.numel() for p in self._parameters)
+        self.initial_weights = self.state.read()
+        self.parameters = self.state.trained
         """T, the number of trainable parameters"""
-        self.buffers = sum(b.numel() for b in self._buffers)
-        """P − T, the number of values in float buffers"""
-        self.initial_weights = torch.cat([t.detach().flatten().float() for t in self._pieces])
-        self.stochastic = any(isinstance(m, nn.modules.dropout._DropoutNd) for m in self.module.modules())
-        """whether the forward pass uses torch's global random generator"""
+        self.buffers = len(self.initial_weights) - self.parameters
+        """P − T, the number of values in statistics"""
+        self.stochastic = self.traits.draws
+        """whether a step may use the global random generators"""
         self._dropouts = [m for m in self.module.modules() if isinstance(m, Dropout)]
         self.native = NativeGradient(self.module, task, loss) if kernels == "native" else None
         """computes gradients instead of PyTorch; None if PyTorch does"""
@@ -80,41 +93,81 @@ class Learner:
         self.many_clients: ManyClients | None = None
         """computes several clients at once; None if they are computed one after another"""
         self._on_gpu = device.type != "cpu"
-        self._weights: Tensor | None = None
-        self._gradient: Tensor | None = None
 
     def bind(self, weights: Tensor) -> None:
-        """Make the module's parameters and float buffers views of ``weights``, float32 [P]."""
-        if weights is self._weights:
-            return
-        for piece, part in cut(weights, self._pieces):
-            piece.data = part
-        self._weights = weights
+        """Let the module compute with ``weights``, float32 [P]."""
+        self.state.bind(weights)
 
     def collect(self, gradient: Tensor) -> None:
-        """Make the parameters' gradients views of ``gradient``, float32 [T], to which the backward pass adds."""
-        if gradient is self._gradient:
-            return
-        for parameter, part in cut(gradient, self._parameters):
-            parameter.grad = part
-        self._gradient = gradient
+        """Let backward passes add to ``gradient``, float32 [T]."""
+        self.state.collect(gradient)
 
-    def inputs(self, batch: Batch, rank: int) -> tuple[Tensor, ...]:
-        """The data of a batch on the device: the inputs as the model takes them [b, …], and last the targets [b, …].
+    def clear(self, gradient: Tensor) -> Tensor:
+        """Make a gradient zero, such that `tensors.without_gradient` finds the tensors that a step does not use."""
+        return gradient.fill_(0.0 if self.traits.known else -0.0)
+
+    # ---- the data of a batch
+
+    def inputs(self, batch: Batch, rank: int) -> Any:
+        """The data of a batch on the device, as the step takes them: often the inputs [b, …], and last the targets.
 
         If the worker makes them itself, it acts with the weights that are bound now.
         """
         batch = self.with_data(batch)
         if batch.tensors is not None:
-            return batch.tensors
+            return self._assembled(batch.tensors)
+        generator = self._generator(rank, "augmentation", batch) if self.task.augmentation else None
+        if not isinstance(self.task.train, Samples) or self.task.step:
+            return self._read(batch, rank, generator)
         indices = torch.from_numpy(batch.indices)
+        return self.fetch(to_device(indices, self.device) if self._on_gpu else indices, generator)
+
+    def tensors(self, batch: Batch, rank: int) -> tuple[Tensor, ...]:
+        """The tensors in the data of a batch, for a message. Another node can use them as ``Batch.tensors``."""
+        return tuple(tensors_in(self.inputs(batch, rank)))
+
+    def _assembled(self, tensors: tuple[Tensor, ...]) -> Any:
+        """The data that have these `tensors`."""
+        if isinstance(self.task.train, Samples):
+            return tensors
+        rest = iter(tensors)
+        return map_tensors(lambda _: next(rest), self.task.example(2))
+
+    def _read(self, batch: Batch, rank: int, generator: torch.Generator | None) -> Any:
+        data = (self.reader or self.task.train).read(batch.indices, batch.seed(self.seed, rank, "data"))
+        data = self.task.unpack(data, generator)
+        if self.task.classes and self.task.loss is None and not self.traits.own_loss:
+            self._check_classes(targets_of(data), batch)
+        if self.native and data[0].shape[1:] != self.native.input_shape:
+            raise UserError(
+                f"training sample {batch.indices[0]} has another shape than the first ones: use --kernels torch"
+            )
         if self._on_gpu:
-            indices = to_device(indices, self.device)
-        return self.fetch(indices, self._generator(rank, "augmentation", batch) if self.task.augmentation else None)
+            data = on_device(data, self.device)
+        return (*map(self.precision.layout, data[:-1]), data[-1]) if self.traits.direct else data
+
+    def _check_classes(self, targets: Any, batch: Batch) -> None:
+        count = len(self.task.classes)
+        if not are_classes(targets) or len(targets) != len(batch):
+            raise UserError(f"the targets of the training samples {batch.indices.tolist()} are not one class for each")
+        if len(wrong := ((targets < 0) | (targets >= count)).nonzero()):
+            place = int(wrong[0])
+            raise UserError(
+                f"training sample {batch.indices[place]} has the target {int(targets[place])}, but the classes of the "
+                f"model are 0 to {count - 1}"
+            )
+
+    def _read_ahead(self, parts: Sequence[Batch], rank: int) -> None:
+        """Tell the reader of these micro-batches, and of those that follow."""
+        if self.reader and parts[0].tensors is None:
+            upcoming = parts[0].upcoming
+            for part in (*parts, *(self.micro_batches(upcoming) if upcoming else ())):
+                self.reader.expect(part.indices, part.seed(self.seed, rank, "data"))
 
     def fetch(self, indices: Tensor, generator: torch.Generator | None = None) -> tuple[Tensor, ...]:
         """As `inputs`, for the training samples at ``indices`` int64 [b]; augmented only with a ``generator``."""
         train = self.task.train
+        assert isinstance(train, Samples)
         if self.prepared is None:
             inputs = train.inputs.index_select(0, indices)
             if generator and self.task.augmentation:
@@ -152,14 +205,18 @@ class Learner:
         with self.precision.autocast(self.device):
             return actor.act(self.module, number, pieces)
 
-    def batch_loss(self, batch: Batch, rank: int, module: nn.Module | None = None) -> Tensor:
-        """The loss of a batch, not split, ready for the backward pass. ``module`` may wrap the learner's module."""
-        *inputs, targets = self.inputs(batch, rank)
-        if self.stochastic:
-            seed_torch(batch.seed(self.seed, rank, "dropout"), self.device)
+    # ---- gradients
+
+    def batch_loss(self, batch: Batch, rank: int) -> Tensor:
+        """The loss of a batch, not split, ready for the backward pass."""
+        data = self.inputs(batch, rank)
+        with self._seeded(batch, rank), self.precision.autocast(self.device):
+            return self.step(self.module, data, look=False).loss
+
+    def _seeded(self, batch: Batch, rank: int) -> AbstractContextManager[None]:
+        """The context in which a batch has random numbers of its own."""
         self._seed_dropouts(batch, rank)
-        with self.precision.autocast(self.device):
-            return self.loss((module or self.module)(*inputs), targets)
+        return seeds.seeded(batch.seed(self.seed, rank, "dropout"), self.device) if self.stochastic else nullcontext()
 
     def _seed_dropouts(self, batch: Batch, rank: int) -> None:
         for place, dropout in enumerate(self._dropouts):
@@ -172,39 +229,79 @@ class Learner:
         module: nn.parallel.DistributedDataParallel | None = None,
         contrast: Contrast | None = None,
     ) -> Tensor:
-        """Add the gradient of a batch to the collected one (see `collect`) and return the loss, a mean over samples.
+        """Compute the gradient of a batch in the collected one, which is zero (`collect`, `clear`); return the loss.
 
         The loss is a scalar on the device, because reading it would wait for the device. Micro-batches are computed one
-        after another, and batch norm sees each by itself. If a ``module`` wraps the learner's module, it synchronises
-        in the last one. A ``contrast`` adds to the gradient, but not to the loss that is returned.
+        after another, and batch norm sees each by itself. Each counts with what its loss is a mean over, such as its
+        tokens. If a ``module`` wraps ``stepping``, it synchronises in the last one. A ``contrast`` adds to the
+        gradient, but not to the loss that is returned.
         """
         if self.native and module is None and contrast is None:
-            assert self._weights is not None
-            assert self._gradient is not None
-            return self._native_backward(self.native, self._weights, self._gradient, batch, rank)
+            assert self.state.weights is not None
+            return self._native_backward(self.native, self.state.weights, self.state.gradient, batch, rank)
         if self._recorded and module is None and contrast is None:
             return self._recorded_backward(self._recorded, batch, rank)
         parts = self.micro_batches(batch)
-        losses = []
+        self._read_ahead(parts, rank)
+        look = len(parts) > 1 and not self.traits.per_sample
+        losses: list[Tensor] = []
+        whole, weighed = float(len(batch)), 0.0
         for place, part in enumerate(parts, 1):
-            last = place == len(parts)
-            share = len(part) / len(batch)
-            with nullcontext() if last or module is None else module.no_sync():
-                if contrast is None:
-                    loss = whole = self.batch_loss(part, rank, module) * share
-                else:
-                    loss, term = (share * each for each in self.contrasted_loss(part, rank, contrast))
-                    whole = loss + term
-                whole.backward()  # type: ignore[no-untyped-call]
-            losses.append(loss.detach())
+            last, data = place == len(parts), self.inputs(part, rank)
+            self.state.refresh()
+            with nullcontext() if last or module is None else module.no_sync(), self._seeded(part, rank):
+                with self._naming(batch, rank):
+                    (loss, weight, summed), term = self._forward(module, data, look, contrast)
+                    weight = len(part) if weight is None else weight
+                    weighed += weight
+                    if last and look and not summed and 0 < weighed != whole:  # only now is the whole known
+                        self.state.gradient.mul_(whole / weighed)
+                        losses, whole = [each * (whole / weighed) for each in losses], weighed
+                    share = 1.0 if summed else weight / whole
+                    if weight or (last and module):  # a mean over nothing is NaN, but its gradient is zero
+                        (loss * share if term is None else (loss + term) * share).backward()  # type: ignore[no-untyped-call]
+                losses.append((loss.detach() if weight else loss.detach().nan_to_num()) * share)
+            if self._constants:
+                self.state.gather()
+                self.state.store()
+                self._constants.check()
         return _total(losses)
+
+    def _forward(
+        self, module: nn.Module | None, data: Any, look: bool, contrast: Contrast | None
+    ) -> tuple[tuple[Tensor, float | None, bool], Tensor | None]:
+        """What `Stepping` returns, and the contrastive term if there is one."""
+        if contrast is None:
+            with self.precision.autocast(self.device):
+                return (module or self.stepping.forward)(data, look), None
+        like, unlike = (self.representation(weights, data) for weights in (contrast.like, contrast.unlike))
+        with inputs_of(last_linear(self.module)) as own, self.precision.autocast(self.device):
+            found = self.stepping.forward(data, look)
+        return found, contrast.term(own[0], like, unlike)
+
+    @contextmanager
+    def _naming(self, batch: Batch, rank: int) -> Iterator[None]:
+        """Turn an error in the user's code into one line that says where it happened."""
+        try:
+            yield
+        except (UserError, RunError, torch.OutOfMemoryError, torch.distributed.DistError):
+            raise
+        except Exception as error:
+            if not is_own_fault(error):
+                raise
+            samples = ", ".join(map(str, batch.indices[:8])) + ", …" * (len(batch.indices) > 8)
+            raise RunError(
+                f"worker {rank} fails in its step {batch.number}, with the training samples {samples}: "
+                f"{in_one_line(error)}"
+            ) from error
 
     def _native_backward(
         self, native: NativeGradient, weights: Tensor, gradient: Tensor, batch: Batch, rank: int
     ) -> Tensor:
         """As `backward`, but at ``weights``, and adding to ``gradient``."""
-        losses = []
-        for part in self.micro_batches(batch):
+        losses, parts = [], self.micro_batches(batch)
+        self._read_ahead(parts, rank)
+        for part in parts:
             inputs, targets = self.inputs(part, rank)
             self._seed_dropouts(part, rank)
             losses.append(native.add(gradient, weights[: self.parameters], inputs, targets, len(batch)))
@@ -212,9 +309,8 @@ class Learner:
 
     def _recorded_backward(self, recorded: CudaGraph, batch: Batch, rank: int) -> Tensor:
         """As `backward`, but a GPU gets all its work in one call."""
-        weights, total = self._weights, self._gradient
+        weights, total = self.state.weights, self.state.gradient
         assert weights is not None
-        assert total is not None
         losses = []
         for part in self.micro_batches(batch):
             share = len(part) / len(batch)
@@ -229,20 +325,12 @@ class Learner:
         self.bind(weights)
         with self.precision.autocast(self.device):
             loss = self.loss(self.module(*data[:-1]), data[-1])
-        pieces = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
+        pieces = torch.autograd.grad(loss, self.state.parameters, materialize_grads=True)
         return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
 
-    def contrasted_loss(self, batch: Batch, rank: int, contrast: Contrast) -> tuple[Tensor, Tensor]:
-        """The loss of a batch and the contrastive term, both ready for the backward pass."""
-        *inputs, _ = self.inputs(batch, rank)
-        like, unlike = (self.representation(weights, inputs) for weights in (contrast.like, contrast.unlike))
-        with inputs_of(last_linear(self.module)) as own:
-            loss = self.batch_loss(batch, rank)
-        return loss, contrast.term(own[0], like, unlike)
-
-    def representation(self, weights: Tensor, inputs: Sequence[Tensor]) -> Tensor:
+    def representation(self, weights: Tensor, data: Any) -> Tensor:
         """The inputs of the last linear layer [b, …] with these weights, in evaluation mode; training can go on."""
-        bound = self._weights
+        bound = self.state.weights
         assert bound is not None
         self.bind(weights)
         with (
@@ -251,7 +339,7 @@ class Learner:
             self.precision.autocast(self.device),
             inputs_of(last_linear(self.module)) as found,
         ):
-            self.module(*inputs)
+            self.step(self.module, data, look=False)
         self.bind(bound)
         return found[0]
 
@@ -264,7 +352,7 @@ class Learner:
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         """The gradient of a batch at ``weights``, float32 [T], and its loss, a scalar; updates the batch statistics."""
-        gradient = torch.zeros(self.parameters, device=self.device)
+        gradient = self.clear(torch.empty(self.parameters, device=self.device))
         if self.native:
             return gradient, self._native_backward(self.native, weights, gradient, batch, rank)
         self.bind(weights)
@@ -274,8 +362,10 @@ class Learner:
     def leaves_unused(self, batch: Batch, rank: int) -> bool:
         """Whether the loss does not depend on some trainable parameters; updates batch statistics."""
         loss = self.batch_loss(self.micro_batches(batch)[0], rank)
-        gradients = torch.autograd.grad(loss, self._parameters, allow_unused=True)
+        gradients = torch.autograd.grad(loss, self.state.parameters, allow_unused=True)
         return any(gradient is None for gradient in gradients)
+
+    # ---- local steps
 
     def train(
         self,
@@ -301,14 +391,16 @@ class Learner:
         gradient = torch.zeros(self.parameters, device=self.device)
         self.collect(gradient)
         before = parameters.clone() if objective.fixed else parameters
+        step = optimizer.step if self.traits.known else optimizer.step_used
         losses: list[Tensor] = []
         for batch in batches:
-            gradient.zero_()
+            self.clear(gradient)
             losses.append(self.backward(batch, rank, contrast=contrast))
             if not self._on_gpu and not isfinite(losses[-1]):
                 break
             objective.add_gradient(gradient, parameters)
-            optimizer.step(parameters, gradient, state, lr, mask, self.shapes)
+            optimizer.seek(state, batch.position)
+            step(parameters, gradient, state, lr, mask, self.shapes)
             objective.restore(parameters, before)
         read = torch.stack(losses).tolist() if losses else []
         return read[: 1 + next((place for place, loss in enumerate(read) if not isfinite(loss)), len(read))]
@@ -358,24 +450,43 @@ class Learner:
 
     def _joined(self, batches: Sequence[Batch], rank: int) -> tuple[Tensor, Tensor]:
         """The inputs and targets of several batches, one after another."""
-        if self.task.augmentation or any(batch.tensors is not None for batch in batches):
-            parts = [self.inputs(part, rank) for batch in batches for part in self.micro_batches(batch)]
+        in_memory = isinstance(self.task.train, Samples)
+        if self.task.augmentation or not in_memory or any(batch.tensors is not None for batch in batches):
+            parts = []
+            for batch in batches:
+                self._read_ahead(own := self.micro_batches(batch), rank)
+                parts += [self.inputs(part, rank) for part in own]
             inputs, targets = (torch.cat(tensors) for tensors in zip(*parts, strict=True))
         else:
             inputs, targets = self.fetch(torch.from_numpy(np.concatenate([batch.indices for batch in batches])))
         return inputs, targets
 
+    # ---- evaluating and saving
+
     def evaluate(
         self,
         weights: Tensor,
-        samples: Samples,
+        samples: Source,
         owners: np.ndarray | None = None,
         clients: int = 0,
         first: int | None = None,
+        measured: bool = True,
     ) -> Evaluation:
         """Evaluate the model with these weights on the samples, as `training.evaluation.evaluate` does."""
-        self.bind(weights)
-        return evaluate(self.module, self.task, samples, self.precision, owners=owners, clients=clients, first=first)
+        self.state.bind(weights, protect=not self.traits.known and self.buffers > 0)
+        seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
+        with seeds.seeded(seed, self.device) if self.stochastic and not self.traits.known else nullcontext():
+            return evaluate(
+                self.module,
+                self.task,
+                samples,
+                self.precision,
+                batch=self.traits.evaluation_batch,
+                owners=owners,
+                clients=clients,
+                first=first,
+                measured=measured,
+            )
 
     def state_dict(self, weights: Tensor) -> dict[str, Tensor]:
         """Contiguous copies of the module's named tensors on the CPU, with these weights and the initial counters."""
@@ -387,8 +498,7 @@ class Learner:
         """The vector of weights from named tensors; raises KeyError or RuntimeError if they do not fit the module."""
         self.bind(self.initial_weights.clone())
         self.module.load_state_dict(state)
-        assert self._weights is not None
-        return self._weights.clone()
+        return self.state.read()
 
 
 def _total(losses: Sequence[Tensor]) -> Tensor:

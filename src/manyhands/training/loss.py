@@ -5,7 +5,7 @@ A loss is also configuration, so torch is imported only when something is comput
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -16,7 +16,8 @@ from manyhands.errors import UserError
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from manyhands.tasks.task import PerSample
+    from manyhands.tasks.metrics import PerSample
+    from manyhands.tasks.task import Task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,48 +38,75 @@ class CrossEntropy:
         check_bounds(self, "--loss.")
 
     def __call__(self, logits: Tensor, targets: Tensor) -> Tensor:
-        """The loss, a scalar in float32 or more, of logits [b, classes] and targets int64 [b]."""
+        """The loss, a scalar in float32 or more, of logits [b, classes] and targets int64 [b].
+
+        There can also be a target for each pixel or token, as in `by_class`. Targets of -100 do not count.
+        """
         import torch
         import torch.nn.functional as F
 
-        logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
+        logits, targets = by_class(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets)
         if self.one_hot:
             targets = F.one_hot(targets, logits.shape[1]).to(logits.dtype)
         return F.cross_entropy(logits, targets, label_smoothing=self.label_smoothing)
+
+
+def by_class(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Logits [n, classes] and targets [n], from targets [b, …] and logits [b, classes, …] or [b, …, classes]."""
+    if targets.dim() < 2 or targets.is_floating_point():
+        return logits, targets
+    second, last = logits.shape[:1] + logits.shape[2:] == targets.shape, logits.shape[:-1] == targets.shape
+    if second == last and not (second and targets.dim() > 2):  # images have their channels first
+        raise UserError(
+            f"the logits {list(logits.shape)} do not show which of their dimensions has the classes of the targets "
+            f"{list(targets.shape)}: give the task a loss"
+        )
+    return (logits.movedim(1, -1) if second else logits).flatten(0, -2), targets.flatten().long()
 
 
 @dataclass(frozen=True)
 class OwnLoss:
     """The loss that a task defines, averaged over a batch."""
 
-    of: PerSample
+    of: Callable[[Any, Any], Tensor]
 
     def __call__(self, outputs: Any, targets: Tensor) -> Tensor:
-        return per_sample(self.of, outputs, targets).mean()
+        return self.values(outputs, targets).mean()
+
+    def values(self, outputs: Any, targets: Any) -> Tensor:
+        """The loss of each sample, float32 [b], or of the batch, a scalar."""
+        return per_sample(self.of, outputs, targets, or_one=True)
 
 
-def per_sample(of: PerSample, outputs: Any, targets: Tensor) -> Tensor:
-    """The number of each sample, float32 [b]; raises UserError if the function returns anything else.
+def loss_of(task: Task, usual: CrossEntropy | None = None) -> CrossEntropy | OwnLoss:
+    """What compares the outputs of a task's model with the targets."""
+    return OwnLoss(task.loss) if task.loss is not None else usual or CrossEntropy()
+
+
+def per_sample(of: PerSample, outputs: Any, targets: Any, *, or_one: bool = False) -> Tensor:
+    """The number of each sample, float32 [b], ``or_one`` for all; raises UserError for anything else.
 
     The function computes in float32, even if the model computes in bf16.
     """
     import torch
     from torch import Tensor
-    from torch.utils._pytree import tree_map_only
+    from torch.utils._pytree import tree_leaves, tree_map_only
 
     def exact(tensor: Tensor) -> Tensor:
         return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
 
     outputs = exact(outputs) if isinstance(outputs, Tensor) else tree_map_only(Tensor, exact, outputs)
-    device = targets.device.type
+    first = next((one for one in tree_leaves([targets, outputs]) if isinstance(one, Tensor)), torch.empty(0))
+    device = first.device.type
     mixed = device != "meta" and torch.is_autocast_enabled(device)
     with torch.autocast(device, enabled=False) if mixed else nullcontext():
         values = of(outputs, targets)
-    if not isinstance(values, Tensor) or values.shape != targets.shape[:1]:
+    if or_one and isinstance(values, Tensor) and not values.dim():
+        return values.float()
+    if not isinstance(values, Tensor) or values.shape != first.shape[:1]:
         shape = f"shape {list(values.shape)}" if isinstance(values, Tensor) else type(values).__name__
-        name = getattr(of, "__name__", type(of).__name__)
-        hint = ': use reduction="none"' if hasattr(of, "reduction") else ""
-        raise UserError(f"{name} must return one number per sample, shape [{len(targets)}], not {shape}{hint}")
+        name, one = getattr(of, "__name__", type(of).__name__), "one number, or " * or_one
+        raise UserError(f"{name} must return {one}one number per sample, shape {list(first.shape[:1])}, not {shape}")
     return values.float()
 
 

@@ -17,12 +17,13 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
 from manyhands.tasks.models.simple import Dropout
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Samples, Task
 from manyhands.tensors import cut, floating, to_device, trainable
 from manyhands.training.cuda_graph import CudaGraph
 from manyhands.training.loss import PLAIN, Contrast, CrossEntropy, Objective
 from manyhands.training.optimizer import Optimizer
 from manyhands.training.sampler import Batch
+from manyhands.training.traits import irregularity
 
 if TYPE_CHECKING:
     from manyhands.training.learner import Learner
@@ -51,7 +52,9 @@ def obstacle(module: nn.Module, task: Task, loss: object, optimizer: Optimizer) 
         return "the images are augmented"
     if any(isinstance(layer, nn.modules.dropout._DropoutNd) for layer in module.modules()):
         return "the model uses torch's shared random generator"
-    return ""
+    if not isinstance(task.train, Samples) or task.train.targets.dim() != 1:
+        return "the samples are not tensors in memory with one class each"
+    return irregularity(task)
 
 
 class ManyClients:
@@ -61,7 +64,7 @@ class ManyClients:
         assert isinstance(learner.loss, CrossEntropy)
         self._learner, module, self._smoothing = learner, learner.module, learner.loss.label_smoothing
         self._parameters, self._statistics = trainable(module), floating(module)
-        self._counters = [buffer for buffer in module.buffers() if not buffer.is_floating_point()]
+        self._counters = [one for name, one in module.named_buffers() if name.endswith("num_batches_tracked")]
         self._buffers = len(self._statistics) + len(self._counters)
         names = {tensor: name for name, tensor in (*module.named_parameters(), *module.named_buffers())}
         self._names = [names[tensor] for tensor in (*self._parameters, *self._statistics, *self._counters)]

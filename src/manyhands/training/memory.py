@@ -11,7 +11,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from manyhands import seeds
+from manyhands.tasks.sources import Samples
 from manyhands.training.precision import Precision
+from manyhands.training.specimen import EXAMPLES, Specimen
 from manyhands.training.trial import device_of, skeleton
 
 if TYPE_CHECKING:
@@ -21,28 +24,32 @@ if TYPE_CHECKING:
 def activation_bytes(task: "Task", samples: int, precision: Precision) -> int:
     """The bytes that a forward pass of a task's model keeps for the backward pass of this many samples."""
 
+    specimen = Specimen.of(task, samples if isinstance(task.train, Samples) else EXAMPLES)
+    *inputs, targets = specimen.batch
+
     def measure(module: nn.Module) -> int:
         device = device_of(module)
-        *inputs, _ = task.unpack(task.train.first(1).each(lambda tensor: tensor.repeat_interleave(samples, 0)))
-        with precision.autocast(device), counting(module.train()) as found:
-            module(*(precision.layout(tensor).to(device) for tensor in inputs))
-        return sum(found.values())
+        with seeds.seeded(0), precision.autocast(device), counting(module.train()) as found:
+            specimen.wrap(module)(*(precision.layout(tensor).to(device) for tensor in inputs))
+        return sum(found.values()) * samples // len(targets)
 
     try:
         return measure(skeleton(task.model))
     except RuntimeError:  # some models look at values of their inputs, which a model without weights cannot do
-        with torch.random.fork_rng(devices=[]):
+        with seeds.seeded(0):
             return measure(task.model())
 
 
 @contextmanager
 def counting(module: nn.Module) -> Iterator[dict[int, int]]:
     """Count the bytes that a module's forward pass keeps for the backward pass, by storage, without its weights."""
-    own = {tensor.untyped_storage()._cdata for tensor in (*module.parameters(), *module.buffers())}
+    own = {
+        tensor.untyped_storage()._cdata for tensor in (*module.parameters(), *module.buffers()) if not tensor.is_sparse
+    }
     found: dict[int, int] = {}
 
     def keep(tensor: Tensor) -> Tensor:
-        storage = tensor.untyped_storage()
+        storage = (tensor._values() if tensor.is_sparse else tensor).untyped_storage()
         if storage._cdata not in own:
             found[storage._cdata] = storage.nbytes()
         return tensor.detach()

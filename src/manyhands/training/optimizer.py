@@ -7,14 +7,14 @@ tensors, which checkpoints save as it is. On meta tensors, which have no values,
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from math import prod
 from typing import TYPE_CHECKING, ClassVar, TypeAlias
 
 from manyhands.bounds import Decay, NotNegative, Positive, check_bounds
 from manyhands.errors import UserError
 from manyhands.own_code import name_of_class
-from manyhands.tensors import trainable
+from manyhands.tensors import trainable, without_gradient
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 State: TypeAlias = "dict[str, Tensor]"
 Mask: TypeAlias = "Tensor | None"
 Shapes: TypeAlias = Sequence[tuple[int, ...]]
+_EACH = " of each tensor"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,6 +107,49 @@ class Optimizer:
         """``step`` with ``scale`` times the gradient."""
         raise NotImplementedError
 
+    def step_used(
+        self, parameters: Tensor, gradient: Tensor, state: State, lr: float, decay_mask: Mask, shapes: Shapes
+    ) -> None:
+        """As `step`, but skip the tensors without a gradient, as torch does: their values and their state stay.
+
+        Once that has happened, each tensor has its own copy of the scalars in the state, such as the number of steps.
+        """
+        if self.skips_unused or parameters.is_meta:
+            return self.step(parameters, gradient, state, lr, decay_mask, shapes)
+        unused, scalars = without_gradient(gradient, shapes), [name for name, one in state.items() if not one.dim()]
+        if not any(unused) and not any(name.endswith(_EACH) for name in state):
+            return self.step(parameters, gradient, state, lr, decay_mask, shapes)
+        for name in scalars:
+            state[name + _EACH] = state.pop(name).repeat(len(shapes))
+        gradient = gradient * self.clipping(float(gradient.norm())) if self.clip_norm else gradient
+        unclipped, end = replace(self, clip_norm=None), 0
+        for place, shape in enumerate(shapes):
+            part = slice(end, end := end + prod(shape))
+            if not unused[place]:
+                own = {
+                    name.removesuffix(_EACH): value[place if name.endswith(_EACH) else part]
+                    for name, value in state.items()
+                }
+                mask = None if decay_mask is None else decay_mask[part]
+                unclipped.step(parameters[part], gradient[part], own, lr, mask, [shape])
+        return None
+
+    @property
+    def skips_unused(self) -> bool:
+        """Whether `step` leaves tensors without a gradient alone anyway."""
+        return False
+
+    def state_like(self, parameters: Tensor) -> State:
+        """Tensors that take as much memory as the state after some steps."""
+        return self.init(parameters)
+
+    def position(self, epoch: int, step: int | None) -> int | None:
+        """How often its own scheduler has stepped before this epoch and step; None if it has none, or counts itself."""
+        return None
+
+    def seek(self, state: State, position: int | None) -> None:
+        """Make the next step the one at a `position`."""
+
     def flops(self, shapes: Shapes) -> int:
         """Operations in the matrix products of a step, for the simulated clock. Most optimizers have none."""
         return 0
@@ -158,6 +202,10 @@ class SGD(Optimizer):
     @property
     def needs_decay_mask(self) -> bool:
         return self.weight_decay > 0 and not self.decay_norms_and_biases
+
+    @property
+    def skips_unused(self) -> bool:
+        return type(self) is SGD and not (self.momentum or self.weight_decay)
 
     def init(self, parameters: Tensor) -> State:
         """Empty, or ``momentum`` [T] of zeros."""
@@ -300,6 +348,17 @@ class AdamW(AdamMoments):
             parameters.addcmul_(parameters, mask, value=-lr * weight_decay)
             weight_decay = 0.0
         self.descend(parameters, gradient, scale, state, lr, weight_decay)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FromTask(Optimizer):
+    """The task's own optimizer from torch.optim, with its scheduler."""
+
+    name = "torch"
+
+    @property
+    def elementwise(self) -> bool:
+        return False
 
 
 def decay_mask(module: nn.Module) -> Tensor:

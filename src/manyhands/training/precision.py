@@ -178,7 +178,6 @@ class _Probe:
         self.module, self.batch, self.samples, self.loss = module, batch, len(batch[-1]), loss
         self.fp32 = Precision(name="fp32", why="")
         self.bf16 = Precision(name="bf16", why="", channels_last=channels_last)
-        self.parameters = trainable(module)
 
     def choose(self) -> Precision:
         few = min(2, self.samples)
@@ -206,7 +205,8 @@ class _Probe:
         *inputs, targets = (tensor[:size] for tensor in self.batch)
         with precision.autocast(targets.device):
             loss = self.loss(self.module(*map(precision.layout, inputs)), targets)
-        torch.autograd.grad(loss, self.parameters, allow_unused=True)
+        loss.backward()  # type: ignore[no-untyped-call]
+        self.module.zero_grad()
         if targets.device.type != "cpu":
             torch.accelerator.synchronize(targets.device)
         return float(loss.detach())

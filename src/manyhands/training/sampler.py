@@ -31,6 +31,10 @@ class Batch:
     """number of this micro-batch in a larger batch, from 0"""
     actor: "Actor | None" = None
     """what makes the data, if they do not come from the training set"""
+    upcoming: "Batch | None" = None
+    """the worker's next batch, if it can be read in the meantime"""
+    position: int | None = None
+    """in local steps: where the optimizer's own scheduler is (`Optimizer.position`)"""
 
     def __len__(self) -> int:
         return len(self.indices if self.tensors is None else self.tensors[-1])

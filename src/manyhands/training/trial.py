@@ -1,40 +1,61 @@
-"""Tries a model on the shapes of its data before anything else happens."""
+"""Tries a task before anything else happens: whether its model takes its batches, and its loss and metrics the outputs.
 
-from collections.abc import Callable
-from contextlib import suppress
+`examine` finds its classes, metrics and `Traits`, with a `manyhands.training.rehearsal` if it has code of its own.
+"""
+
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from math import isnan
-from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
+from manyhands import seeds
 from manyhands.errors import UserError
+from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.own_code import in_one_line
+from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
+from manyhands.tasks.metrics import Metric, Tally, accumulates
 from manyhands.tasks.models.shapes import without_weights
-from manyhands.tasks.task import Metric, Samples
-from manyhands.training.evaluation import evaluation_mode
-from manyhands.training.loss import CrossEntropy, per_sample
-
-if TYPE_CHECKING:
-    from manyhands.tasks.task import PerSample, Task
+from manyhands.tasks.sources import Items, Samples
+from manyhands.tasks.task import Guess, Task, Traits
+from manyhands.training.adoption import build, taking
+from manyhands.training.evaluation import evaluation_mode, given_to
+from manyhands.training.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
+from manyhands.training.rehearsal import rehearse
+from manyhands.training.step import Outcome, Step, is_of_torch, logits_of
+from manyhands.training.torch_optimizer import base_lr, optimizer_for
+from manyhands.training.traits import is_known, is_ordinary, traits_of_layers
 
 SMALL = 1_000_000
 """parameters of models that are tried on the processor at once"""
-_FAILURES = (UserError, RuntimeError, ValueError, TypeError, IndexError)
+LARGE = 200_000_000
+"""parameters above which a prediction does without the weights of any model"""
+EVALUATED_BYTES = 2**28
+"""the largest tensor in the evaluation of a batch; the whole takes a few times as much"""
 
 
-def skeleton(build: Callable[[], nn.Module]) -> nn.Module:
+def skeleton(make: Callable[[], nn.Module]) -> nn.Module:
     """A model with which shapes can be found out: without weights if it is large.
 
-    On the device "meta", the first operation takes a second, and later ones longer than those of a small model.
+    On the device "meta", the first operation takes a second, and later ones longer than those of a small model. Code
+    of one's own often fails there.
     """
-    module = without_weights(build)
-    if sum(parameter.numel() for parameter in module.parameters()) > SMALL:
+    module = without_weights(make)
+    if _size(module) > (SMALL if is_ordinary(module) else LARGE):
         return module
-    with torch.random.fork_rng(devices=[]):
-        return build()
+    with seeds.seeded(0):
+        return make()
+
+
+def _size(module: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in module.parameters())
 
 
 def device_of(module: nn.Module) -> torch.device:
@@ -47,64 +68,303 @@ def dtype_of(module: nn.Module) -> torch.dtype:
     return next((parameter.dtype for parameter in module.parameters()), torch.float32)
 
 
-def try_model(task: "Task", samples: int) -> None:
+def examine(task: Task, saved_as: Task) -> Task:
+    """An adopted task with its classes, metrics and traits, and with models whose statistics are marked.
+
+    ``saved_as``: the task whose models load what a run saves. Raises UserError if a run could not train the task.
+    """
+    task, module = _tried(task, 2)
+    assert task.traits
+    if not any(parameter.requires_grad for parameter in module.parameters()):
+        raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
+    traits, notes = task.traits, task.notes
+    if callable(task.optimizer):
+        traits = replace(traits, lr=base_lr(optimizer_for(task, module)))
+    if isinstance(task.train, Items):
+        traits = replace(traits, item_seconds=_item_seconds(task.train))
+        if not task.train.repeats:
+            notes += ("the Dataset has a random generator of its own, so the same seed does not give the same run",)
+    task = replace(task, traits=traits, notes=notes)
+    return task if traits.known or device_of(module).type == "meta" else rehearse(task, module, saved_as)
+
+
+def _item_seconds(items: Items) -> float:
+    start = time.perf_counter()
+    items.read(np.arange(2) % len(items), 0)
+    return (time.perf_counter() - start) / 2
+
+
+def try_model(task: Task, samples: int) -> None:
     """Pass a batch of so many samples through the task's model in training mode.
 
-    Large models are tried on the meta device, which computes nothing, but takes a second for its first operation. Not
-    every model works there, so only a failure on the processor counts. Raises UserError if the model does not take the
-    inputs, or does not return what the loss and the metrics need.
+    Raises UserError if the model does not take the inputs, or does not return what the loss and the metrics need.
     """
-    with suppress(*_FAILURES), torch.device("meta"):
-        module = without_weights(task.model)
-        if sum(parameter.numel() for parameter in module.parameters()) > SMALL:
-            return _check(task, module, samples)
-    with torch.random.fork_rng(devices=[]):
-        try:
-            module = task.model()
-            _check(task, module, samples)
-            _check_numbers(task, module)
-        except UserError:
-            raise
-        except _FAILURES as error:
-            shapes = " and ".join(str([samples, *inputs.shape[1:]]) for inputs in task.train.all_inputs)
-            reason = str(error).strip().partition("\n")[0]
-            raise UserError(f"the model of {task.name} does not take a batch of shape {shapes}: {reason}") from error
+    _tried(task, samples)
 
 
-def _check(task: "Task", module: nn.Module, samples: int) -> None:
-    device = device_of(module)
-    batch = task.train.each(lambda tensor: tensor[:1].expand(samples, *tensor.shape[1:]).to(device))
-    *inputs, targets = task.unpack(batch)
-    with torch.no_grad():
-        outputs = module.train()(*inputs)
-    if task.loss is None and list(outputs.shape) != (wanted := [samples, len(task.classes)]):
+def _tried(task: Task, samples: int) -> tuple[Task, nn.Module]:
+    """The task with what a batch shows about it, and the model that has computed this batch.
+
+    Large models are tried on the meta device, which computes nothing, but takes a second for its first operation. Not
+    every model works there, so only a failure on the processor counts.
+    """
+    module = skeleton(task.model)
+    if device_of(module).type == "meta":
+        with suppress(UserError, RuntimeError), seeds.seeded(0):
+            return _check(task, module, samples), module
+        module = build(task)
+    with seeds.seeded(0):
+        checked = _check(task, module, samples)
+        _check_numbers(checked, module)
+    return checked, module
+
+
+def _check(task: Task, module: nn.Module, samples: int) -> Task:
+    first = dtype_of(module)
+    traits = Traits(input_type=first if first in (torch.bfloat16, torch.float16) else torch.float32)
+    step = Step(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
+    batch = on_device(task.example(samples), device_of(module))
+    example = task.example(samples)  # the step may change its batch
+    with taking(task, example), _largest_output(module) as sizes:
+        outcome = step(module.train(), batch)
+    if not outcome.loss.requires_grad and any(parameter.requires_grad for parameter in module.parameters()):
         raise UserError(
-            f"the model of {task.name} returns {list(outputs.shape)} for {samples} samples, but it must return "
-            f"{wanted}, one number per class"
+            f"the loss of {task.name} has no gradient: compute it with torch from the outputs of the model, without "
+            "detach, comparisons or rounding"
         )
-    if task.acting and outputs.shape[-1] != (needed := task.acting.environment.actions + 1):
+    if task.acting and outcome.outputs.shape[-1] != (needed := task.acting.environment.actions + 1):
         raise UserError(
-            f"the model of {task.name} returns {outputs.shape[-1]} numbers for an observation, but it must return "
-            f"{needed}: one for each action, then the value of the state"
+            f"the model of {task.name} returns {outcome.outputs.shape[-1]} numbers for an observation, but it must "
+            f"return {needed}: one for each action, then the value of the state"
         )
+    classes, classifies = _classes(task, outcome, samples)
+    direct = (
+        is_flat(example)
+        and not outcome.own
+        and traits.input_type == torch.float32
+        and (isinstance(outcome.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
+    )
+    if direct and is_ordinary(module) and (task.loss is None or is_known(task.loss) or task.acting):
+        traits = traits_of_layers(module)
+    traits = replace(
+        traits,
+        direct=direct,
+        own_loss=outcome.own,
+        classifies=classifies,
+        per_sample=outcome.each is not None,
+        evaluation_batch=max(1, min(traits.evaluation_batch, EVALUATED_BYTES * samples // max(sizes))),
+    )
+    return replace(task, classes=classes, metrics=_metrics(task, outcome, classifies), traits=traits)
+
+
+@contextmanager
+def _largest_output(module: nn.Module) -> Iterator[list[int]]:
+    """A list that collects the bytes of what the layers return."""
+    sizes = [1]
+
+    def note(_: nn.Module, __: Any, outputs: Any) -> None:
+        sizes.extend(tensor.numel() * 4 for tensor in tensors_in(outputs))
+
+    with ExitStack() as hooks:
+        for layer in module.modules():
+            with suppress(RuntimeError):  # TorchScript has no hooks
+                hooks.enter_context(layer.register_forward_hook(note))
+        yield sizes
+
+
+def _checked_loss(task: Task, outputs: Any, targets: Any) -> Tensor:
+    """The task's loss; raises UserError if it does not suit the outputs and targets."""
     if task.loss is not None:
-        _check_loss(task, task.loss, outputs, targets)
-    for metric in () if task.acting else task.metrics:  # they need played episodes
-        if isinstance(metric, Metric):
-            _check_metric(task, metric, outputs, targets)
+        return _values(task, "loss", task.loss, outputs, targets)
+    if not isinstance(targets, Tensor) or targets.is_floating_point():
+        kind = (
+            targets.dtype
+            if isinstance(targets, Tensor)
+            else type(targets[0] if isinstance(targets, tuple) else targets).__name__
+        )
+        raise UserError(
+            f"the targets of {task.name} must be classes, whole numbers, not {kind}; for other targets, give the task "
+            "a loss"
+        )
+    if not isinstance(outputs, Tensor):
+        raise UserError(
+            f"the model of {task.name} returns a {type(outputs).__name__} without logits: give the task loss= or step="
+        )
+    logits, flat = by_class(outputs, targets)
+    least = len(task.classes) if targets.dim() == 1 else 0
+    exact = not isinstance(task.classes, Guess) and least
+    if (
+        logits.dim() != 2
+        or len(logits) != len(flat)
+        or logits.shape[1] < max(1, least)
+        or (exact and logits.shape[1] > least)
+    ):
+        raise UserError(
+            f"the model of {task.name} returns {list(outputs.shape)} for {len(targets)} samples, but it must return "
+            f"[{len(targets)}, {least or 'classes'}], one number per class"
+        )
+    _check_targets(task, flat if not isinstance(task.train, Samples) else task.train.targets, logits.shape[1])
+    if targets.dim() > 1:
+        return CrossEntropy()(outputs, targets)
+    return nn.functional.cross_entropy(logits.float(), targets, reduction="none")
 
 
-def _check_numbers(task: "Task", module: nn.Module) -> None:
+def _check_targets(task: Task, targets: Tensor, classes: int) -> None:
+    if targets.is_meta or (task.classes and isinstance(task.train, Samples) and targets.dim() == 1):
+        return  # the task has done it
+    if len(wrong := targets[(targets >= classes) | ((targets < 0) & (targets != -100))]):
+        raise UserError(
+            f"{task.name} has the target {int(wrong[0])}, but the classes of its model are 0 to {classes - 1}; to skip "
+            f"such targets, give it loss=nn.CrossEntropyLoss(ignore_index={int(wrong[0])})"
+        )
+
+
+def _classes(task: Task, outcome: Outcome, samples: int) -> tuple[tuple[str, ...], bool]:
+    """The names of the classes, and whether the outputs show which one the model predicts."""
+    logits, chosen = logits_of(outcome.outputs), not isinstance(task.classes, Guess)
+    fits = isinstance(logits, Tensor) and logits.dim() == 2 and len(logits) == samples and are_classes(outcome.targets)
+    if not fits or len(outcome.targets) != samples or task.acting:
+        return task.classes if chosen and are_classes(targets_of(task.example(2))) else Guess(), False
+    count = logits.shape[1]
+    if chosen and len(task.classes) != count:
+        return task.classes, False
+    over_classes = outcome.own or task.loss is None or outcome.weight is not None or outcome.summed
+    if not (chosen or ACCURACY in task.metrics or over_classes) or (count == 1 and (task.loss or outcome.own)):
+        return Guess(), False
+    return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
+
+
+def _metrics(task: Task, outcome: Outcome, classifies: bool) -> tuple[Measure, ...]:
+    """The metrics of a task, each checked, and with `Metric.whole` as it turns out."""
+    over_classes = task.loss is None or isinstance(task.loss, nn.CrossEntropyLoss | nn.NLLLoss)
+    dense = over_classes and not outcome.own and isinstance(outcome.targets, Tensor) and outcome.targets.dim() > 1
+    dense = dense and not outcome.targets.is_floating_point() and outcome.each is None
+    accuracy = Metric(
+        name="accuracy", share=True, whole=True, of=_DenseAccuracy(getattr(task.loss, "ignore_index", -100))
+    )
+    if isinstance(task.metrics, Guess):
+        return Guess([ACCURACY if classifies else accuracy if dense else LOSS])
+    if ACCURACY in task.metrics and not (classifies or dense):
+        raise UserError(
+            f"the accuracy of {task.name} is unknown, because its outputs are not one number per class: define a Metric"
+        )
+    metrics = [accuracy if metric == ACCURACY and dense else metric for metric in task.metrics]
+    if task.acting:  # they need played episodes
+        return tuple(metrics)
+    return tuple(_checked_metric(task, one, outcome) if isinstance(one, Metric) else one for one in metrics)
+
+
+class _DenseAccuracy:
+    """The share of pixels or tokens whose class is right, among those that the loss does not ignore."""
+
+    def __init__(self, ignored: int) -> None:
+        self.ignored = ignored
+        self.reset()
+
+    def reset(self) -> None:
+        self.right = self.counted = 0
+
+    def update(self, logits: Tensor, targets: Tensor) -> None:
+        second = logits.shape[:1] + logits.shape[2:] == targets.shape
+        self.right += int((logits.argmax(1 if second else -1) == targets).sum())
+        self.counted += int((targets != self.ignored).sum())
+
+    def compute(self) -> float:
+        return self.right / max(1, self.counted)
+
+
+def _checked_metric(task: Task, metric: Metric, outcome: Outcome) -> Metric:
+    if outcome.outputs is None or outcome.targets is None:
+        raise UserError(
+            f"the metric '{metric.name}' needs outputs and targets: let the step of {task.name} return "
+            '{"loss": …, "outputs": …, "targets": …}'
+        )
+    what = f"metric '{metric.name}'"
+    with torch.no_grad():
+        outputs = given_to(metric, outcome.outputs)
+        if outcome.loss.is_meta:
+            return metric
+        if metric.whole:
+            # Two samples may have a single class, and then a function such as the AUC has no value.
+            with (
+                _failing(task, what, outputs, outcome.targets),
+                suppress(*() if accumulates(metric.of) else (ValueError,)),
+            ):
+                (tally := Tally(metric, outcome.loss.device)).add(outputs, outcome.targets)
+                if not accumulates(metric.of):
+                    with warnings.catch_warnings(action="ignore"):
+                        tally.value()
+            return metric
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # `_values` says what is wrong
+            if not torch.as_tensor(metric.of(outputs, outcome.targets)).dim():
+                return replace(metric, whole=True)
+        values = _values(task, what, metric.of, outputs, outcome.targets)
+    try:
+        value = metric.of_mean(float(values.mean()))
+    except Exception as error:
+        raise UserError(f"finish of the metric '{metric.name}' must return a number: {in_one_line(error)}") from error
+    if metric.share and not (isnan(value) or 0 <= value <= 1):
+        raise UserError(f"the metric '{metric.name}' is a share, so it must be from 0 to 1, not {value:g}")
+    return metric
+
+
+@contextmanager
+def _failing(task: Task, what: str, outputs: Any, targets: Any) -> Iterator[None]:
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as error:
+        kind = f" ({str(targets.dtype).removeprefix('torch.')})" if isinstance(targets, Tensor) else ""
+        raise UserError(
+            f"the {what} of {task.name} fails with outputs {_shape(outputs)} and targets {_shape(targets)}{kind}: "
+            f"{in_one_line(error)}"
+        ) from error
+
+
+def _shape(value: Any) -> object:
+    return list(value.shape) if isinstance(value, Tensor) else type(value).__name__
+
+
+def _values(task: Task, what: str, of: Callable[[Any, Any], Tensor], outputs: Any, targets: Any) -> Tensor:
+    """What a loss or a metric returns for a batch; raises UserError if it fails, or compares different samples."""
+    with _failing(task, what, outputs, targets), warnings.catch_warnings(action="ignore"):
+        values = per_sample(of, outputs, targets, or_one=what == "loss")
+        mixed = _mixes_samples(of, outputs, targets, values.detach())
+    if mixed:
+        raise UserError(
+            f"the {what} of {task.name} compares each sample with all others, because the outputs are "
+            f"{_shape(outputs)} "
+            f"and the targets {_shape(targets)}: give both the same shape, for example with outputs.view_as(targets)"
+        )
+    return values
+
+
+def _mixes_samples(of: Callable[[Any, Any], Tensor], outputs: Any, targets: Any, values: Tensor) -> bool:
+    """Whether a sample's number depends on the other samples: a difference of [b, 1] and [b] is [b, b]."""
+    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or outputs.is_meta:
+        return False
+    if outputs.shape == targets.shape or outputs.numel() != targets.numel():
+        return False
+    other_outputs, other_targets = outputs.detach().clone(), targets.clone()
+    other_outputs[1:] /= 2  # a probability is still one
+    other_targets[1:] = targets[0] == 0
+    try:
+        changed = of(other_outputs, other_targets)
+        right = values[0] if values.dim() else of(other_outputs.view_as(targets), other_targets)
+    except Exception:
+        return False
+    return not torch.isclose(right.float(), changed.flatten()[0].float(), equal_nan=True)
+
+
+def _check_numbers(task: Task, module: nn.Module) -> None:
     """Raise UserError if a loss is no number because the data have none there: training would seem to diverge."""
-    for where, samples in {"training": task.train, "test": task.test}.items():
-        place = _not_finite(samples)
-        if place is None:
+    for where, samples in {"training": task.train, "validation": task.validation, "test": task.test}.items():
+        if not isinstance(samples, Samples) or (place := _not_finite(samples)) is None:
             continue
-        *inputs, targets = task.unpack(samples.each(itemgetter(slice(place, place + 1))))
         with torch.no_grad(), evaluation_mode(module):
-            outputs = module(*inputs)
-        loss = CrossEntropy()(outputs, targets) if task.loss is None else per_sample(task.loss, outputs, targets)
-        if not loss.isfinite().all():
+            loss = Step(task, loss_of(task))(module, task.unpack(samples.select(np.array([place]))), look=False).loss
+        if not loss.isfinite():
             raise UserError(f"{where} sample {place} of {task.name} has a value that is NaN or infinite: remove it")
 
 
@@ -116,63 +376,3 @@ def _not_finite(samples: Samples) -> int | None:
         if len(found := (~tensor.isfinite()).nonzero()):
             return int(found[0, 0])
     return None
-
-
-def _check_loss(task: "Task", loss: "PerSample", outputs: Any, targets: Tensor) -> None:
-    def trainable(tensor: Tensor) -> Tensor:
-        return tensor.detach().requires_grad_(tensor.is_floating_point())
-
-    losses = _values(task, "loss", loss, tree_map_only(Tensor, trainable, outputs), targets)
-    if not losses.requires_grad:
-        raise UserError(
-            f"the loss of {task.name} has no gradient: compute it with torch from the outputs of the model, without "
-            "detach, comparisons or rounding"
-        )
-
-
-def _check_metric(task: "Task", metric: Metric, outputs: Any, targets: Tensor) -> None:
-    values = _values(task, f"metric '{metric.name}'", metric.of, outputs, targets)
-    if values.is_meta:
-        return
-    try:
-        value = metric.of_mean(float(values.mean()))
-    except Exception as error:
-        raise UserError(f"finish of the metric '{metric.name}' must return a number: {in_one_line(error)}") from error
-    if metric.share and not (isnan(value) or 0 <= value <= 1):
-        raise UserError(f"the metric '{metric.name}' is a share, so it must be from 0 to 1, not {value:g}")
-
-
-def _values(task: "Task", what: str, of: "PerSample", outputs: Any, targets: Tensor) -> Tensor:
-    """What a loss or a metric returns for a batch; raises UserError if it fails, or compares different samples."""
-    shape = list(outputs.shape) if isinstance(outputs, Tensor) else type(outputs).__name__
-    try:
-        values = per_sample(of, outputs, targets)
-        mixed = _mixes_samples(task, of, outputs, targets)
-    except UserError:
-        raise
-    except Exception as error:
-        kind = str(targets.dtype).removeprefix("torch.")
-        raise UserError(
-            f"the {what} of {task.name} fails with outputs {shape} and targets {list(targets.shape)} ({kind}): "
-            f"{in_one_line(error)}"
-        ) from error
-    if mixed:
-        raise UserError(
-            f"the {what} of {task.name} compares each sample with all others, because the outputs are {shape} and the "
-            f"targets {list(targets.shape)}: give both the same shape, for example with outputs.view_as(targets)"
-        )
-    return values
-
-
-def _mixes_samples(task: "Task", of: "PerSample", outputs: Any, targets: Tensor) -> bool:
-    """Whether the first sample's number depends on the others: a difference of [b, 1] and [b] is [b, b]."""
-    if not isinstance(outputs, Tensor) or outputs.shape == targets.shape or outputs.numel() != targets.numel():
-        return False
-    different = (task.train.targets != task.train.targets[0]).nonzero()
-    if outputs.is_meta or not len(different):
-        return False
-    other_outputs, other_targets = outputs.detach().clone(), targets.clone()
-    other_outputs[1:] /= 2  # a probability is still one
-    other_targets[1:] = task.train.targets[different[0, 0]]
-    before, after = per_sample(of, outputs, targets)[0], per_sample(of, other_outputs, other_targets)[0]
-    return not torch.isclose(before, after, equal_nan=True)

@@ -40,7 +40,7 @@ class Parallel:
             self.account.arithmetic()
             with self.account.paused("preparing"):
                 self.module = self._wrap(batch)
-        self.gradient.zero_()
+        self.learner.clear(self.gradient)
         self._starts, self._ends = [], {}
         with expecting():
             loss = self.learner.backward(batch, node.rank, self.module)
@@ -64,10 +64,10 @@ class Parallel:
             # The replacement in torch 2.13 is missing in 2.11, and overwrites the batch statistics of a resumed run.
             warnings.simplefilter("ignore", FutureWarning)
             parallel = DistributedDataParallel(
-                self.learner.module,
+                self.learner.stepping,
                 process_group=self.group,
                 broadcast_buffers=False,
-                find_unused_parameters=self.learner.leaves_unused(batch, self.node.rank),
+                find_unused_parameters=self._may_leave_unused(batch),
             )
         # The wrapper holds a reference that the garbage collector cannot see, so it must be a weak one.
         parallel.register_comm_hook(weakref.proxy(self), Parallel._reduce_bucket)
@@ -77,6 +77,13 @@ class Parallel:
             self.learner.backward(self.learner.micro_batches(batch)[0], self.node.rank, parallel)
         self.node.buffers = buffers
         return parallel
+
+    def _may_leave_unused(self, batch: Batch) -> bool:
+        """Whether the loss of some batch may not depend on all parameters; changes the batch statistics."""
+        traits = self.learner.traits
+        if traits.known:
+            return self.learner.leaves_unused(batch, self.node.rank)
+        return traits.draws or not traits.regular  # code with conditions counts as drawing
 
     def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         number = len(self._starts)

@@ -43,6 +43,7 @@ class RunWriter:
             completed,
             evaluation,
             nodes,
+            weights=weights,
             seconds=now / 1e9,
             consensus=math.sqrt(sum(report["distance"] for report in reports) / len(self.experiment.coordinators)),
             clients=clients,
@@ -51,6 +52,7 @@ class RunWriter:
         if over:  # before the last checkpoint, after which a run cannot be resumed
             for node in nodes if completed < self.experiment.plan.total and self._strategy.asynchronous else ():
                 node.ledger.fill(now)  # it may have been in the middle of something
+            weights, evaluation = self.evaluator.kept(self.tester, self.recorder.best, weights, evaluation)
             self.recorder.finish(
                 evaluation,
                 nodes,
@@ -81,7 +83,7 @@ class RunWriter:
             rows=self.recorder.rows,
             cluster={"now": now, **self.experiment.members.state()},
             nodes={rank: report["numbers"] | {"over": over} | counted for rank, report in enumerate(reports)},
-            tensors=tensors,
+            tensors=tensors | self.recorder.saved(),
         ).save(self.recorder.folder)
 
 

@@ -23,15 +23,17 @@ from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
 from manyhands.tasks.acting.actor import Actor
+from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
-from manyhands.training.cost import Cost, measure_cost
+from manyhands.training.cost import Cost
 from manyhands.training.division import Division
 from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.passes import try_pass
 from manyhands.training.sampler import Batch, Sampler
 from manyhands.training.schedule import Plan
+from manyhands.training.specimen import cost_of
 from manyhands.training.stage import Of, Stage
 from manyhands.training.trial import device_of, dtype_of, skeleton
 
@@ -77,10 +79,11 @@ class ModelInfo(NamedTuple):
 
     @classmethod
     def of(cls, experiment: Experiment) -> "ModelInfo":
-        learner = experiment.make_learner()
-        example = learner.task.unpack(learner.task.train.first(1))
-        inputs = [tensor.to(learner.device) for tensor in example[:-1]]
-        return cls(learner, measure_cost(learner.module, *inputs), example)
+        return cls.of_learner(experiment.make_learner())
+
+    @classmethod
+    def of_learner(cls, learner: Learner) -> "ModelInfo":
+        return cls(learner, cost_of(learner.task, learner.module), tuple(tensors_in(learner.task.example(1))))
 
 
 @dataclass(eq=False)
@@ -129,7 +132,7 @@ class Outline(Experiment):
 
     def inform(self, other: "Outline") -> "Outline":
         """Another outline of the same experiment, which knows all that this one has found out."""
-        for known in ("mesh", "parts", "division", "stages", "activations"):
+        for known in ("mesh", "parts", "division", "stages", "activations", "optimizer"):
             other.__dict__[known] = getattr(self, known)
         return other
 
@@ -143,6 +146,9 @@ class Outline(Experiment):
         module = skeleton(self.task.model)
         task, device = replace(self.task, model=lambda: module), device_of(module)
         return Learner(task, loss=self.loss, precision=self.precision, device=device, seed=self.specification.seed)
+
+    def _optimized_model(self) -> nn.Module:
+        return skeleton(self.task.model)
 
     def part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
         place = node.rank % division.mesh.holders
@@ -295,7 +301,8 @@ def dry_loop(
     """The simulation of an experiment, ready to run without learning; ``at_end`` and ``profile`` as in `Loop`."""
     learner, cost, example = model
     make, untraced = experiment.make_nodes(learner, kind), Trace(0)
-    weights = as_meta(learner.initial_weights.to(dtype_of(learner.module)))
+    held = dtype_of(learner.module) if learner.traits.known or learner.initial_weights.is_meta else torch.float32
+    weights = as_meta(learner.initial_weights.to(held))
 
     def make_node(rank: int) -> SimulatedNode:
         node = make(rank)

@@ -1,11 +1,15 @@
-"""Models without weights, to find out shapes."""
+"""Copies of models, and models without weights to find out shapes."""
 
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from typing import Any, TypeVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
+
+from manyhands import seeds
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -13,14 +17,42 @@ M = TypeVar("M", bound=nn.Module)
 def without_weights(build: Callable[[], M]) -> M:
     """A module on the device "meta", which has shapes, but no values.
 
-    Some modules cannot be built there, such as those that load pretrained weights. They are built first, then moved.
+    Some modules cannot be built there, such as those that load pretrained weights. They are built first, then emptied.
     """
+    if (module := on_meta(build)) is None:
+        with seeds.seeded(0):
+            module = build()
+    if all(tensor.is_meta for tensor in (*module.parameters(), *module.buffers())):
+        return module
+    return copy_of(module, emptied)  # Module.to would untie weights, and empty a model that its owner still needs
+
+
+def on_meta(build: Callable[[], M]) -> M | None:
+    """What a function makes on the device "meta"; None if it fails there. Existing tensors keep their values."""
     try:
         with torch.device("meta"), _NoRandomNumbers():
             return build()
     except Exception:
-        with torch.random.fork_rng(devices=[]):
-            return build().to("meta")
+        return None
+
+
+def emptied(tensor: Tensor) -> Tensor:
+    """A parameter or a buffer without its values."""
+    if is_lazy(tensor):
+        return deepcopy(tensor)
+    empty = torch.empty_like(tensor, device="meta")
+    return nn.Parameter(empty, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else empty
+
+
+def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
+    """A deep copy of a module, in which tied weights stay tied; ``change`` makes the copies of its tensors."""
+    if not isinstance(module, nn.Module):
+        return module  # the trial says that it is none
+    computed = [one for layer in module.modules() for one in vars(layer).values() if isinstance(one, Tensor)]
+    copies = {id(one): one.detach().clone() for one in computed if one.grad_fn}  # deepcopy refuses these
+    if change:
+        copies |= {id(tensor): change(tensor) for tensor in (*module.parameters(), *module.buffers())}
+    return deepcopy(module, copies)
 
 
 def blocks_of(model: nn.Module) -> list[nn.Module]:

@@ -1,0 +1,404 @@
+"""Turns the data that users have into sources: tensors, tables, Datasets, DataLoaders, streams, or one for each client.
+
+pandas and the datasets of Hugging Face are recognised by what their objects can do.
+"""
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils import data as torch_data
+
+from manyhands import seeds, terminal
+from manyhands.errors import UserError
+from manyhands.machine_memory import check_memory
+from manyhands.own_code import in_one_line
+from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
+from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, listed_labels
+
+
+@dataclass(frozen=True)
+class Data:
+    """One part of a task's data, and what else has come with it."""
+
+    source: Source
+    clients: dict[str, int] = field(default_factory=dict)
+    """if each has its own dataset: their numbers of samples by name, in the order of the source"""
+    classes: tuple[str, ...] = ()
+    """their names, if the data have them"""
+    loader: "Loader | None" = None
+
+
+@dataclass(frozen=True)
+class Loader:
+    """What a run does not take over from a DataLoader."""
+
+    batch_size: int | None
+    sampler: str
+    """its name, unless it takes each sample once"""
+    drops_last: bool
+
+    def replaced(self, batch_size: int) -> str:
+        """What differs in a run with this batch size, in one line; empty if nothing does."""
+        differences = [f"batches of {batch_size} samples (--batch-size), not {self.batch_size}"] * (
+            self.batch_size not in (None, batch_size)
+        )
+        differences += [f"its own random order, not the {self.sampler}"] * bool(self.sampler)
+        differences += ["a smaller last batch too"] * self.drops_last
+        return f"the run differs from the DataLoader: it uses {', and '.join(differences)}" if differences else ""
+
+
+@dataclass(frozen=True)
+class Reading:
+    """How the data of one task are read."""
+
+    collate: Collate | None = None
+    as_they_are: bool = False
+    """whether the user's own step takes the batches, so that nothing may be converted"""
+    words: tuple[str, ...] = ()
+    """the classes, if the targets of tables are words"""
+
+    def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, Data]:
+        """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
+        ranks = {np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and hasattr(one[0], "ndim")}
+        clients = {name: self._clients(data, ranks) for name, data in given.items()}
+        opened = {
+            name: {client: _open(data, client) for client, data in (clients[name] or {name: given[name]}).items()}
+            for name in given
+        }
+        words = sorted({word for own in opened.values() for data in own.values() for word in _words(data)})
+        if classes and (unknown := sorted(set(words) - set(classes))):
+            raise UserError(f"the target '{unknown[0]}' is not among the classes {', '.join(classes)}")
+        reading = replace(self, words=tuple(classes or words) if words else ())
+        return {
+            name: reading._joined(name, clients[name], own) if clients[name] else reading._one(own[name], name)
+            for name, own in opened.items()
+        }
+
+    # ---- one dataset
+
+    def _one(self, data: Any, name: str) -> Data:
+        if isinstance(data, Source):
+            return Data(replace(data, collate=self.collate) if isinstance(data, Items) and self.collate else data)
+        if isinstance(data, torch_data.DataLoader):
+            return self._of_loader(data, name)
+        if _is_stream(data):
+            return Data(Stream(data, self, name), classes=_class_names(data))
+        dataset, places = self.dataset(data, name), None
+        while type(dataset) is torch_data.Subset:
+            indices = np.asarray(dataset.indices, np.int64)
+            dataset, places = self.dataset(dataset.dataset, name), indices if places is None else indices[places]
+        if not len(dataset if places is None else places):
+            raise UserError(f"{name}= is empty: it must have at least one sample")
+        source = self._in_memory(dataset) or Items(dataset, np.arange(len(dataset)), self.collate, f"{name}=")
+        return Data(source if places is None else source.select(places), classes=self.words or _class_names(dataset))
+
+    def _in_memory(self, dataset: Any) -> Samples | None:
+        """Inputs and targets that are in memory anyway, as tensors."""
+        if self.collate or self.as_they_are:
+            return None
+        if isinstance(dataset, Columns):
+            return Samples.of(tuple(dataset.tensors)) if is_flat(dataset.tensors) else None
+        with suppress(UserError):
+            return Samples.of(dataset) if isinstance(dataset, list) else None
+        return None
+
+    def _of_loader(self, loader: "torch_data.DataLoader[Any]", name: str) -> Data:
+        if loader.batch_sampler is None:
+            raise UserError(f"the DataLoader of {name}= has no batch_size: give one whose items are single samples")
+        own = None if loader.collate_fn is torch_data.default_collate else loader.collate_fn
+        dataset, sampler = loader.dataset, getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+        if isinstance(sampler, torch_data.SubsetRandomSampler | Sequence):  # these choose the samples
+            dataset = torch_data.Subset(dataset, list(getattr(sampler, "indices", sampler)))
+        usual = (torch_data.SequentialSampler, torch_data.SubsetRandomSampler, Sequence)
+        shuffles = type(sampler) is torch_data.RandomSampler and not (sampler.replacement or sampler._num_samples)
+        named = "" if shuffles or isinstance(sampler, usual) or _is_stream(dataset) else type(sampler).__name__
+        data = replace(self, collate=self.collate or own)._one(dataset, name)
+        return replace(data, loader=Loader(loader.batch_size, named, loader.drop_last))
+
+    def dataset(self, data: Any, name: str) -> Any:
+        """Anything with a length and items."""
+        if type(data) is torch_data.TensorDataset:
+            data = data.tensors
+        elif _is_table(data):
+            data = self._of_table(data, name)
+        if isinstance(data, tuple) and data:
+            return _checked(Columns((*map(self._column, data[:-1]), self._column(data[-1], targets=True))), name)
+        if isinstance(data, Mapping) and data:
+            return _checked(Columns(self._column(data)), name)
+        if isinstance(data, Tensor | np.ndarray) and self.as_they_are:
+            return Columns(as_tensor(data))
+        if not (hasattr(data, "__getitem__") and hasattr(data, "__len__")) or isinstance(
+            data, str | Tensor | np.ndarray
+        ):
+            raise UserError(
+                f"{name}= must be (inputs, targets), a dict of tensors, a table, a Dataset or a DataLoader, "
+                f"not {type(data).__name__}"
+            )
+        return data
+
+    def _of_table(self, table: Any, name: str) -> Any:
+        if self.as_they_are:
+            return {column: table[column] for column in table.columns}
+        if not (key := target_key(table.columns)):
+            raise UserError(
+                f"the table of {name}= has no column called {', '.join(TARGETS)}: "
+                "write (table.drop(columns=NAME), table[NAME])"
+            )
+        return table.drop(columns=key), table[key]
+
+    def _column(self, value: Any, targets: bool = False) -> Any:
+        """The tensor of a column, of a table, or of each in a dict."""
+        if isinstance(value, Mapping):
+            return {key: self._named_column(key, part, key == target_key(value)) for key, part in value.items()}
+        if targets and (words := _words_in(value)):
+            numbers = {word: number for number, word in enumerate(self.words)}
+            return torch.tensor([numbers[word] for word in words])
+        if _is_table(value):
+            columns = [self._named_column(name, value[name]) for name in value.columns]
+            whole = not any(column.is_floating_point() or column.dtype == torch.bool for column in columns)
+            return torch.stack([column.long() if whole else column.float() for column in columns], dim=1)
+        if hasattr(value, "to_numpy"):
+            if (missing := np.flatnonzero(value.isna())).size and value.to_numpy().dtype.kind != "f":
+                raise UserError(f"row {missing[0]} has no value")
+            value = np.array(value.to_numpy())  # a copy that can be written to
+        return as_tensor(value)
+
+    def _named_column(self, name: Any, value: Any, targets: bool = False) -> Any:
+        try:
+            return self._column(value, targets)
+        except UserError as error:
+            reason = error if str(error).startswith("row") else "it must have numbers, equally many in each row"
+            raise UserError(f"the column {name!r} cannot be used: {reason}") from None
+
+    # ---- one dataset for each client
+
+    def _clients(self, data: Any, ranks: set[int]) -> dict[str, Any]:
+        """The datasets by name, if the data are several; ``ranks``: dimensions of the inputs of the other parts."""
+        if isinstance(data, Mapping) and data and all(map(_is_whole, data.values())):
+            return {str(name): own for name, own in data.items()}
+        if not isinstance(data, list | tuple) or not data:
+            return {}
+        several = all(_is_dataset(own) or callable(own) for own in data) or (
+            isinstance(data, list) and (all(map(_is_table, data)) or self._are_clients(data, ranks))
+        )
+        return {str(number): own for number, own in enumerate(data)} if several else {}
+
+    def _are_clients(self, pairs: list[Any], ranks: set[int]) -> bool:
+        """Whether pairs of tensors are datasets. They could be items, such as a sentence and the tags of its words."""
+        lengths = set()
+        for pair in pairs:
+            if not isinstance(pair, tuple) or not all(getattr(part, "ndim", 0) for part in pair):
+                return False
+            if len(own := set(map(len, pair))) != 1:
+                return False
+            lengths |= own
+        first = pairs[0][0]
+        if ranks or _is_table(first):
+            return _is_table(first) or first.ndim in ranks
+        return len(lengths) > 1 and first.ndim > 1 and not self.collate
+
+    def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> Data:
+        parts = {client: self._one(data, f"{name}[{client!r}]") for client, data in opened.items()}
+        sources = {client: part.source.first(len(part.source)) for client, part in parts.items()}
+        first, sizes = next(iter(parts.values())), {client: len(source) for client, source in sources.items()}
+        if any(part.classes != first.classes for part in parts.values()):
+            raise UserError(f"the datasets of {name}= have different classes: number them in the same way")
+        tensors = [source for source in sources.values() if isinstance(source, Samples)]
+        if len(tensors) == len(sources) and not any(map(callable, given.values())):
+            return replace(first, source=_concatenated(tensors, list(sources), name), clients=sizes)
+        clients = [
+            Client(source, self, client, given[client] if callable(given[client]) else None)
+            for client, source in sources.items()
+        ]
+        collate = next((source.collate for source in sources.values() if isinstance(source, Items)), None)
+        joined = Clients(clients)
+        return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}="), clients=sizes)
+
+
+def _open(data: Any, client: str) -> Any:
+    """The data, or what a function returns that opens them."""
+    if not callable(data) or _is_dataset(data):
+        return data
+    try:
+        with seeds.seeded(0):
+            return data()
+    except Exception as error:
+        raise UserError(f"the dataset '{client}' cannot be opened: {in_one_line(error)}") from error
+
+
+def _is_table(data: Any) -> bool:
+    return hasattr(data, "columns") and hasattr(data, "iloc")
+
+
+def _is_dataset(data: Any) -> bool:
+    """Whether it can only be a dataset, and not an item of one."""
+    own = isinstance(data, Source | torch_data.Dataset | torch_data.DataLoader)
+    return own or (hasattr(data, "column_names") and hasattr(data, "features"))
+
+
+def _is_whole(data: Any) -> bool:
+    """Whether a value in a dict is a dataset, and not a column."""
+    if isinstance(data, list):
+        return bool(data) and isinstance(data[0], Mapping | tuple)
+    if isinstance(data, tuple):
+        return len(data) > 1 and all(hasattr(part, "__len__") for part in data)
+    plain = hasattr(data, "__getitem__") and not hasattr(data, "ndim") and not isinstance(data, str)
+    return plain or _is_dataset(data) or _is_table(data) or callable(data)
+
+
+def _is_stream(data: Any) -> bool:
+    if isinstance(data, torch_data.IterableDataset):
+        return True
+    return isinstance(data, Iterable) and not (hasattr(data, "__getitem__") and hasattr(data, "__len__"))
+
+
+def _words(data: Any) -> list[str]:
+    """The targets of a table or of columns, if they are words."""
+    if _is_table(data) or isinstance(data, Mapping):
+        return _words_in(data[key]) if (key := target_key(data)) else []
+    return _words_in(data[-1]) if isinstance(data, tuple) and data else []
+
+
+def _words_in(column: Any) -> list[str]:
+    if isinstance(column, Tensor | Mapping | str) or _is_table(column) or not isinstance(column, Iterable):
+        return []
+    if not isinstance(next(iter(column), None), str):
+        return []
+    for row, word in enumerate(column):
+        if not isinstance(word, str):
+            raise UserError(f"the targets are words, but that of row {row} is {word!r}")
+    return list(map(str, column))
+
+
+def _class_names(dataset: Any) -> tuple[str, ...]:
+    """As torchvision and Hugging Face list them."""
+    features = getattr(dataset, "features", None)
+    if isinstance(features, Mapping) and (key := target_key(features)):
+        return tuple(getattr(features[key], "names", ()))
+    names = getattr(dataset, "classes", ())
+    return tuple(map(str, names)) if isinstance(names, list | tuple) else ()
+
+
+def _checked(columns: Columns, name: str) -> Columns:
+    lengths = {path: len(tensor) if tensor.dim() else 0 for path, tensor in leaves(columns.tensors)}
+    if len(set(lengths.values())) > 1:
+        found = ", ".join(f"{name}{path} has {length}" for path, length in lengths.items())
+        raise UserError(f"inputs and targets must have the same number of samples, but {found}")
+    return columns
+
+
+def _concatenated(parts: Sequence[Samples], clients: Sequence[str], name: str) -> Samples:
+    tensors = [(*part.all_inputs, part.targets) for part in parts]
+    kinds = [", ".join(f"{one.dtype} {list(one.shape[1:])}" for one in own) for own in tensors]
+    for client, kind in zip(clients, kinds, strict=True):
+        if kind != kinds[0]:
+            raise UserError(
+                f"in {name}=, the samples of '{clients[0]}' and '{client}' differ in type or shape: {kinds[0]} and "
+                f"{kind}"
+            )
+    return Samples.of(tuple(map(torch.cat, zip(*tensors, strict=True))))
+
+
+class Client:
+    """The items of one client. If a function opens them, another process calls it only when it needs an item."""
+
+    def __init__(self, source: Source, reading: Reading, name: str, opener: Callable[[], Any] | None) -> None:
+        self.source: Source | None = source
+        self.reading, self.name, self.opener, self.size = reading, name, opener, len(source)
+        listed = listed_labels(source.dataset) if isinstance(source, Items) else None
+        self.labels = listed[source.places] if isinstance(source, Items) and listed is not None else source.labels()
+
+    def __getitem__(self, place: int) -> Any:
+        if self.source is None:
+            whole = self.reading._one(_open(self.opener, self.name), self.name).source
+            if len(whole) != self.size:
+                raise UserError(f"the dataset '{self.name}' had {self.size} samples, and now it has {len(whole)}")
+            self.source = whole.first(self.size)
+        if isinstance(self.source, Items):
+            return self.source.dataset[int(self.source.places[place])]
+        return tuple(tensor[0] for tensor in self.source.read(np.array([place]), 0))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | ({"source": None} if self.opener else {})
+
+
+class Clients:
+    """The datasets of clients as one, each after the other."""
+
+    def __init__(self, clients: Sequence[Client]) -> None:
+        self.clients, self._starts = clients, [0, *accumulate(client.size for client in clients)]
+        labels = [client.labels for client in clients if client.labels is not None]
+        self.targets = np.concatenate(labels) if len(labels) == len(clients) else None
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def __getitem__(self, place: int) -> Any:
+        number = bisect_right(self._starts, place) - 1
+        return self.clients[number][place - self._starts[number]]
+
+
+class Stream(Source):
+    """An IterableDataset. Workers need samples by position, so it is read once, as far as a run needs it."""
+
+    def __init__(self, stream: Iterable[Any], reading: Reading, name: str) -> None:
+        self._stream, self._reading, self._name = stream, reading, name
+        self._items: list[Any] = []
+        self._rest: Iterator[Any] | None = None
+
+    def first(self, count: int) -> Source:
+        with terminal.bar(f"reading {self._name}", None, "items") as bar:
+            while len(self._items) < count and self._read_one():
+                bar.move(len(self._items))
+        return self._reading._one(self._items[:count], self._name).source
+
+    def _read_one(self) -> bool:
+        place = len(self._items)
+        try:
+            with seeds.seeded(place):
+                self._rest = self._rest or iter(self._stream)
+                self._items.append(next(self._rest))
+        except StopIteration:
+            return False
+        except Exception as error:
+            raise UserError(f"item {place} of {self._name}= cannot be read: {in_one_line(error)}") from error
+        if place % 1024 == 1023:  # it may never end
+            each = 1000 + sum(tensor.nbytes for tensor in tensors_in(self._items[-1]))
+            flag = "--samples" if self._name == "train" else "--test-samples"
+            check_memory(3 * place * each, f"{place + 1:,} items of the stream {self._name}= need", flag)
+        return True
+
+    @cached_property
+    def _whole(self) -> Source:
+        return self.first(2**62)
+
+    def __len__(self) -> int:
+        return len(self._whole)
+
+    def read(self, places: Indices, seed: int) -> Any:
+        return self._whole.read(places, seed)
+
+    def example(self, count: int) -> Any:
+        return self.first(count).example(count)
+
+    def select(self, places: Indices) -> Source:
+        return self._whole.select(places)
+
+    def labels(self, *, read: bool = False) -> Indices | None:
+        return self._whole.labels(read=read)
+
+    @property
+    def digest(self) -> str:
+        return self._whole.digest
+
+    @property
+    def in_memory(self) -> Samples:
+        return self._whole.in_memory

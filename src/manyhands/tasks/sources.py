@@ -1,0 +1,378 @@
+"""Where samples come from: `Samples` are tensors in memory, and `Items` are read from a Dataset when needed."""
+
+import hashlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from operator import itemgetter
+from typing import Any, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands import seeds, terminal
+from manyhands.errors import UserError
+from manyhands.own_code import in_one_line
+from manyhands.tasks.batches import Collate, are_classes, is_flat, leaves, map_tensors, stack, target_key, targets_of
+from manyhands.tensors import bytes_of, to_device
+
+Indices = NDArray[np.int64]
+
+PROBED = 16
+"""items from which a Dataset is recognised, and with which its list of labels is checked"""
+AT_ONCE = 64
+"""items that are read together in a pass over all of them"""
+
+
+class Source(ABC):
+    """Samples that can be read by their positions."""
+
+    @abstractmethod
+    def __len__(self) -> int: ...
+
+    @abstractmethod
+    def read(self, places: Indices, seed: int) -> Any:
+        """The batch of the samples at these positions; ``seed`` is that of their random changes, if there are any."""
+
+    @abstractmethod
+    def example(self, count: int) -> Any:
+        """A batch of the first samples, which repeat if there are fewer."""
+
+    @abstractmethod
+    def select(self, places: Indices) -> "Source":
+        """The samples at these positions."""
+
+    @abstractmethod
+    def labels(self, *, read: bool = False) -> Indices | None:
+        """The targets, int64 [n]; None if they are no classes, or unknown unless it may ``read`` all samples."""
+
+    @property
+    @abstractmethod
+    def digest(self) -> str:
+        """A short text that is the same for the same samples."""
+
+    @property
+    @abstractmethod
+    def in_memory(self) -> "Samples":
+        """All samples as tensors; raises UserError unless they are inputs and targets of one shape each."""
+
+    def first(self, count: int) -> "Source":
+        """The first ``count`` samples, or all if there are fewer."""
+        return self.select(np.arange(min(count, len(self))))
+
+    def parts(self, size: int) -> "Sequence[Source]":
+        """The samples in parts of ``size``, the last of which may be smaller."""
+        return [self.select(np.arange(start, min(start + size, len(self)))) for start in range(0, len(self), size)]
+
+    def to(self, device: torch.device) -> "Source":
+        """The samples on a device, if they are in memory."""
+        return self
+
+
+@dataclass(frozen=True, eq=False)
+class Samples(Source):
+    """Tensors in memory: inputs, and their targets, which are classes or whatever the loss takes."""
+
+    inputs: Tensor
+    """[n, …]: images uint8 [n, C, H, W], or float32 or whole numbers (such as tokens) of any shape"""
+    targets: Tensor
+    """[n, …]: whole numbers as int64, others as float32"""
+    extra: tuple[Tensor, ...] = ()
+    """[n, …] each: what the model takes after the inputs, such as a padding mask"""
+
+    def __post_init__(self) -> None:
+        tensors = *self.all_inputs, self.targets
+        if not all(tensor.dim() and len(tensor) == len(self.targets) > 0 for tensor in tensors):
+            shapes = " and ".join(str(list(one.shape)) for one in self.all_inputs)
+            raise UserError(
+                f"inputs {shapes} and targets {list(self.targets.shape)} must have the same number of samples, "
+                "at least one"
+            )
+        inputs, *extra = (one.float() if one.is_floating_point() else one for one in self.all_inputs)
+        targets = self.targets.float() if self.targets.is_floating_point() else self.targets.long()
+        for name, value in {"inputs": inputs, "targets": targets, "extra": tuple(extra)}.items():
+            object.__setattr__(self, name, value)
+
+    def __len__(self) -> int:
+        return len(self.targets)
+
+    @property
+    def all_inputs(self) -> tuple[Tensor, ...]:
+        """The inputs and the extra ones, in the order in which the model takes them."""
+        return self.inputs, *self.extra
+
+    @cached_property
+    def digest(self) -> str:
+        """A short text that is the same for the same samples."""
+        text = hashlib.sha256()
+        for tensor in self.all_inputs:
+            text.update(repr((tensor.dtype, tensor.shape)).encode())
+        for tensor in (*self.all_inputs, self.targets):
+            text.update(tensor.cpu().contiguous().numpy().data)
+        return text.hexdigest()[:16]
+
+    def each(self, change: Callable[[Tensor], Tensor]) -> "Samples":
+        """The samples with all their tensors changed in the same way."""
+        return Samples(change(self.inputs), change(self.targets), tuple(map(change, self.extra)))
+
+    def first(self, count: int) -> "Samples":
+        """The first ``count`` samples, or all if there are fewer, as views."""
+        return self.each(lambda tensor: tensor[:count])
+
+    def select(self, places: Indices) -> "Samples":
+        index = torch.from_numpy(places).to(self.targets.device)
+        return self.each(lambda tensor: tensor[index])
+
+    def read(self, places: Indices, seed: int) -> tuple[Tensor, ...]:
+        index = to_device(torch.from_numpy(places), self.targets.device)
+        return tuple(tensor.index_select(0, index) for tensor in (*self.all_inputs, self.targets))
+
+    def example(self, count: int) -> tuple[Tensor, ...]:
+        return self.read(np.arange(count) % len(self), 0)
+
+    def labels(self, *, read: bool = False) -> Indices | None:
+        return self.targets.cpu().numpy() if are_classes(self.targets) else None
+
+    def to(self, device: torch.device) -> "Samples":
+        return self.each(lambda tensor: tensor.to(device))
+
+    @property
+    def in_memory(self) -> "Samples":
+        return self
+
+    def parts(self, size: int) -> list["Samples"]:
+        """The samples in parts of ``size``, the last of which may be smaller, as views."""
+        return [self.each(itemgetter(slice(start, start + size))) for start in range(0, len(self), size)]
+
+    @classmethod
+    def of(cls, data: Any) -> Self:
+        """Make samples from tensors or arrays (inputs, targets), or from a map-style Dataset of such pairs.
+
+        If the model takes several inputs, all of them come before the targets. Samples are returned as they are. Raises
+        UserError if `data` is something else or its items differ in shape.
+        """
+        if isinstance(data, cls):
+            return data
+        if isinstance(data, tuple) and len(data) > 1:
+            inputs, *extra, targets = map(as_tensor, data)
+        elif hasattr(data, "__getitem__") and hasattr(data, "__len__") and not isinstance(data, (str, Tensor)):
+            if len(data) == 0:
+                raise UserError("the Dataset is empty: it must have at least one sample")
+            inputs, *extra, targets = _stack(data)
+        else:
+            raise UserError(f"samples must be (inputs, targets) or a Dataset of pairs, not {type(data).__name__}")
+        return cls(inputs, targets, tuple(extra))
+
+
+def _stack(dataset: Any) -> list[Tensor]:
+    items = [dataset[index] for index in range(len(dataset))]
+    if not all(isinstance(item, (tuple, list)) and len(item) == max(2, len(items[0])) for item in items):
+        raise UserError("the items of a Dataset must be pairs (input, target), or all have the same number of inputs")
+    try:
+        return [torch.stack(list(map(as_tensor, values))) for values in zip(*items, strict=True)]
+    except RuntimeError as error:
+        raise UserError(f"the items of a Dataset must all have the same shape: {error}") from None
+
+
+def as_tensor(value: Any) -> Tensor:
+    """A tensor of real numbers; raises UserError if the value is something else."""
+    if not isinstance(value, (Tensor, np.ndarray, np.generic, int, float, list, tuple)):
+        raise UserError(f"inputs and targets must be tensors, arrays or numbers, not {type(value).__name__}")
+    try:
+        tensor = torch.as_tensor(value)
+        if tensor.is_complex():
+            raise TypeError("complex numbers are not supported: use torch.view_as_real")
+        return tensor
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise UserError(
+            "samples must be (inputs, targets), or (inputs, more inputs, targets), each of them a tensor or an array "
+            f"of numbers: {error}"
+        ) from None
+
+
+@dataclass(frozen=True, eq=False)
+class Columns:
+    """A dataset of tensors in any structure, such as a dict. Row i of each belongs to item i."""
+
+    tensors: Any
+
+    def __len__(self) -> int:
+        return len(next(leaves(self.tensors))[1])
+
+    def __getitem__(self, rows: int | Tensor) -> Any:
+        return map_tensors(itemgetter(rows), self.tensors)
+
+    @property
+    def targets(self) -> Any:
+        return targets_of(self.tensors)
+
+
+@dataclass(frozen=True, eq=False)
+class Items(Source):
+    """The items of a map-style Dataset or a sequence. They are read each time that a batch needs them."""
+
+    dataset: Any
+    places: Indices
+    """of these items in the dataset"""
+    collate: Collate | None = None
+    """default: `batches.stack`"""
+    name: str = "the dataset"
+    """in messages"""
+    _examples: dict[int, Any] = field(default_factory=dict, init=False, repr=False)
+    """by size. They go to other processes with the source, which then need not open data that are not their own"""
+
+    def __len__(self) -> int:
+        return len(self.places)
+
+    def select(self, places: Indices) -> "Items":
+        selected = replace(self, places=self.places[places])
+        if (labels := vars(self).get("_labels")) is not None:
+            vars(selected)["_labels"] = labels[places]
+        return selected
+
+    def read(self, places: Indices, seed: int) -> Any:
+        """Raises UserError, which names the item and the line of your code, if that fails."""
+        rows = self.places[places]
+        if isinstance(self.dataset, Columns) and self.collate is None:
+            return self.dataset[torch.from_numpy(rows)]
+        with seeds.seeded(seed):
+            return self._batch(self._items(rows.tolist()), rows.tolist())
+
+    def _items(self, rows: list[int]) -> list[Any]:
+        if callable(several := getattr(self.dataset, "__getitems__", None)):
+            try:
+                return list(several(rows))
+            except Exception as error:
+                for row in rows:
+                    self._item(row)  # to name the one that fails
+                raise UserError(f"items {rows} of {self.name} cannot be read: {in_one_line(error)}") from error
+        return [self._item(row) for row in rows]
+
+    def _item(self, row: int) -> Any:
+        try:
+            return self.dataset[row]
+        except Exception as error:
+            raise UserError(f"item {row} of {self.name} cannot be read: {in_one_line(error)}") from error
+
+    def _batch(self, items: list[Any], rows: list[int]) -> Any:
+        if self.collate is None:
+            try:
+                return stack(items, rows)
+            except UserError as error:
+                raise UserError(f"in {self.name}, {error}") from None
+        try:
+            # A function that pads or pops in place must not change the items of a list for good.
+            return self.collate(deepcopy(items) if isinstance(self.dataset, list) else items)
+        except Exception as error:
+            some = ", ".join(map(str, rows[:8])) + ", …" * (len(rows) > 8)
+            raise UserError(f"collate fails for the items {some} of {self.name}: {in_one_line(error)}") from error
+
+    def example(self, count: int) -> Any:
+        if count not in self._examples:
+            self._examples[count] = self.read(np.arange(count) % len(self), 0)
+        return deepcopy(self._examples[count])
+
+    def labels(self, *, read: bool = False) -> Indices | None:
+        if read and self._labels is None:
+            vars(self)["_labels"] = self._read_labels()
+        return self._labels
+
+    @cached_property
+    def _labels(self) -> Indices | None:
+        """Those that the dataset lists, if some items confirm them: it may change them when it reads an item."""
+        listed = listed_labels(self.dataset)
+        if listed is None:
+            return None
+        labels: Indices = listed[self.places]
+        return labels if all(self._label(place) == labels[place] for place in self.probed) else None
+
+    def _read_labels(self) -> Indices | None:
+        found = np.empty(len(self), np.int64)
+        with terminal.bar("reading labels", len(self), "items") as bar:
+            for place in range(len(self)):
+                if (label := self._label(place)) is None:
+                    return None
+                found[place] = label
+                bar.move(place + 1)
+        return found
+
+    def _label(self, place: int) -> int | None:
+        targets = targets_of(self.read(np.array([place]), 0))
+        return int(targets) if are_classes(targets) and len(targets) == 1 else None
+
+    @property
+    def probed(self) -> list[int]:
+        """The positions of a few items, spread evenly."""
+        return list(np.linspace(0, len(self) - 1, min(PROBED, len(self))).astype(np.int64).tolist())
+
+    @cached_property
+    def repeats(self) -> bool:
+        """Whether the same seed gives the same items. A dataset with a random generator of its own does not."""
+        return self._digest_of(self.probed[:4]) == self._digest_of(self.probed[:4])
+
+    @cached_property
+    def digest(self) -> str:
+        """Of all items if they are in memory; otherwise of their number, some of them, and the labels if listed."""
+        text = hashlib.sha256(self.places.tobytes())
+        if isinstance(self.dataset, Columns | list):
+            _add(text, getattr(self.dataset, "tensors", self.dataset))
+        elif self.repeats:
+            text.update(self._digest_of(self.probed))
+        _add(text, listed_labels(self.dataset))
+        return text.hexdigest()[:16]
+
+    def _digest_of(self, places: Sequence[int]) -> bytes:
+        text = hashlib.sha256()
+        for place in places:
+            _add(text, self.read(np.array([place]), 0))
+        return text.digest()
+
+    @cached_property
+    def in_memory(self) -> Samples:
+        batches = [self.read(part, start) for start, part in self._pass()]
+        shapes = {tuple(tensor.shape[1:] for tensor in batch) if is_flat(batch) else None for batch in batches}
+        if len(shapes) > 1 or None in shapes:
+            raise UserError(f"the items of {self.name} must be pairs (input, target) of one shape to be kept in memory")
+        return Samples.of(tuple(map(torch.cat, zip(*batches, strict=True))))
+
+    def _pass(self) -> Iterator[tuple[int, Indices]]:
+        for start in range(0, len(self), AT_ONCE):
+            yield start, np.arange(start, min(start + AT_ONCE, len(self)))
+
+    def __getattr__(self, name: str) -> Any:
+        """Programs may look at the tensors of any task, such as ``task.train.inputs``."""
+        if name in ("inputs", "targets", "extra", "all_inputs", "each"):
+            return getattr(self.in_memory, name)
+        raise AttributeError(name)
+
+
+def listed_labels(dataset: Any) -> Indices | None:
+    """The classes of all items of a dataset, int64 [n], if it has them in ``.targets`` or in a column."""
+    if hasattr(dataset, "column_names"):
+        key = target_key(dataset.column_names or ())
+        listed = dataset.with_format(None).select_columns(key)[:][key] if key else None
+    else:
+        listed = next((getattr(dataset, name) for name in ("targets", "labels") if hasattr(dataset, name)), None)
+    try:
+        labels = np.asarray(listed)
+    except (TypeError, ValueError, RuntimeError):  # such as rows of different lengths
+        return None
+    return labels.astype(np.int64) if labels.shape == (len(dataset),) and labels.dtype.kind in "biu" else None
+
+
+def _add(text: "hashlib._Hash", value: Any, depth: int = 3) -> None:
+    """Add the content of a value to a digest; of objects, their attributes."""
+    for path, leaf in leaves(value):
+        if isinstance(leaf, Tensor):
+            text.update(f"{path} {leaf.dtype} {leaf.shape}".encode())
+            text.update(bytes_of(leaf).cpu().numpy().data)
+        elif isinstance(leaf, np.ndarray) and leaf.dtype.kind != "O":
+            text.update(leaf.tobytes())
+        elif isinstance(leaf, str | bytes | int | float | np.generic):
+            text.update(f"{path} {leaf!r}".encode())
+        elif depth and isinstance(attributes := getattr(leaf, "__dict__", None), Mapping):
+            _add(text, dict(attributes), depth - 1)

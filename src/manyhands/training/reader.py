@@ -1,0 +1,130 @@
+"""Reads the next batches of a Dataset in other processes, while the model computes.
+
+A thread could not do it: the Dataset and the model would share the global random generators.
+"""
+
+import io
+import multiprocessing
+import os
+import pickle
+import signal
+import threading
+import warnings
+from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures.process import BrokenProcessPool
+from types import FunctionType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands import seeds
+from manyhands.errors import RunError
+from manyhands.tasks.sources import Indices, Source
+
+_source: Source | None = None
+"""in a process that reads"""
+
+
+class Reader:
+    """Gives the batches of `Source.read`, sooner if it was told to `expect` them; it holds ``most`` of them."""
+
+    def __init__(self, source: Source, processes: int, most: int) -> None:
+        self._source, self._most = source, most
+        self._expected: dict[tuple[int, bytes], Future[bytes]] = {}
+        self._lock = threading.Lock()
+        self._pool = ProcessPoolExecutor(processes, multiprocessing.get_context("fork"), _begin, (source,))
+        own = multiprocessing.current_process()
+        daemon, own.daemon = own.daemon, False  # a daemon may have no children, because they could outlive it
+        try:
+            with seeds.GLOBAL, warnings.catch_warnings():  # so no other thread holds a lock that the copies need
+                warnings.simplefilter("ignore", DeprecationWarning)
+                started = self._pool.submit(int)
+        finally:
+            own.daemon = daemon
+        started.result()
+
+    def expect(self, places: Indices, seed: int) -> None:
+        """Start to read a batch."""
+        with self._lock:
+            if (key := (seed, places.tobytes())) not in self._expected:
+                if len(self._expected) == self._most:
+                    self._expected.pop(next(iter(self._expected))).cancel()
+                try:
+                    self._expected[key] = self._pool.submit(_read, places, seed)
+                except BrokenProcessPool:
+                    raise _ended() from None
+
+    def read(self, places: Indices, seed: int) -> Any:
+        with self._lock:
+            expected = self._expected.pop((seed, places.tobytes()), None)
+        try:
+            content = expected.result() if expected else b""
+        except BrokenProcessPool:
+            raise _ended() from None
+        return pickle.loads(content) if content else self._source.read(places, seed)
+
+    def close(self) -> None:
+        self._pool.shutdown(cancel_futures=True)
+
+
+def _ended() -> RunError:
+    return RunError("a process that reads the Dataset was ended, perhaps for lack of memory")
+
+
+def _begin(source: Source) -> None:
+    global _source
+    _source = source
+    seeds.GLOBAL = threading.RLock()  # the other process held it
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes, and the run ends this one
+    torch.set_num_threads(1)
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+
+    def end_with_parent() -> None:
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=end_with_parent, daemon=True).start()
+
+
+def _read(places: Indices, seed: int) -> bytes:
+    """The batch, or nothing if it cannot be sent. Tensors go as arrays: torch would need a file for each."""
+    assert _source is not None
+    batch, buffer = _source.read(places, seed), io.BytesIO()
+    pickler = pickle.Pickler(buffer, protocol=5)
+    pickler.dispatch_table = {Tensor: _as_array}
+    try:
+        pickler.dump(batch)
+    except Exception:
+        return b""
+    return buffer.getvalue()
+
+
+def _as_array(tensor: Tensor) -> Any:
+    try:
+        return _from_array, (tensor.numpy(), tensor.stride())
+    except (TypeError, RuntimeError):  # such as bfloat16
+        return tensor.__reduce_ex__(5)  # type: ignore[no-untyped-call]
+
+
+def _from_array(array: np.ndarray, strides: tuple[int, ...]) -> Tensor:
+    """With the layout and alignment that it has in the other process: the rounding of kernels depends on them."""
+    tensor = torch.from_numpy(array)
+    return torch.empty_strided(tensor.shape, strides, dtype=tensor.dtype).copy_(tensor) if all(strides) else tensor
+
+
+def holds_open_files(source: Source) -> bool:
+    """Whether a dataset has something that a copy of this process must not use too, such as an open file."""
+
+    class Walker(pickle.Pickler):
+        def persistent_id(self, value: Any) -> int | None:
+            return 0 if isinstance(value, Tensor | np.ndarray | type | FunctionType | ModuleType) else None
+
+    try:
+        with open(os.devnull, "wb") as nowhere:
+            Walker(nowhere, protocol=5).dump(source)
+    except Exception:
+        return True
+    return False

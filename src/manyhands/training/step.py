@@ -1,0 +1,261 @@
+"""From a batch to its loss. This is the only place that calls the user's model, loss and step for it."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands.errors import UserError
+from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of
+from manyhands.tasks.task import Task
+from manyhands.training.loss import OwnLoss
+
+_OVER_CLASSES = (F.cross_entropy, F.nll_loss)
+_LOSSES = {
+    *_OVER_CLASSES,
+    *(F.binary_cross_entropy, F.binary_cross_entropy_with_logits),
+    *(F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss),
+}
+"""torch's functions that compare outputs with targets"""
+
+
+class Outcome(NamedTuple):
+    """What a step has computed."""
+
+    loss: Tensor
+    """a scalar"""
+    outputs: Any = None
+    """of the model; of a step of your own, what it has compared with the targets; None if that is unknown"""
+    targets: Any = None
+    weight: float | None = None
+    """what the loss is a mean over: the tokens that are not padding, or the sum of class weights; None: the samples"""
+    summed: bool = False
+    """whether the loss is a sum instead"""
+    each: Tensor | None = None
+    """the loss of each sample, float32 [b], if the task's loss gives it"""
+    own: bool = False
+    """whether the model or the step has computed the loss"""
+
+
+class Step:
+    """Computes the loss of a batch as a task wants it; ``loss`` is for models that return none."""
+
+    def __init__(self, task: Task, loss: Callable[[Any, Any], Tensor]) -> None:
+        self.task, self.loss = task, loss
+        self._input_type = task.traits.input_type if task.traits else torch.float32
+        self._takes_logits = task.loss is None or is_of_torch(task.loss)
+
+    def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> Outcome:
+        """Without ``look``, which takes a little time, only the loss is sure to be known."""
+        calls = _LossCalls() if look else None
+        if self.task.step:
+            with calls or nullcontext():
+                returned = self.task.step(model, batch)
+            return _of_step(returned, calls)
+        arguments, options, targets = self.arguments(model, batch)
+        may_be_own = self.task.loss is None and (bool(options) or targets is None)
+        with calls if calls and may_be_own else nullcontext():
+            outputs = model(*arguments, **options)
+        if self.task.loss is None and (own := _loss_in(outputs, bare=may_be_own)) is not None:
+            return Outcome(own, outputs, targets, *(calls.weight(own) if calls else (None, False)), own=True)
+        return self.compare(outputs, targets, look=look)
+
+    def compare(self, outputs: Any, targets: Any, *, look: bool = True) -> Outcome:
+        """The task's loss for the outputs of the model."""
+        if targets is None:
+            raise UserError(
+                f"a batch of {self.task.name} has no targets, and the model returns no loss: make them the last part "
+                f"of each item, call them {' or '.join(map(repr, TARGETS[:2]))}, or give the task step="
+            )
+        compared = logits_of(outputs) if self._takes_logits else outputs
+        calls = _LossCalls() if look else None
+        with calls or nullcontext():
+            values = (
+                self.loss.values(compared, targets) if isinstance(self.loss, OwnLoss) else self.loss(compared, targets)
+            )
+        if values.dim():
+            return Outcome(values.mean(), outputs, targets, each=values)
+        return Outcome(values, outputs, targets, *(calls.weight(values) if calls else ()))
+
+    def arguments(self, model: nn.Module, batch: Any) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
+        """How the model is called for a batch, by position and by name, and the targets; None if there are none."""
+        if self._input_type != torch.float32:
+            return self._arguments(model, batch, self._cast)
+        return self._arguments(model, batch, lambda inputs: inputs)
+
+    def _cast(self, inputs: Any) -> Any:
+        return map_tensors(lambda one: one.to(self._input_type) if one.is_floating_point() else one, inputs)
+
+    def _arguments(
+        self, model: nn.Module, batch: Any, cast: Callable[[Any], Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
+        targets, forward, key = targets_of(batch), _Forward.of(model), "labels"
+        inputs = (batch,)
+        if isinstance(batch, tuple | list):
+            inputs = tuple(batch[:-1] if len(batch) > 1 else batch)
+        if len(inputs) != 1 or not isinstance(named := inputs[0], Mapping):
+            labelled = forward.is_transformer and targets is not None and self.task.loss is None
+            return cast(inputs), {"labels": targets} if labelled else {}, targets
+        if named is batch:
+            key = target_key(batch) or key
+        others = {name: value for name, value in named.items() if name != key and not _is_text(value)}
+        taken = {name: value for name, value in others.items() if name in forward.names or forward.takes_any}
+        if len(forward.required) == 1 and forward.required[0] not in (*taken, key):
+            if len(others) == 1 and forward.required[0] not in ("batch", "data", "features"):
+                return cast(tuple(others.values())), {}, targets  # {"image": …, "label": …} for forward(self, x)
+            return cast((named,)), {}, targets
+        name = next((name for name in (key, *TARGETS) if name in forward.names), "labels" * forward.is_transformer)
+        wanted = name and targets is not None and (self.task.loss is None or name in forward.required)
+        return (), cast(taken) | ({name: targets} if wanted else {}), targets
+
+
+class _Forward(NamedTuple):
+    """The parameters of a model's forward pass."""
+
+    names: tuple[str, ...]
+    required: tuple[str, ...]
+    takes_any: bool
+    is_transformer: bool
+    """whether it computes its loss from ``labels``, as the models of Hugging Face do"""
+
+    @staticmethod
+    def of(model: nn.Module) -> "_Forward":
+        model = model._modules.get("_orig_mod") or model  # torch.compile passes everything on
+        if "base_model" in model._modules and hasattr(model, "get_base_model"):  # and so does peft
+            model = model.get_base_model()  # type: ignore[operator]
+        return _read_forward(type(model).forward, "config" in vars(model))
+
+
+@cache
+def _read_forward(forward: Callable[..., Any], configured: bool) -> _Forward:
+    try:
+        _, *parameters = inspect.signature(forward).parameters.values()
+    except (TypeError, ValueError):  # TorchScript
+        return _Forward((), (), True, False)
+    named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
+    names, required = tuple(one.name for one in named), tuple(one.name for one in named if one.default is one.empty)
+    return _Forward(
+        names, required, any(one.kind == one.VAR_KEYWORD for one in parameters), configured and "labels" in names
+    )
+
+
+def _is_text(value: Any) -> bool:
+    return isinstance(value, list | tuple) and bool(value) and isinstance(value[0], str)
+
+
+def is_of_torch(function: Any) -> bool:
+    """Whether a loss is one of torch's own, which take a tensor."""
+    return str(getattr(getattr(function, "func", function), "__module__", "")).startswith("torch.")
+
+
+def logits_of(outputs: Any) -> Any:
+    """The main tensor among a model's outputs: ``logits``, ``out``, or the first of a tuple."""
+    if isinstance(outputs, Tensor):
+        return outputs
+    for name in ("logits", "out"):
+        if (found := _entry(outputs, name)) is not None:
+            return found
+    if isinstance(outputs, tuple | list):
+        return next((part for part in outputs if isinstance(part, Tensor) and part.dim()), outputs)
+    return outputs
+
+
+def _entry(value: Any, name: str) -> Any:
+    return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+
+
+def _loss_in(outputs: Any, bare: bool) -> Tensor | None:
+    """The loss that a model has returned; ``bare``: it may also be a scalar by itself or in a tuple."""
+    if not isinstance(outputs, Tensor) and isinstance(loss := _entry(outputs, "loss"), Tensor):
+        return loss.mean()
+    parts = (outputs if isinstance(outputs, tuple | list) else [outputs]) if bare else []
+    return next((part for part in parts if isinstance(part, Tensor) and not part.dim()), None)
+
+
+def _of_step(returned: Any, calls: "_LossCalls | None") -> Outcome:
+    """The outcome of a step that returns its loss, or a dict with ``loss`` and ``outputs``, ``targets``, ``weight``."""
+    told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}
+    loss = told.get("loss")
+    if not isinstance(loss, Tensor) or loss.numel() != 1:
+        found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(returned).__name__
+        raise UserError(f"the step must return the loss of the batch, a tensor with one number, not {found}")
+    outputs, targets = calls.compared() if calls else (None, None)
+    weight, summed = calls.weight(loss) if calls else (None, False)
+    if calls and "weight" in told:
+        weight = float(told["weight"])
+    return Outcome(
+        loss.reshape(()), told.get("outputs", outputs), told.get("targets", targets), weight, summed, own=True
+    )
+
+
+class _Call(NamedTuple):
+    function: Callable[..., Any]
+    arguments: dict[str, Any]
+    result: Tensor
+
+
+class _LossCalls(TorchFunctionMode):
+    """Notes the calls of torch's losses, however deep in the user's code they are.
+
+    They show what a loss is a mean over, and which outputs a step compares with which targets.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._calls: list[_Call] = []
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
+    ) -> Any:
+        result = function(*arguments, **(options or {}))
+        if function in _LOSSES:  # torch passes all but the first two arguments by name
+            self._calls.append(
+                _Call(function, dict(zip(("input", "target"), arguments, strict=False)) | options, result)
+            )
+        return result
+
+    def compared(self) -> tuple[Tensor | None, Tensor | None]:
+        """The outputs and targets of the only call; None if there are several, or none."""
+        if len(self._calls) != 1:
+            return None, None
+        return self._calls[0].arguments["input"], self._calls[0].arguments["target"]
+
+    def weight(self, loss: Tensor) -> tuple[float | None, bool]:
+        """`Outcome.weight` and `Outcome.summed` of a loss that was computed from these calls."""
+        reductions = {call.arguments.get("reduction") for call in self._calls}
+        if reductions == {"sum"} and any(call.result is loss for call in self._calls):
+            return None, True
+        if reductions != {"mean"} or loss.is_meta:
+            return None, False
+        weights = {_denominator(call) for call in self._calls}
+        return weights.pop() if len(weights) == 1 else None, False
+
+
+def _denominator(call: _Call) -> float:
+    """What torch has divided the sum of the losses by."""
+    targets, weights = call.arguments["target"], call.arguments.get("weight")
+    if call.function not in _OVER_CLASSES:
+        return float(targets.numel())
+    if targets.is_floating_point():  # probabilities of the classes
+        return float(targets.numel() // call.arguments["input"].shape[min(1, targets.dim() - 1)])
+    counted = targets[targets != call.arguments.get("ignore_index", -100)]
+    return float(counted.numel() if weights is None else weights[counted].sum())
+
+
+class Stepping(nn.Module):
+    """A model whose forward pass is a whole step, for DistributedDataParallel to wrap."""
+
+    def __init__(self, model: nn.Module, step: Step) -> None:
+        super().__init__()
+        self.model, self.step = model, step
+
+    def forward(self, batch: Any, look: bool) -> tuple[Tensor, float | None, bool]:
+        """The loss, and `Outcome.weight` and `Outcome.summed`. Other tensors would count as needing a gradient."""
+        outcome = self.step(self.model, batch, look=look)
+        return outcome.loss, outcome.weight, outcome.summed
