@@ -8,14 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from torch import Tensor, nn
 
-from manyhands import RunView, Specification, lab
+from manyhands import RunView, Specification, Task, lab
 from manyhands.clusters.cluster import Processes
 from manyhands.errors import UserError
 from manyhands.report.series import collect_series
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.revisions import REVISIONS, Revision, revised
+from manyhands.runs.source import source_of, updated
 from manyhands.strategies import Gossip
 from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import run_study
@@ -47,7 +49,7 @@ def as_of_a_release(run: RunFolder) -> None:
     run.write_json("run.json", record)
 
 
-def study(out: Path, *specifications: Specification) -> tuple[list[str], list[str]]:
+def study(out: Path, *specifications: Specification, task: Task | None = None) -> tuple[list[str], list[str]]:
     """The runs that were trained, and what was told."""
     trained: list[str] = []
     told: list[str] = []
@@ -59,7 +61,7 @@ def study(out: Path, *specifications: Specification) -> tuple[list[str], list[st
             yield None
 
     plan = StudyPlan(name="study", specifications=specifications)
-    run_study(plan, out, watching=lambda count: nullcontext(Shown()), tell=told.append)
+    run_study(plan, out, task=task, watching=lambda count: nullcontext(Shown()), tell=told.append)
     return trained, told
 
 
@@ -95,6 +97,28 @@ def test_a_stopped_run_of_the_first_release_continues(tmp_path: Path, capsys: py
     assert run.read_run()["resumed"]
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
     assert "an earlier version of manyhands" in capsys.readouterr().err
+
+
+def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Path) -> None:
+    class Items(torch.utils.data.Dataset[Any]):
+        def __len__(self) -> int:
+            return len(samples[1])
+
+        def __getitem__(self, place: int) -> Any:
+            return samples[0][place], samples[1][place]
+
+    samples = torch.arange(256.0).view(64, 4) / 256, torch.arange(64) % 4
+    whole, lazy = (Task(model=Dense, train=data, test=data) for data in (samples, Items()))
+    specification = Specification(workers=2, epochs=1)
+    study(tmp_path, specification, task=whole)
+    (run,) = (RunFolder(file.parent) for file in tmp_path.glob("*/run.json"))
+    as_of_a_release(run)
+    stored = run.read_run()["source"]
+    now = source_of(specification, lab.prepare(specification, lazy).task, Dense())
+    assert stored["data"] != now["data"]
+    assert updated(stored, now, lab.prepare(specification, lazy).task) == stored | {"data": now["data"]}
+    samples[0][40] = 0
+    assert updated(stored, now, lab.prepare(specification, replace(lazy, train=Items())).task) == stored
 
 
 def test_an_option_that_a_release_lacked_had_its_default(tmp_path: Path) -> None:

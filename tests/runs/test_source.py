@@ -148,6 +148,30 @@ def test_code_from_the_standard_input_is_known_by_what_it_does(monkeypatch: pyte
         assert run(text.replace(old, new)) != run(text)
 
 
+def test_a_lambda_below_the_guard_of_a_script_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    import linecache
+    from dataclasses import replace
+    from types import ModuleType
+
+    from manyhands.tasks.registry import load_task
+
+    def run(rate: str, seeds: int) -> str:
+        file = tmp_path / "guarded_of_mine.py"
+        file.write_text(f"""import torch
+if __name__ == "guarded_of_mine":
+    SEEDS = {seeds}
+    optimizer = lambda model: torch.optim.SGD(model.parameters(), {rate})
+""")
+        linecache.clearcache()
+        monkeypatch.setitem(sys.modules, "guarded_of_mine", script := ModuleType("guarded_of_mine"))
+        script.__file__ = str(file)
+        exec(compile(file.read_text(), file, "exec"), script.__dict__)
+        task = replace(load_task("mnist-mini/logistic"), optimizer=script.optimizer)
+        return identity({}, source_of(Specification(), task, task.model()))
+
+    assert run("0.1", 1) == run("0.1", 2) != run("0.2", 2)
+
+
 def test_code_of_a_notebook_is_known_by_its_text(monkeypatch: pytest.MonkeyPatch) -> None:
     import linecache
     from types import ModuleType

@@ -26,7 +26,7 @@ from manyhands.runs.folder import RunFolder, Stage, new_run_path
 from manyhands.runs.format import FORMAT
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.runs.recorder import Checkpoint, Observer, Recorder, Starter
-from manyhands.runs.source import new_behaviour, own_changes, source_of
+from manyhands.runs.source import new_behaviour, own_changes, source_of, updated
 from manyhands.runs.specification import Specification, own_code, with_defaults
 from manyhands.stability import warnings
 from manyhands.training.device import repeatable
@@ -191,7 +191,9 @@ def _description(experiment: Experiment, path: Path) -> dict[str, Any]:
         "facts": specification.strategy.facts(specification.size, specification.total) | tested | arranged | learning,
         "warnings": [*experiment.task.notes, *warned],
     }
-    if all(name.endswith(".py") for name in source["files"]) and not specification.task.startswith("custom/"):
+    if all(name.endswith(".py") or " " in name for name in source["files"]) and not specification.task.startswith(
+        "custom/"
+    ):
         record["command"] = command_for(record, "--from", path / "run.json")  # nothing was typed into a notebook
     return record
 
@@ -236,8 +238,9 @@ def check_same(folder: Path, experiment: Experiment) -> None:
 
 def check_source(folder: Path, experiment: Experiment) -> None:
     """Raise UserError if the run in the folder has begun with other data, or with other code of yours."""
-    before = RunFolder(folder).read_run().get("source")
-    if before and (changes := own_changes(before, _source(experiment))):
+    now = _source(experiment)
+    before = updated(RunFolder(folder).read_run().get("source"), now, experiment.task)
+    if before and (changes := own_changes(before, now)):
         raise UserError(f"{folder} cannot continue, because {changes}: start again with --from {folder}")
 
 

@@ -26,6 +26,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from manyhands import __version__
+from manyhands.errors import UserError
 from manyhands.json_files import Json, read_bytes
 from manyhands.own_code import is_installed
 from manyhands.runs.revisions import revised, revisions_of
@@ -55,22 +56,48 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     used += [type(part) for part in model.modules()]
     codes: list[Code] = [kind for part in dict.fromkeys(used) if part is not Specification for kind in part.__mro__]
     functions = [task.model, task.loss, *(getattr(metric, "of", None) for metric in task.metrics)]
-    functions += [task.step, task.scheduler, task.optimizer if callable(task.optimizer) else None]
-    functions += [getattr(part, "collate", None) for part in (task.train, task.test)]
+    given: dict[str, Any] = {"step": task.step, "scheduler": task.scheduler, "optimizer": task.optimizer}
+    given |= {"collate": getattr(task.train, "collate", None), "test batches": getattr(task.test, "collate", None)}
+    functions += filter(callable, given.values())
     codes += [_code(function) for function in functions if function is not None]
     codes = [code for code in codes if code.__module__.partition(".")[0] not in _NOT_COUNTED]
+    return {
+        "manyhands": __version__,
+        "revisions": revisions_of(specification, task, model),
+        "files": _digests(codes) | _lambdas(given),
+        "data": _data(task, task.train.digest, task.test.digest),
+        "model": _digest(str(model), *_weights(specification)),
+        "own": [name for part in parts if (name := _own_name(part))],
+    }
+
+
+def _data(task: "Task", train: str, test: str) -> str:
+    """A digest of the data of a task, from those of its samples."""
     groups = "" if task.groups is None else str(list(task.groups))
     groups += "" if task.test_groups is None else str(task.test_groups.tolist())
     about = repr((tuple(task.classes), task.mean, task.std, task.augmentation))
     about += "" if task.validation is None else task.validation.digest
-    return {
-        "manyhands": __version__,
-        "revisions": revisions_of(specification, task, model),
-        "files": _digests(codes),
-        "data": _digest(task.train.digest, task.test.digest, groups, about),
-        "model": _digest(str(model), *_weights(specification)),
-        "own": [name for part in parts if (name := _own_name(part))],
-    }
+    return _digest(train, test, groups, about)
+
+
+def updated(before: Json | None, now: Json, task: "Task") -> Json | None:
+    """A stored source, with today's digest of the data if they are the same: version 0.1.0 read a Dataset whole."""
+    if before is None or "revisions" in before or before["data"] == now["data"]:
+        return before
+    with suppress(UserError):
+        if before["data"] == _data(task, task.train.in_memory.digest, task.test.in_memory.digest):
+            return before | {"data": now["data"]}
+    return before
+
+
+def _lambdas(functions: dict[str, Any]) -> dict[str, str]:
+    """Digests of the lambdas among some functions, which are often in the part of a file that does not count."""
+    digests = {}
+    for name, function in functions.items():
+        if callable(function) and (code := _code(function)).__qualname__ == "<lambda>" and _file(code):
+            with suppress(OSError):
+                digests[f"the lambda for {name}"] = _digest(*inspect.getsource(code).split())
+    return digests
 
 
 def _weights(specification: Specification) -> Iterator[str]:

@@ -14,7 +14,7 @@ from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.format import FORMAT
 from manyhands.runs.recorder import Observer
-from manyhands.runs.source import changes, identity, source_of
+from manyhands.runs.source import changes, identity, source_of, updated
 from manyhands.runs.specification import Specification, with_defaults
 from manyhands.studies.grid import StudyPlan, factors, label
 from manyhands.studies.jobs import side_by_side, usual_jobs
@@ -67,7 +67,7 @@ def run_study(
     planned = list({one.identity: one for one in wanted}.values())
     folder, differ = RunFolder(out), factors(study.specifications)
     folder.is_begun("study")
-    kept = _Kept.read(out)
+    kept = _Kept.read(out, planned)
     pairs = [(one, kept.runs.get(one.identity) or RunFolder(out / one.name)) for one in planned]
     record: dict[str, Any] = {
         "format": FORMAT,
@@ -146,13 +146,16 @@ class _Planned:
     content: dict[str, Any]
     """the specification as ``run.json`` has it"""
     source: dict[str, Any]
+    task: Task
+    """as the run uses it"""
 
     @classmethod
     def of(cls, specification: Specification, task: Task) -> "_Planned":
         """Raises UserError if the specification is impossible."""
         experiment = lab.prepare(specification, task)
         source = source_of(experiment.specification, experiment.task, experiment.meta_module())
-        return cls(specification=specification, content=experiment.specification.to_json(), source=source)
+        content = experiment.specification.to_json()
+        return cls(specification=specification, content=content, source=source, task=experiment.task)
 
     @property
     def identity(self) -> str:
@@ -175,7 +178,7 @@ class _Kept:
     """their ``run.json``, the latest last"""
 
     @classmethod
-    def read(cls, out: Path) -> "_Kept":
+    def read(cls, out: Path, planned: Sequence[_Planned]) -> "_Kept":
         runs, records = {}, []
         for file in sorted(out.glob("*/run.json"), key=lambda file: file.stat().st_mtime_ns):
             run = RunFolder(file.parent)
@@ -183,6 +186,9 @@ class _Kept:
                 record = run.read_run()
             except UserError:
                 continue  # damaged: it is no run that could be used
+            content = with_defaults(record["specification"])
+            if one := next((one for one in planned if one.content == content), None):
+                record["source"] = updated(record.get("source"), one.source, one.task)
             runs[identity(record.get("specification"), record.get("source"))] = run
             records.append(record)
         return cls(runs=runs, records=records)
