@@ -58,3 +58,15 @@ def test_layers_are_chosen_by_name() -> None:
 def test_compression_finds_the_matrices_in_a_reply_with_batch_statistics() -> None:
     layout = Layout.of(adapt(nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8)), 2, 1.0, exact=True))
     assert layout.layers(12 + 16 + 16) == ((2, 6), (8, 2), (16,))
+
+
+def test_small_changes_of_a_layer_in_bfloat16_are_trained_and_saved() -> None:
+    torch.manual_seed(0)
+    layer = adapt(nn.Linear(8, 8).bfloat16(), rank=2, scale=1.0)
+    outputs = layer(torch.ones(1, 8, dtype=torch.bfloat16))
+    outputs.sum().backward()
+    a, b = layer.adapter.a.weight, layer.adapter.b.weight
+    assert outputs.dtype == torch.bfloat16
+    assert torch.allclose(b.grad, a.sum(1).expand(8, 2))
+    nn.init.constant_(b, 1e-4)
+    assert torch.allclose(layer.state_dict()["weight"] - layer.weight, b @ a, atol=1e-7)

@@ -29,17 +29,20 @@ class Corrected(NamedTuple):
     b: range
     rank: int
     scale: float
+    transposed: bool
+    """whether W is [in, out]"""
 
     @classmethod
     def of(cls, weight: Tensor, adapter: Adapter, places: Mapping[int, range]) -> Self:
         """``places``: of all tensors in the vector, by id."""
         a, b = adapter.a.weight, adapter.b.weight
-        return cls(places[id(weight)], places[id(a)], places[id(b)], len(a), adapter.scale)
+        return cls(places[id(weight)], places[id(a)], places[id(b)], len(a), adapter.scale, adapter.transposed)
 
     def product(self, vector: Tensor) -> Tensor:
         """scale · B A for the A and B in a vector, as long as W."""
         a, b = (vector[part.start : part.stop] for part in (self.a, self.b))
-        return self.scale * (b.view(-1, self.rank) @ a.view(self.rank, -1)).flatten()
+        product = b.view(-1, self.rank) @ a.view(self.rank, -1)
+        return self.scale * (product.T if self.transposed else product).flatten()
 
 
 @dataclass(frozen=True)
@@ -81,8 +84,8 @@ class Layout:
             corrected=tuple(
                 Corrected.of(layer.weight, adapter, places)
                 for layer in layers
-                if isinstance(layer, nn.Linear) and isinstance(adapter := getattr(layer, "adapter", None), Adapter)
-                if id(layer.weight) in places
+                if isinstance(adapter := getattr(layer, "adapter", None), Adapter)
+                if isinstance(layer.weight, Tensor) and id(layer.weight) in places
             ),
         )
 
