@@ -9,6 +9,9 @@
 - ``hf:NAME/MODEL[:OPTIONS]`` has a data set of the Hugging Face hub, or from a folder in the same format, e.g.
   ``hf:ylecun/mnist/lenet5``. The options ``inputs``, ``targets`` and ``groups`` name its columns, ``config``, ``train``
   and ``test`` its parts.
+- ``hf:NAME/hf:MODEL[:OPTIONS]`` fine-tunes a transformers model, from the hub or from a folder. The data can also be
+  a CSV or JSON Lines file or a folder of images, and these need no prefix: ``reviews.csv/hf:distilbert/distilgpt2``.
+- ``FILE.csv/MODEL[:OPTIONS]`` is a table of numbers, e.g. ``patients.csv/mlp:targets=diagnosis,groups=hospital``.
 - ``FILE.py:NAME`` is your own task: the file defines NAME as a `Task` or as a function that returns one.
 
 Listing and parsing names does not import torch.
@@ -16,6 +19,7 @@ Listing and parsing names does not import torch.
 
 from __future__ import annotations
 
+import os
 import re
 from dataclasses import replace
 from functools import partial
@@ -33,6 +37,8 @@ if TYPE_CHECKING:
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in ones; ``gym:NAME`` is one of Gymnasium"""
 GYM, HUB = "gym:", "hf:"
+_OWN_DATA = re.compile(r"[^:]+/hf:.*|[^:]+\.(csv|tsv|jsonl|ndjson)/[\w-]+(:.*)?", re.IGNORECASE | re.DOTALL)
+"""names of tasks that mean the same with and without ``hf:`` in front"""
 
 
 def load_task(name: str, data_dir: Path | None = None, augment: bool = False) -> Task:
@@ -141,11 +147,9 @@ def outline_task(name: str) -> Task:
 
 
 def _own_task(name: str, data_dir: Path | None = None) -> Task | None:
-    """The task ``FILE.py:NAME`` or ``hf:NAME/MODEL``; None if the name has another form."""
-    if name.startswith(HUB):
-        from manyhands.tasks.datasets.hub import hub_task
-
-        return hub_task(name, *parse_name(name), data_dir)
+    """The task ``FILE.py:NAME``, or one with data from the hub or your files; None if the name has another form."""
+    if name.startswith(HUB) or _OWN_DATA.fullmatch(name):
+        return _data_task(name, data_dir)
     path, wanted = file_of(name), name.rpartition(":")[2]
     if not path:
         return None
@@ -161,18 +165,44 @@ def _own_task(name: str, data_dir: Path | None = None) -> Task | None:
     return replace(task, name=name)
 
 
+def _data_task(name: str, data_dir: Path | None) -> Task:
+    from manyhands.tasks.datasets.rows import files_of
+
+    dataset, model, options = parse_name(name)
+    dataset = dataset.removeprefix(HUB)
+    if not dataset:
+        raise UserError(f"task '{name}': write hf:NAME/MODEL, such as hf:ylecun/mnist/lenet5")
+    if not name.startswith(HUB) and not os.path.exists(os.path.expanduser(dataset)):
+        raise UserError(f"there is no file or folder {dataset}: check the path, or write hf:NAME for data of the hub")
+    if model.startswith(HUB):
+        from manyhands.tasks.datasets.fine_tuning import fine_tuning_task
+
+        return fine_tuning_task(name, dataset, model.removeprefix(HUB), options, data_dir)
+    if files := files_of(dataset, options.get("test")):
+        from manyhands.tasks.datasets.table import table_task
+
+        if model not in TEXT or not Path(dataset).is_dir():
+            return table_task(name, files, model, options)
+    from manyhands.tasks.datasets.hub import hub_task
+
+    return hub_task(name, dataset, model, options, data_dir)
+
+
 def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
     """Dataset, model and options of a built-in task; raises UserError with the known names if one is unknown."""
-    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), "")
+    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * bool(_OWN_DATA.fullmatch(name)))
     left, _, rest = name.removeprefix(prefix).partition(":")
     dataset, _, model = left.rpartition("/") if prefix else left.partition("/")
+    if pretrained := prefix == HUB and re.fullmatch(r"([^:]*)/(hf:[^:]+):?(.*)", name.removeprefix(HUB), re.DOTALL):
+        dataset, model, rest = pretrained.groups()
     images, texts = dataset in CARDS or prefix == HUB, dataset in TEXTS or prefix == HUB
-    if not (acts(name) or (images and model in MODEL_NAMES) or (texts and model in TEXT)):
+    if not (acts(name) or pretrained or (images and model in MODEL_NAMES) or (texts and model in TEXT)):
         raise UserError(
             f"unknown task '{name}': write DATASET/MODEL, where DATASET is one of {', '.join(CARDS)} and MODEL "
             f"is one of {', '.join(MODEL_NAMES)}; or one of {', '.join(TEXTS)} with {' or '.join(TEXT)}; "
             f"or one of {', '.join(ENVIRONMENT_NAMES)} with mlp; "
-            "for a data set of the Hugging Face hub write hf:NAME/MODEL; for your own task write FILE.py:NAME"
+            "for a data set of the Hugging Face hub write hf:NAME/MODEL; for a model of the hub, DATA/hf:MODEL; "
+            "for a table, FILE.csv/mlp; for your own task write FILE.py:NAME"
         )
     options: dict[str, str] = {}
     for part in rest.split(",") if rest else ():
@@ -185,7 +215,7 @@ def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
 
 def acts(name: str) -> bool:
     """Whether the workers of a built-in task act in an environment."""
-    return name.startswith(GYM) or name.partition("/")[0] in ENVIRONMENT_NAMES
+    return name.startswith(GYM) or (name.partition("/")[0] in ENVIRONMENT_NAMES and not _OWN_DATA.fullmatch(name))
 
 
 def plain_name(name: str) -> str:

@@ -10,6 +10,7 @@ import numpy as np
 
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.hub_images import read_images, statistics
+from manyhands.tasks.datasets.parts import numbered, one_in_ten
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -36,10 +37,8 @@ def hub_task(name: str, dataset: str, model: str, options: Mapping[str, str], da
     from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.task import Task
 
-    dataset, options = dataset.removeprefix("hf:"), dict(options)
+    options = dict(options)
     chosen = {key: options.pop(key) for key in (OF_TEXTS if model in TEXT else OF_IMAGES) if key in options}
-    if not dataset:
-        raise UserError(f"task '{name}': write hf:NAME/MODEL, such as hf:ylecun/mnist/lenet5")
     if model in TEXT:
         if "groups" in options:
             raise UserError(f"{name}: only data sets of images can have groups: remove this option")
@@ -59,12 +58,12 @@ def _image_data(dataset: str, data_dir: Path | None, **chosen: str) -> dict[str,
     if normalise not in ("true", "false"):
         raise UserError(f"normalise must be true or false, not '{normalise}'")
     size = whole("size", chosen["size"]) if "size" in chosen else None
-    load = partial(_load, dataset, chosen.get("config"), data_dir)
-    train, test = _parts(name, load, chosen, partial(_labelled, name, chosen))
+    read = partial(load, dataset, chosen.get("config"), data_dir)
+    train, test = parts_of(name, read, chosen, partial(labelled, name, chosen))
     parts = train, test.select(np.random.default_rng(0).permutation(len(test)))  # for --test-samples: many are sorted
-    labels, classes = _classes(name, parts, chosen)
-    groups = [_values(name, part, "groups", chosen) if "groups" in chosen else None for part in parts]
-    images = read_images(name, [part.select_columns(_column(name, part, "inputs", chosen)) for part in parts], size)
+    labels, classes = classes_of(name, parts, chosen)
+    groups = [values_of(name, part, "groups", chosen) if "groups" in chosen else None for part in parts]
+    images = read_images(name, [part.select_columns(column_of(name, part, "inputs", chosen)) for part in parts], size)
     mean, std = statistics(images[: len(train)]) if normalise == "true" else (None, None)
     return {
         "train": (images[: len(train)], labels[0]),
@@ -79,7 +78,7 @@ def _image_data(dataset: str, data_dir: Path | None, **chosen: str) -> dict[str,
 
 def _lines(name: str, part: Any, chosen: Mapping[str, str]) -> list[str]:
     """The texts of a part, without the missing ones."""
-    lines = [line for line in _values(name, part, "inputs", chosen) if line is not None]
+    lines = [line for line in values_of(name, part, "inputs", chosen) if line is not None]
     if not all(isinstance(line, str) for line in lines):
         raise UserError(f"{name}: the inputs are not texts: choose another column with inputs=COLUMN, or another model")
     return lines
@@ -97,7 +96,7 @@ def _text(
     from manyhands.tasks.task import Samples, Task
 
     context = whole("context", chosen.get("context", str(CONTEXT)))
-    parts = _parts(name, partial(_load, dataset, chosen.get("config"), data_dir), chosen)
+    parts = parts_of(name, partial(load, dataset, chosen.get("config"), data_dir), chosen)
     whole_texts = ["\n".join(_lines(name, part, chosen)) for part in parts]
     characters = sorted(set(whole_texts[0]))
     place = {character: number for number, character in enumerate(characters)}
@@ -116,7 +115,7 @@ def _text(
     )
 
 
-def _parts(
+def parts_of(
     name: str,
     load: Callable[[str | None], Any],
     chosen: Mapping[str, str],
@@ -125,7 +124,7 @@ def _parts(
     """The samples for training and those for the test: the chosen parts, or those with the usual names.
 
     ``usable`` selects the samples of a part that count. If no part has any for the test, one of every ten training
-    samples is for the test. It is a random one, because classes can repeat in a fixed order.
+    samples is for the test.
     """
     known = {} if "train" in chosen and "test" in chosen else load(None)
     if "train" not in chosen and "train" not in known:
@@ -140,17 +139,22 @@ def _parts(
             return train, test
     if "test" in chosen or len(train) < 10:
         raise UserError(f"{name}: there are no labelled samples for the test: choose a part with test=PART")
-    tens = len(train) // 10
-    places = 10 * np.arange(tens) + np.random.default_rng(0).integers(10, size=tens)
-    return train.select(np.delete(np.arange(len(train)), places)), train.select(places)
+    trains, tests = one_in_ten(len(train))
+    return train.select(trains), train.select(tests)
 
 
-def _load(dataset: str, config: str | None, data_dir: Path | None, part: str | None) -> Any:
-    """One part of the data set, or all by name; from the hub or from a folder in the same format."""
+def library() -> Any:
+    """The module ``datasets``; raises UserError if it is not installed."""
     try:
         import datasets
     except ImportError:
         raise UserError("hf: needs the library datasets: pip install 'manyhands[huggingface]'") from None
+    return datasets
+
+
+def load(dataset: str, config: str | None, data_dir: Path | None, part: str | None) -> Any:
+    """One part of the data set, or all by name; from the hub or from a folder in the same format."""
+    datasets = library()
     cache_dir = str(data_dir / "huggingface") if data_dir else None
     try:
         return datasets.load_dataset(dataset, config, split=part, cache_dir=cache_dir)
@@ -160,7 +164,7 @@ def _load(dataset: str, config: str | None, data_dir: Path | None, part: str | N
         raise UserError(f"cannot load {what} from the Hugging Face hub: {reason}") from None
 
 
-def _column(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> str:
+def column_of(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> str:
     """The column for a role: the given one, or the first that has a usual name."""
     known: list[str] = part.column_names
     for column in (chosen[role],) if role in chosen else COLUMNS[role]:
@@ -169,33 +173,31 @@ def _column(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> str:
     raise UserError(f"{name}: choose the column of the {role} with {role}=COLUMN, one of {', '.join(known)}")
 
 
-def _values(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> list[Any]:
+def values_of(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> list[Any]:
     """The whole numbers or texts in the column for a role; missing ones are None."""
-    column = _column(name, part, role, chosen)
+    column = column_of(name, part, role, chosen)
     if not re.fullmatch(r"u?int\d+|bool|null|\w*string\w*", str(getattr(part.features[column], "dtype", ""))):
         raise UserError(f"{name}: '{column}' has neither texts nor whole numbers: choose another with {role}=COLUMN")
     return list(part.select_columns(column)[:][column])
 
 
-def _labelled(name: str, chosen: Mapping[str, str], part: Any) -> Any:
+def labelled(name: str, chosen: Mapping[str, str], part: Any) -> Any:
     """The samples that have a class. The hub marks the others with -1, but plain numbers can also be -1 and 1."""
-    labels = _values(name, part, "targets", chosen)
+    labels = values_of(name, part, "targets", chosen)
     signs = set(labels) - {None} == {-1, 1} and not _class_names(name, part, chosen)
     return part.select([place for place, label in enumerate(labels) if label is not None and (signs or label != -1)])
 
 
 def _class_names(name: str, part: Any, chosen: Mapping[str, str]) -> tuple[str, ...]:
     """Empty unless the data set lists them."""
-    return tuple(getattr(part.features[_column(name, part, "targets", chosen)], "names", ()))
+    return tuple(getattr(part.features[column_of(name, part, "targets", chosen)], "names", ()))
 
 
-def _classes(
+def classes_of(
     name: str, parts: Sequence[Any], chosen: Mapping[str, str]
 ) -> tuple[list["NDArray[np.int64]"], tuple[str, ...]]:
     """The classes of the samples of each part, int64 [n], and their names."""
-    columns = [_values(name, part, "targets", chosen) for part in parts]
+    columns = [values_of(name, part, "targets", chosen) for part in parts]
     if names := _class_names(name, parts[0], chosen):
         return [np.array(column, np.int64) for column in columns], names
-    values = sorted({value for column in columns for value in column})
-    place = {value: number for number, value in enumerate(values)}
-    return [np.array([place[value] for value in column], np.int64) for column in columns], tuple(map(str, values))
+    return numbered(columns)

@@ -47,6 +47,13 @@ def statistics(images: Pixels) -> tuple[tuple[float, ...], tuple[float, ...]]:
     return tuple((mean / 255).tolist()), tuple(np.maximum(std / 255, 1e-6).tolist())
 
 
+def eight_bits(name: str, image: Any) -> Any:
+    """The image; raises UserError if it has more bits, which Pillow would cut off."""
+    if image.mode.startswith(("I", "F")):
+        raise UserError(f"{name}: the images have more than 8 bits per channel: scale them in a task of your own")
+    return image
+
+
 def _allocate(name: str, count: int, like: Pixels) -> Pixels:
     """Room for this many images; raises UserError if the machine has too little memory."""
     advice = "size or part, such as size=32 or train=train[:10%]"
@@ -71,7 +78,5 @@ def _pixels(name: str, image: Any, size: int | None) -> Pixels:
         raise UserError(f"{name}: a sample has no image: remove it, or choose other parts with train= and test=")
     if not isinstance(image, Image.Image):
         raise UserError(f"{name}: the inputs are no images; for texts, use the model gpt")
-    if image.mode.startswith(("I", "F")):
-        raise UserError(f"{name}: the images have more than 8 bits per channel: scale them in a task of your own")
-    image = image.convert("L" if image.mode in ("1", "L", "LA") else "RGB")
+    image = eight_bits(name, image).convert("L" if image.mode in ("1", "L", "LA") else "RGB")
     return np.atleast_3d(np.asarray(ImageOps.fit(image, (size, size)) if size else image)).transpose(2, 0, 1)
