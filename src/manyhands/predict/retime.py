@@ -19,6 +19,7 @@ from manyhands.predict.configurations import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.recorder import write_ledger, write_trace
+from manyhands.runs.saved_model import copy_pretrained
 from manyhands.runs.specification import Specification, read_specification
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.registry import load_task, outline_task
@@ -90,6 +91,7 @@ def retime(
             for name in _COPIED:
                 if (original.path / name).exists():
                     shutil.copyfile(original.path / name, path / name)
+        copy_pretrained(original.path, folder)
         for row in history:
             folder.append_row(HISTORY, row | {"seconds": seconds[row["completed"]]})
         write_ledger(folder, result.ledgers, "simulated", there.size, result.seconds)

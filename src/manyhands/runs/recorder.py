@@ -329,7 +329,7 @@ class Recorder:
         nodes: Sequence[NodeAccount],
         *,
         seconds: float,
-        model: Mapping[str, Tensor],
+        save_model: Callable[[RunFolder], None],
         confused: Sequence[Mapping[str, Any]],
         episode: Mapping[str, Any] | None,
     ) -> None:
@@ -345,7 +345,7 @@ class Recorder:
         self.folder.write_json("evaluation.json", evaluation.to_json() | ({"confused": confused} if confused else {}))
         if episode:
             self.folder.write_json(EPISODE, episode)
-        self.folder.write_bytes("model.safetensors", save(dict(model)))
+        save_model(self.folder)
         ledgers = {rank: node.ledger for rank, node in enumerate(nodes)}
         write_ledger(self.folder, ledgers, self.clock, self.specification.size, seconds)
 

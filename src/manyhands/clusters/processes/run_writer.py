@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -11,6 +12,7 @@ from manyhands.clusters.experiment import Experiment
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace
 from manyhands.runs.recorder import Checkpoint, Recorder
+from manyhands.runs.saved_model import save_model
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.learner import Learner
 
@@ -57,7 +59,7 @@ class RunWriter:
                 evaluation,
                 nodes,
                 seconds=now / 1e9,
-                model=self.tester.state_dict(weights),
+                save_model=partial(save_model, self.tester, weights),
                 confused=self.evaluator.confused(evaluation),
                 episode=self.evaluator.episode(self.tester, weights),
             )
