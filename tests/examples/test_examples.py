@@ -1,0 +1,81 @@
+"""The programs in examples/ run on real data, and their results are checked without manyhands."""
+
+import runpy
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from manyhands.runs.folder import RunFolder
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+Example = Callable[..., tuple[dict[str, Any], RunFolder]]
+
+
+@pytest.fixture
+def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Example:
+    """Runs an example as a program in an empty folder; returns its variables and its run."""
+
+    def run(name: str, *arguments: str) -> tuple[dict[str, Any], RunFolder]:
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setattr(sys, "argv", [name, *arguments, "--out", "run"])
+        return runpy.run_path(str(EXAMPLES / name), run_name="__main__"), RunFolder(tmp_path / "run")
+
+    return run
+
+
+def test_each_is_short_and_has_a_test() -> None:
+    for file in EXAMPLES.glob("*.py"):
+        assert len(file.read_text().splitlines()) < 60
+        assert f'example("{file.name}"' in Path(__file__).read_text()
+
+
+@pytest.mark.slow
+def test_an_image_folder_with_random_transforms(example: Example) -> None:
+    names, run = example("image_folder.py", "--epochs", "1")
+    model, tests = names["model"].eval(), names["tests"]
+    model.load_state_dict(load_file(run.path / "model.safetensors"))
+    images, labels = torch.utils.data.default_collate([tests[place] for place in range(len(tests))])
+    accuracy = float((model(images).argmax(1) == labels).float().mean())
+    assert accuracy > 0.85
+    assert run.read_last_row()["test_accuracy"] == pytest.approx(accuracy, abs=0.002)
+
+
+@pytest.mark.slow
+def test_hospitals_with_a_file_each(example: Example) -> None:
+    from sklearn.metrics import roc_auc_score
+
+    names, run = example("hospitals.py", "--rounds", "5")
+    model = torch.nn.Sequential(torch.nn.Linear(30, 16), torch.nn.ReLU(), torch.nn.Linear(16, 2))
+    model.load_state_dict(load_file(run.path / "model.safetensors"))
+    tests = [test for _, test in names["data"].values()]
+    inputs, labels = (torch.cat([torch.tensor(test[part].to_numpy()) for test in tests]) for part in (0, 1))
+    score = roc_auc_score(labels, model(inputs.float()).detach().softmax(1)[:, 1])
+    assert score > 0.97
+    assert run.read_last_row()["test_auc"] == pytest.approx(score)
+    assert list(map(sum, run.read_json("partition.json")["counts"])) == [74, 225, 127]
+
+
+@pytest.mark.slow
+@pytest.mark.real_data("shakespeare")
+def test_federated_lora_on_shakespeare(example: Example) -> None:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    try:
+        before = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+    except OSError:
+        pytest.skip("distilbert/distilgpt2 cannot be downloaded")
+    _, run = example("shakespeare_lora.py", "--speakers", "2", "--rounds", "1", "--context", "16")
+    losses = [row["test_loss"] for row in run.read_history()]
+    assert losses[-1] < losses[0] - 0.2
+    adapters = 6 * 8 * ((768 + 2304) + (768 + 768) + 2 * (768 + 3072))
+    assert [node["bytes_sent"] for node in run.read_json("ledger.json")["nodes"][:2]] == [4 * adapters] * 2
+
+    after = AutoModelForCausalLM.from_pretrained(run.path)
+    unseen = "Shall I compare thee to a summer's day?\nThou art more lovely and more temperate:\n"
+    tokens = AutoTokenizer.from_pretrained(run.path)(unseen, return_tensors="pt").input_ids
+    assert after(tokens, labels=tokens).loss < before(tokens, labels=tokens).loss - 0.1
