@@ -95,7 +95,7 @@ def test_texts_are_classified_as_in_a_plain_loop(file: str, source: str, hf: Any
     assert found.config.id2label == {0: "glad", 1: "sad"}
     assert lab.evaluate(run).loss == pytest.approx(found(**reviews(hf, run)).loss.item(), rel=1e-5)
     assert not [file for file in run.iterdir() if file.name.startswith(".")]
-    retimed = retime(run, out=tmp_path / "retimed")
+    retimed = retime(run, profile="nominal", out=tmp_path / "retimed")
     assert_same(hf.AutoModelForSequenceClassification.from_pretrained(retimed), wanted)
 
 

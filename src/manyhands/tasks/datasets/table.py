@@ -34,7 +34,7 @@ MOST_CLASSES = 20
 Numbers = NDArray[np.float64]
 
 
-class Scaling(nn.Module):
+class Standardise(nn.Module):
     """(x − mean) / std for x [b, columns], or its inverse. As a layer it is saved, so the model takes plain rows."""
 
     mean: Tensor
@@ -185,9 +185,9 @@ def _model(
 ) -> nn.Sequential:
     """A built-in model between the scalings with these means and standard deviations."""
     layers = {
-        "inputs": Scaling(*of_inputs) if of_inputs else None,
+        "inputs": Standardise(*of_inputs) if of_inputs else None,
         "layers": build(name, (features,), outputs),
-        "targets": Scaling(*of_targets, inverse=True) if of_targets else None,
+        "targets": Standardise(*of_targets, inverse=True) if of_targets else None,
     }
     return nn.Sequential(OrderedDict((key, layer) for key, layer in layers.items() if layer is not None))
 
