@@ -1,6 +1,7 @@
 import pickle
 import threading
 from functools import cache, cached_property
+from multiprocessing import Pipe
 from multiprocessing.reduction import ForkingPickler
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ import torch
 from torch import nn
 
 from manyhands.clusters.shipment import MOST_SHARED, Shipment
+from manyhands.clusters.simulated import helpers
 from manyhands.errors import UserError
 
 
@@ -73,3 +75,11 @@ def test_what_cannot_be_sent_is_named() -> None:
         with pytest.raises(UserError, match=f"^{name} cannot be sent to other processes") as refusal:
             Shipment.of(value)
         assert "\n" not in str(refusal.value)
+
+
+def test_helpers_of_a_simulation_get_what_pickle_cannot_send() -> None:
+    near, far = Pipe()
+    with near, far:
+        helpers._send(near, (lambda x: 2 * x, torch.ones(2, dtype=torch.bfloat16)))
+        function, tensor = helpers._receive(far)
+    assert torch.equal(function(tensor), torch.full((2,), 2, dtype=torch.bfloat16))
