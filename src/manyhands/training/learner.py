@@ -1,8 +1,8 @@
 """One worker's computing: gradients, local steps and evaluations of a task's model, at any vector of weights."""
 
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from math import isfinite, prod
 from typing import TYPE_CHECKING, Any
@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
-from manyhands.errors import RunError, UserError
-from manyhands.own_code import in_one_line, is_own_fault
+from manyhands.errors import UserError
+from manyhands.own_code import in_one_line
 from manyhands.tasks.batches import are_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sources import Samples, Source
@@ -29,7 +29,7 @@ from manyhands.training.precision import Precision
 from manyhands.training.reader import Reader
 from manyhands.training.sampler import Batch, micro_sizes
 from manyhands.training.state import Constants, ModelState, counts_batches
-from manyhands.training.step import Step, Stepping
+from manyhands.training.step import Step, Stepping, naming_faults
 from manyhands.training.traits import traits_of_layers
 
 if TYPE_CHECKING:
@@ -250,7 +250,7 @@ class Learner:
             last, data = place == len(parts), self.inputs(part, rank)
             self.state.refresh()
             with nullcontext() if last or module is None else module.no_sync(), self._seeded(part, rank):
-                with self._naming(batch, rank):
+                with naming_faults(batch, rank):
                     (loss, weight, summed), term = self._forward(module, data, look, contrast)
                     weight = len(part) if weight is None else weight
                     weighed += weight
@@ -278,22 +278,6 @@ class Learner:
         with inputs_of(last_linear(self.module)) as own, self.precision.autocast(self.device):
             found = self.stepping.forward(data, look)
         return found, contrast.term(own[0], like, unlike)
-
-    @contextmanager
-    def _naming(self, batch: Batch, rank: int) -> Iterator[None]:
-        """Turn an error in the user's code into one line that says where it happened."""
-        try:
-            yield
-        except (UserError, RunError, torch.OutOfMemoryError, torch.distributed.DistError):
-            raise
-        except Exception as error:
-            if not is_own_fault(error):
-                raise
-            samples = ", ".join(map(str, batch.indices[:8])) + ", …" * (len(batch.indices) > 8)
-            raise RunError(
-                f"worker {rank} fails in its step {batch.number}, with the training samples {samples}: "
-                f"{in_one_line(error)}"
-            ) from error
 
     def _native_backward(
         self, native: NativeGradient, weights: Tensor, gradient: Tensor, batch: Batch, rank: int

@@ -71,24 +71,13 @@ class ModelState:
             now = getattr(layer, name)
             if now is tensor and now.data_ptr() == part.data_ptr():
                 continue
-            self._check(layer, name, now, part)
+            check_statistic(self.module, layer, name, part)
             part.copy_(now.detach())
             setattr(layer, name, tensor)
             if tensor.dtype == torch.float32:
                 tensor.data = part
             else:
                 tensor.data.copy_(now.detach())
-
-    def _check(self, layer: nn.Module, name: str, now: Tensor | None, part: Tensor) -> None:
-        if now is None or now.shape != part.shape:
-            shape = None if now is None else list(now.shape)
-            problem = f"has changed its shape from {list(part.shape)} to {shape}, so workers cannot average it"
-        elif not now.is_floating_point() and now.numel() and now.long().abs().max() > EXACT:
-            problem = f"has passed {EXACT:,}, the largest whole number that workers exchange exactly"
-        else:
-            return
-        path = next(path for path, other in self.module.named_modules() if other is layer)
-        raise RunError(f"the buffer '{f'{path}.{name}'.lstrip('.')}' {problem}")
 
     def collect(self, gradient: Tensor) -> None:
         """Let backward passes add to ``gradient``, float32 [T]; for parameters of other types, with `gather`."""
@@ -114,6 +103,20 @@ class ModelState:
         """The vector that collects the gradients."""
         assert self._gradient is not None
         return self._gradient
+
+
+def check_statistic(model: nn.Module, layer: nn.Module, name: str, part: Tensor) -> None:
+    """Raise RunError if a statistic of a layer does not fit into its part of the vector any more."""
+    now = getattr(layer, name)
+    if now is None or now.shape != part.shape:
+        shape = None if now is None else list(now.shape)
+        problem = f"has changed its shape from {list(part.shape)} to {shape}, so workers cannot average it"
+    elif not now.is_floating_point() and now.numel() and now.long().abs().max() > EXACT:
+        problem = f"has passed {EXACT:,}, the largest whole number that workers exchange exactly"
+    else:
+        return
+    path = next(path for path, other in model.named_modules() if other is layer)
+    raise RunError(f"the buffer '{f'{path}.{name}'.lstrip('.')}' {problem}")
 
 
 def counts_batches(layer: nn.Module, name: str) -> bool:

@@ -1,8 +1,8 @@
 """From a batch to its loss. This is the only place that calls the user's model, loss and step for it."""
 
 import inspect
-from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -11,10 +11,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from manyhands.errors import UserError
+from manyhands.errors import RunError, UserError
+from manyhands.own_code import in_one_line, is_own_fault
 from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of
 from manyhands.tasks.task import Task
 from manyhands.training.loss import OwnLoss
+from manyhands.training.sampler import Batch
 
 _OVER_CLASSES = (F.cross_entropy, F.nll_loss)
 _LOSSES = {
@@ -259,3 +261,19 @@ class Stepping(nn.Module):
         """The loss, and `Outcome.weight` and `Outcome.summed`. Other tensors would count as needing a gradient."""
         outcome = self.step(self.model, batch, look=look)
         return outcome.loss, outcome.weight, outcome.summed
+
+
+@contextmanager
+def naming_faults(batch: Batch, rank: int) -> Iterator[None]:
+    """Turn an error in the user's code into one line that says where it happened."""
+    try:
+        yield
+    except (UserError, RunError, torch.OutOfMemoryError, torch.distributed.DistError):
+        raise
+    except Exception as error:
+        if not is_own_fault(error):
+            raise
+        samples = ", ".join(map(str, batch.indices[:8])) + ", …" * (len(batch.indices) > 8)
+        raise RunError(
+            f"worker {rank} fails in its step {batch.number}, with the training samples {samples}: {in_one_line(error)}"
+        ) from error
