@@ -58,7 +58,7 @@ REFUSED = {
     f"{MLP} --strategy pipeline --mesh data=4 --workers 4": "pipeline needs --mesh with pipeline=2 or more",
     f"{MLP} --strategy all-reduce --strategy.combine adasum --mesh pipeline=2 --workers 4": "needs the whole model at",
     f"{PIPE} --strategy.schedule own.py:Eight --workers 2 --batch-size 3": "stage 0 never does B5",
-    "--task own.py:tuples --strategy zero --workers 2": "must return a tensor to the next one",
+    "--task own.py:tuples --strategy tensor-parallel --workers 2": "returns a tuple, and not a tensor",
     "--task own.py:task --strategy pipeline --workers 2": "1 block is too short for a pipeline: it must be an nn.Seq",
     "--task own.py:task --strategy tensor-parallel --workers 2": "2 workers can split attention and pairs of dense",
 }

@@ -249,10 +249,9 @@ class Tied(nn.Sequential):
         self[2].weight = self[0].weight
 
 
-@pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel", "zero"])
-def test_blocks_that_share_weights_are_refused(strategy: str, tmp_path: Path) -> None:
+def test_workers_cannot_split_blocks_that_share_weights(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="blocks 0 and 2 of the model share weights"):
-        train(specify(strategy, 2), toy(Tied), tmp_path / "run")
+        train(specify("tensor-parallel", 2), toy(Tied), tmp_path / "run")
 
 
 def test_batch_norm_needs_two_samples_in_each_accumulated_micro_batch(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ def dense() -> nn.Module:
 
 
 def division(mesh: Mesh, **options: int) -> Division:
-    return Division(dense, torch.zeros(1, 4), mesh, **options)
+    return Division(dense(), torch.zeros(1, 4), mesh, **options)
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_what_cannot_be_divided_is_refused() -> None:
     ):
         division(Mesh(data=1, pipeline=5))
     with pytest.raises(UserError, match="4 attention heads cannot be divided equally among 3 workers"):
-        Division(lambda: gpt(4, 5, layers=1, width=8), torch.zeros(1, 4).long(), Mesh(data=1, tensor=3)).part(
+        Division(gpt(4, 5, layers=1, width=8), torch.zeros(1, 4).long(), Mesh(data=1, tensor=3)).part(
             gpt(4, 5, layers=1, width=8), 0
         )
     with pytest.raises(UserError, match="a dense layer with 6 outputs cannot be shared by 7 workers"):

@@ -1,14 +1,18 @@
 from collections.abc import Sequence
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
+from manyhands.tasks.task import Task, Traits
 from manyhands.training.device import CPU
 from manyhands.training.division import Layer
 from manyhands.training.passes import FP32
+from manyhands.training.sampler import Batch
 from manyhands.training.stage import Stage
+from manyhands.training.step import Step
 
 
 def build() -> nn.Sequential:
@@ -18,7 +22,9 @@ def build() -> nn.Sequential:
 
 def stage(model: nn.Sequential, late: bool = False, sharing: tuple[int, int] = (0, 1)) -> Stage:
     chunks = [[Layer(model[:2])], [Layer(model[2:])]]
-    return Stage(chunks, FP32, CPU, loss=F.cross_entropy, model=model, first=True, late=late, sharing=sharing)
+    samples = torch.zeros(3, 4), torch.arange(3)
+    step = Step(Task(model=model, train=samples, test=samples), F.cross_entropy)
+    return Stage(chunks, FP32, CPU, step=step, traits=Traits(known=True), model=model, late=late, sharing=sharing)
 
 
 def expected(inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -38,8 +44,8 @@ def test_layers_one_by_one_have_the_gradient_of_the_model(late: bool) -> None:
     layers: Sequence[nn.Module] = list(held.modules)
     values = inputs
     for layer in layers:
-        values = held.forward(layer, 0, values, lambda purpose: 0)
-    _, passed = held.compare(values, targets, 1.0)
+        values = held.forward(layer, Batch(np.arange(5), 0), values, lambda purpose: 0)
+    passed = held.compare(values, targets, lambda purpose: 0)[1](1.0)
     for layer in reversed(layers):
         back = held.backward(layer, 0, passed, "inputs" if late else "all")
         passed = passed if back is None else back

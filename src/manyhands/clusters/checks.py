@@ -30,6 +30,8 @@ from manyhands.training.device import read_device
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.optimizer import FromTask
 from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.training.traced_division import TracedDivision
+from manyhands.training.traced_stage import try_pipeline
 from manyhands.training.trial import skeleton, try_model
 
 
@@ -180,8 +182,24 @@ def check_division(experiment: Experiment) -> None:
         most = divided.micro_batches * spec.accumulate
         for parts in {min(samples, most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
-    if experiment.division:
-        experiment.division.check(spec.chosen_optimizer, spec.strategy.compression)
+    if not (division := experiment.division):
+        return
+    division.check(spec.chosen_optimizer, spec.strategy.compression)
+    traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
+    renormalises = any(getattr(layer, "max_norm", None) for layer in division.skeleton.modules())  # an nn.Embedding
+    if traits is None or (traits.known and not (traced or renormalises)):
+        return
+    route = experiment.tracer.route
+    for name in (*route.assigned, *(route.changed if traced or division.shared_by > 1 else ())):
+        raise UserError(
+            f"the model changes its parameter '{name}' itself, which workers that divide it would lose: use all-reduce"
+        )
+    if (
+        isinstance(division, TracedDivision)
+        and division.mesh.pipeline * division.chunks > 1
+        and not division.tracer.dry
+    ):
+        try_pipeline(division, traits)
 
 
 def check_batches(experiment: Experiment) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from typing import Any, Literal
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -23,6 +24,7 @@ from manyhands.nodes.mesh import Mesh
 from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.zero import Zero
+from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.training.optimizer import Optimizer
 
@@ -124,9 +126,15 @@ class LayoutPredictor:
     def _outline(self) -> Outline:
         """The run with a copy of the model at each worker. Raises UserError if it is impossible."""
         samples, build = self.run.size * self.run.samples_per_step, self.task.model
-        first = self.task.train.first(1).in_memory.each(lambda tensor: tensor[:1].expand(samples, *tensor.shape[1:]))
-        task = replace(self.task, train=first, model=(lambda: _half(build())) if self.numbers == "mixed" else build)
-        return lab.outline(replace(self.run, strategy=AllReduce(), mesh=None, epochs=1), task)
+        first = self.task.train.first(1)
+        if isinstance(first, Samples):
+            first = first.each(lambda tensor: tensor.expand(samples, *tensor.shape[1:]))
+        else:
+            first = first.select(np.zeros(samples, np.int64))
+        mixed = self.numbers == "mixed"
+        task = replace(self.task, train=first, model=(lambda: _half(build())) if mixed else build)
+        outline = lab.outline(replace(self.run, strategy=AllReduce(), mesh=None, epochs=1), task)
+        return replace(outline, numbers=torch.bfloat16 if mixed else torch.float32)
 
     @cached_property
     def _model(self) -> ModelInfo:
@@ -166,8 +174,7 @@ class LayoutPredictor:
             batch_size=self.run.batch_size // parts,
             accumulate=self.run.accumulate * parts,
         )
-        outline = replace(self._outline, specification=run, alike=True)
-        result = dry_run(outline, self._profile, self._model)
+        result = dry_run(self._outline.divided_as(run), self._profile, self._model)
         ledgers = result.ledgers.values()
         compute, communication, idle = (
             sum([getattr(ledger, kind) for ledger in ledgers]) / len(ledgers) / 1e9

@@ -23,7 +23,8 @@ class Pipeline(DividedModel):
     """Each worker holds consecutive blocks of the model, and micro-batches pass through all workers and back.
 
     Several workers compute at the same time, each on a different micro-batch. The schedule sets the order, but does not
-    change the result. Workers send only activations and their gradients.
+    change the result. Workers send only activations and their gradients, and once per step the gradients of
+    tied weights.
     """
 
     divided_axis = "pipeline"
@@ -48,7 +49,7 @@ class Pipeline(DividedModel):
                 f"{'block' if blocks == 1 else 'blocks'}: use --workers {most}"
                 * (most > 1)
                 or f"a model with {blocks} {'block' if blocks == 1 else 'blocks'} is too short for a pipeline{each}: "
-                "it must be an nn.Sequential with more blocks"
+                "it must be an nn.Sequential or have an nn.ModuleList with more blocks, which pass on one tensor"
             )
         return Mesh(data=workers // stages, pipeline=stages)
 
@@ -67,12 +68,15 @@ class Pipeline(DividedModel):
         for kind, number, own in self.schedule.moves(stage, len(stages), len(parts)):
             part, chunk, place = parts[number], node.chunks[own], own * len(stages) + stage
             if kind == "F":
-                inputs = await mail.take(before, "F", number, place) if place else (await node.load(part))[0]
+                if place:
+                    inputs = await mail.take(before, "F", number, place)
+                else:
+                    inputs, _ = await node.inputs_and_targets(part)
                 outputs = await forward(node, chunk, part, inputs)
                 if place < last:
                     await mail.send(after, outputs, "F", number, place + 1)
                 else:
-                    gradient = node.compare(part, outputs, (await node.load(part))[1], batch)
+                    gradient = node.compare(part, outputs, (await node.inputs_and_targets(part))[1], batch)
                     mail.keep(gradient, "B", number, place)
             elif kind == "B":
                 gradient = await mail.take(after, "B", number, place)
@@ -81,7 +85,30 @@ class Pipeline(DividedModel):
                     await mail.send(before, passed, "B", number, place - 1)
             else:
                 await backward(node, chunk, part, None, "weights")
-        return total
+        await add_tied(node, total)
+        return total.mul_(await correction(node, total)) if node.weighing else total
+
+
+async def add_tied(node: "Node", gradient: "Tensor") -> None:
+    """Add up the gradients of tied weights over the workers that have a copy of them, so the copies stay equal."""
+    stages = node.groups["pipeline"]
+    for place, holders in node.ties:
+        ranks, own = [stages[holder] for holder in holders], gradient[place]
+        for rank in ranks:
+            if rank != node.rank:
+                await node.send(rank, own)
+        parts = [own if rank == node.rank else (await node.receive(rank)).tensors[0] for rank in ranks]
+        gradient[place] = sum(parts[1:], parts[0])
+
+
+async def correction(node: "Node", like: "Tensor") -> "Tensor":
+    """`Node.correction` as a tensor [1]. The last worker knows it, and tells the others."""
+    *others, last = node.groups["pipeline"]
+    if node.rank != last:
+        return (await node.receive(last)).tensors[0]
+    factor = like.new_full((1,), node.correction)
+    await node.broadcast(others, factor)
+    return factor
 
 
 class Mail:

@@ -35,13 +35,13 @@ class TensorParallel(DividedModel):
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
         total = node.collect()
         for part in node.micro_batches(batch):
-            values, targets = await node.load(part)
+            values, targets = await node.inputs_and_targets(part)
             for chunk in node.chunks:
                 values = await forward(node, chunk, part, values)
             gradient: Tensor | None = node.compare(part, values, targets, batch)
             for chunk in reversed(node.chunks):
                 gradient = await backward(node, chunk, part, gradient)
-        return total
+        return total.mul_(node.correction) if node.weighing else total
 
 
 async def forward(node: "Node", chunk: "Chunk", part: "Batch", inputs: "Tensor") -> "Tensor":

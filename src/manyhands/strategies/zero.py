@@ -1,4 +1,5 @@
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from manyhands.strategies.base import DividedModel, register
@@ -45,7 +46,7 @@ class Zero(DividedModel):
 
     async def at_the_end(self, node: "Node", batch: "Batch") -> "Tensor":
         """The mean gradient for this worker's share of the weights, from the whole gradient."""
-        own = node.parameters * 0
+        own = node.no_gradient(len(node.parameters))
         for block in range(len(node.chunks)):
             await node.gather_weights(block)
         for block, gradient in enumerate(node.by_chunk(await node.part_gradient(batch))):
@@ -54,16 +55,13 @@ class Zero(DividedModel):
 
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
         """The same, block by block: no worker ever has all gradients or, in stage 3, all weights."""
-        own, blocks = node.parameters * 0, range(len(node.chunks))
-        for part in node.micro_batches(batch):
-            values, targets = await node.load(part)
-            for block in blocks:
-                await node.gather_weights(block)
-                values = await forward(node, node.chunks[block], part, values)
-                if self.stage == 3:
-                    node.free_weights(block)
+        own, parts = node.no_gradient(len(node.parameters)), node.micro_batches(batch)
+        for part in parts[1:] if node.weighing else ():  # gradients cannot be weighed after they are averaged
+            await node.weigh(part, partial(self.outputs, node))
+        for part in parts:
+            values, targets = await self.outputs(node, part)
             gradient: Tensor | None = node.compare(part, values, targets, batch)
-            for block in reversed(blocks):
+            for block in reversed(range(len(node.chunks))):
                 await node.gather_weights(block)
                 whole = node.collect(block)
                 gradient = await backward(node, node.chunks[block], part, gradient)
@@ -71,3 +69,13 @@ class Zero(DividedModel):
                 if self.stage == 3:
                     node.free_weights(block)
         return own
+
+    async def outputs(self, node: "Node", part: "Batch") -> "tuple[Tensor, Tensor]":
+        """The forward pass of a micro-batch: the outputs of the model, and the targets."""
+        values, targets = await node.inputs_and_targets(part)
+        for block, chunk in enumerate(node.chunks):
+            await node.gather_weights(block)
+            values = await forward(node, chunk, part, values)
+            if self.stage == 3:
+                node.free_weights(block)
+        return values, targets

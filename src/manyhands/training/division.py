@@ -1,14 +1,14 @@
 """Divides a model among workers: consecutive blocks along a pipeline, and shares of layers along a tensor axis.
 
-A model that is an ``nn.Sequential`` has blocks. Layers are split as in Megatron-LM (Shoeybi et al. 2019,
+Here the model is an ``nn.Sequential``, whose blocks a worker can call itself; `training.traced_division` divides all
+other models. Layers are split as in Megatron-LM (Shoeybi et al. 2019,
 https://arxiv.org/abs/1909.08053, section 3). Of two dense layers with an activation between them, each worker has some
 columns of the first and the same rows of the second. The sum of all workers' outputs is the output of both layers.
 Attention is split by heads. Your own modules can be split if they have a method ``share(place, ways)`` that returns the
 part of one worker.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from copy import deepcopy
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, cached_property
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard, runtime_checkable
@@ -17,14 +17,18 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.errors import UserError
-from manyhands.tasks.models.shapes import blocks_of
+from manyhands.own_code import in_one_line
+from manyhands.tasks.batches import is_flat
+from manyhands.tasks.models.shapes import blocks_of, copy_of
 from manyhands.tasks.models.shares import columns, rows
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.models.text import Residual
+from manyhands.tasks.task import Task
 from manyhands.tensors import floating, shard, trainable
+from manyhands.training.blocks import lists_of
 from manyhands.training.optimizer import Optimizer
 from manyhands.training.passes import try_pass
-from manyhands.training.trial import device_of, skeleton
+from manyhands.training.trial import device_of
 from manyhands.updates.compression import Compression, Uncompressed
 
 if TYPE_CHECKING:
@@ -32,6 +36,8 @@ if TYPE_CHECKING:
 
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
 """element-wise activation functions: only these can be between two dense layers that workers split"""
+
+MORE_BLOCKS = "it must be an nn.Sequential or have an nn.ModuleList with more blocks, which pass on one tensor"
 
 DROPOUTS = (Dropout, nn.modules.dropout._DropoutNd)
 
@@ -59,9 +65,55 @@ Chunk = Sequence[Layer]
 """consecutive layers that a worker computes one after another"""
 
 
+class Tie(NamedTuple):
+    """A parameter that several stages of a pipeline use, such as tied embeddings. Each has a copy of it."""
+
+    place: slice
+    """among one worker's parameters"""
+    stages: Sequence[int]
+    """places in the pipeline, ascending"""
+
+
 def weighted_blocks(blocks: Sequence[nn.Module]) -> list[int]:
     """The indices of the blocks that have weights."""
     return [place for place, block in enumerate(blocks) if any(True for _ in block.parameters())]
+
+
+def weighted(module: nn.Module) -> int:
+    """The number of modules with weights of their own."""
+    return sum(any(True for _ in each.parameters(recurse=False)) for each in module.modules())
+
+
+def why_no_chain(task: Task, model: nn.Module) -> str:
+    """Why a step is more than one tensor that goes through the `blocks_of` a model to a loss; empty if it is not."""
+    blocks, example = blocks_of(model), task.example(1)
+    if task.step or (task.traits and task.traits.own_loss):
+        return "this model or its step computes the loss itself"
+    if not is_flat(example) or len(example) > 2:
+        return "this model takes more than one tensor"
+    if blocks == [model] and lists_of(model):
+        return "this model has a forward pass of its own"
+    owners: dict[Tensor, int] = {}
+    for place, block in enumerate(blocks):
+        for tensor in (*block.parameters(), *floating(block)):
+            if (first := owners.setdefault(tensor, place)) != place:
+                return f"blocks {first} and {place} of the model share weights"
+    inside = {module for block in blocks for module in block.modules()}
+    for outer in (module for module in model.modules() if module not in inside):
+        if outer._parameters or outer._buffers or outer._forward_hooks or outer._forward_pre_hooks:
+            return "an nn.Sequential in the model has weights or hooks of its own"
+    try:
+        if not (task.traits and task.traits.known):
+            _costs(blocks, example_for(task))
+    except Exception as error:
+        return str(error) if isinstance(error, UserError) else f"its blocks fail by themselves: {in_one_line(error)}"
+    return ""
+
+
+def example_for(task: Task) -> Tensor:
+    """The inputs of one sample, as the first block of a chain takes them."""
+    inputs: Tensor = task.example(1)[0]
+    return inputs.to(task.traits.input_type) if task.traits and inputs.is_floating_point() else inputs
 
 
 def divide(costs: Sequence[float], parts: int) -> list[range]:
@@ -92,37 +144,43 @@ class Division:
     of every block, and each block is a chunk.
     """
 
-    def __init__(
-        self, build: Callable[[], nn.Module], example: Tensor, mesh: "Mesh", *, chunks: int = 1, shared_by: int = 1
-    ) -> None:
+    def __init__(self, model: nn.Module, example: Tensor, mesh: "Mesh", *, chunks: int = 1, shared_by: int = 1) -> None:
         self.mesh, self.chunks, self.shared_by = mesh, chunks, shared_by
-        self.skeleton = skeleton(build)
-        """the model without its weights"""
+        self.skeleton = model
+        """the model, perhaps without its weights"""
         self._cuts = self._cut(example)
         self._places: dict[int, tuple[Tensor, Tensor]] = {}
 
     def _cut(self, example: Tensor) -> list[list[range]]:
         """The blocks of each stage, for each of its chunks."""
-        blocks, stages = blocks_of(self.skeleton), self.mesh.pipeline
+        blocks = blocks_of(self.skeleton)
         starts = weighted_blocks(blocks)
-        if len(starts) < stages * self.chunks:
-            most = len(starts) // self.chunks
-            hint = f"use at most {most}" if len(blocks) > 1 and most else "it must be an nn.Sequential with more blocks"
-            each = f" with {self.chunks} chunks each" if self.chunks > 1 else ""
-            raise UserError(
-                f"{stages} workers cannot form a pipeline{each}, because the model has {len(starts)} "
-                f"{'block' if len(starts) == 1 else 'blocks'} with weights: {hint}"
-            )
+        self._check_length(len(starts))
         starts[:1] = [0]  # blocks without weights go with the one before them
         groups = [range(*pair) for pair in zip(starts, [*starts[1:], len(blocks)], strict=True)]
-        costs = _costs(blocks, example) if len(groups) > 1 else [0.0] * len(blocks)
-        parts = divide([sum(costs[place] for place in group) for group in groups], stages * self.chunks)
-        cuts = [
-            [range(groups[part[0]].start, groups[part[-1]].stop) for part in parts[s::stages]] for s in range(stages)
-        ]
+        cuts = self._balance(groups, _costs(blocks, example) if len(groups) > 1 else [0.0] * len(blocks))
         if self.shared_by > 1 and self.mesh.holders == 1:
             return [[group for cut in own for group in groups if group.start in cut] for own in cuts]
         return cuts
+
+    def _check_length(self, blocks: int) -> None:
+        """Raise UserError if a model with so many blocks is too short for the pipeline."""
+        stages, most = self.mesh.pipeline, blocks // self.chunks
+        if most < stages:
+            hint = f"use at most {most}" if blocks > 1 and most else MORE_BLOCKS
+            each = f" with {self.chunks} chunks each" if self.chunks > 1 else ""
+            raise UserError(
+                f"{stages} workers cannot form a pipeline{each}, because the model has {blocks} "
+                f"{'block' if blocks == 1 else 'blocks'} with weights: {hint}"
+            )
+
+    def _balance(self, groups: Sequence[range], costs: Sequence[float]) -> list[list[range]]:
+        """Join groups of blocks into the chunks of each stage, so that all chunks cost about the same."""
+        stages = self.mesh.pipeline
+        parts = divide([sum(costs[place] for place in group) for group in groups], stages * self.chunks)
+        return [
+            [range(groups[part[0]].start, groups[part[-1]].stop) for part in parts[s::stages]] for s in range(stages)
+        ]
 
     def part(self, model: nn.Module, rank: int) -> list[Chunk]:
         """What a worker computes of a model, with copies of its weights."""
@@ -140,7 +198,11 @@ class Division:
         made = [dropout for dropout in _dropouts(modules_of(chunks)) if "number" not in vars(dropout)]
         for number, dropout in enumerate(made, len(dropouts)):  # of modules that `Shareable.share` has made
             dropout.number = number
-        chunks = deepcopy(chunks)
+        copies = iter(copy_of(modules_of(chunks)))
+        chunks = [
+            [Layer(layer.whole and next(copies), layer.share and next(copies), layer.adds) for layer in chunk]
+            for chunk in chunks
+        ]
         for module in modules_of(chunks).modules():
             if getattr(module, "inplace", False):  # the inputs of a layer belong to the one before it
                 module.inplace = False  # type: ignore[assignment]
@@ -148,10 +210,11 @@ class Division:
 
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         """Raise UserError if the workers cannot hold the model like this, or do not have what the options need."""
-        if self.mesh.holders * self.shared_by * self.chunks > 1:
-            _check_ties(blocks_of(self.skeleton))
         for rank in range(self.mesh.holders):
             self.part(self.skeleton, rank)
+        self._check_options(optimizer, compression)
+
+    def _check_options(self, optimizer: Optimizer, compression: Compression) -> None:
         if optimizer.layerwise and (self.shared_by > 1 or self.mesh.tensor > 1):
             raise UserError(
                 f"{optimizer.name} needs norms of whole layers, but here the workers split them: use sgd or adamw"
@@ -162,10 +225,14 @@ class Division:
                 "remove --strategy.compression"
             )
 
+    def ties(self, rank: int) -> list[Tie]:
+        """The parameters of a worker that other stages of its pipeline have too, in the same order at all of them."""
+        return []
+
     @cached_property
     def size(self) -> int:
         """P, the number of the model's weights."""
-        return sum(tensor.numel() for tensor in (*trainable(self._numbered), *floating(self._numbered)))
+        return sum(tensor.numel() for tensor in (*trainable(self.skeleton), *floating(self.skeleton)))
 
     def places(self, rank: int) -> tuple[Tensor, Tensor]:
         """The positions of a worker's parameters, and of its buffers, in the model's weights: int64."""
@@ -207,15 +274,18 @@ class Division:
     @cached_property
     def _numbered(self) -> nn.Module:
         """The model with the position of each weight as its value, so that a part shows where its weights come from."""
-        model = deepcopy(self.skeleton)
-        if any(parameter.is_meta for parameter in model.parameters()):
-            model = model.to_empty(device="cpu")
-        model, start = model.double(), 0  # exact up to 2^53
+        model, start = copy_of(self.skeleton, _without_memory), 0
         for tensor in (*trainable(model), *floating(model)):
             end = start + tensor.numel()
-            tensor.data = torch.arange(start, end, dtype=torch.float64).view(tensor.shape)
+            tensor.data = torch.arange(start, end, dtype=torch.float64).view(tensor.shape)  # exact up to 2^53
             start = end
         return model
+
+
+def _without_memory(tensor: Tensor) -> Tensor:
+    """Zeros of this shape on the processor."""
+    zeros = torch.zeros((), dtype=torch.float64 if tensor.is_floating_point() else tensor.dtype).expand(tensor.shape)
+    return nn.Parameter(zeros, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else zeros
 
 
 def modules_of(chunks: Iterable[Chunk]) -> nn.ModuleList:
@@ -225,15 +295,6 @@ def modules_of(chunks: Iterable[Chunk]) -> nn.ModuleList:
 
 def _dropouts(model: nn.Module) -> list[Any]:
     return [module for module in model.modules() if isinstance(module, DROPOUTS)]
-
-
-def _check_ties(blocks: Sequence[nn.Module]) -> None:
-    """Raise UserError if blocks have weights in common: each would get only its own part of their gradient."""
-    owners: dict[nn.Parameter, int] = {}
-    for place, block in enumerate(blocks):
-        for parameter in block.parameters():
-            if (first := owners.setdefault(parameter, place)) != place:
-                raise UserError(f"blocks {first} and {place} of the model share weights, so it cannot be divided")
 
 
 def _is_plain(layer: nn.Module) -> TypeGuard[nn.Linear]:

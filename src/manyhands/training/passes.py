@@ -58,7 +58,7 @@ def _try(module: nn.Module, inputs: Tensor, precision: Precision) -> Pass:
             outputs = module(given)
         if not isinstance(outputs, Tensor):
             name = type(outputs).__name__
-            raise UserError(f"the blocks of a model must return a tensor to the next one to divide it, not a {name}")
+            raise UserError(f"a block of the model returns a {name}, and not a tensor")
         flops = measure_cost(module, inputs[:1].detach()).forward_flops
     before, after = (tensor.untyped_storage()._cdata for tensor in (given, outputs))
     return Pass(

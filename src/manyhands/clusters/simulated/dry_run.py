@@ -22,6 +22,7 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
+from manyhands.runs.specification import Specification
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.partition import Iid
@@ -35,7 +36,10 @@ from manyhands.training.sampler import Batch, Sampler
 from manyhands.training.schedule import Plan
 from manyhands.training.specimen import cost_of
 from manyhands.training.stage import Of, Stage
-from manyhands.training.trial import device_of, dtype_of, skeleton
+from manyhands.training.step import Outcome, Step
+from manyhands.training.traced_division import TracedDivision, Tracer
+from manyhands.training.traced_stage import cut_of
+from manyhands.training.trial import device_of, skeleton
 
 TRAFFIC = ("bytes_sent", "bytes_received", "messages_sent", "segments_sent", "segments_received", "to")
 """the fields of a ledger that say what a node sends and receives"""
@@ -95,6 +99,8 @@ class Outline(Experiment):
     alike: bool = False
     """whether one worker stands for all with the same part of the model, which do the same at the same time; `dry_run`
     finds out if it may"""
+    numbers: torch.dtype = torch.float32
+    """the type of the weights and gradients that nodes hold and send"""
 
     def stand_in(self, rank: int) -> int:
         return rank % self.mesh.holders // self.mesh.tensor * self.mesh.tensor if self.alike else rank
@@ -136,6 +142,18 @@ class Outline(Experiment):
             other.__dict__[known] = getattr(self, known)
         return other
 
+    def divided_as(self, specification: Specification) -> "Outline":
+        """The outline of a run that divides the same model in another way, in which one worker stands for many."""
+        other = replace(self, specification=specification, alike=True)
+        if other.divided:
+            for known in ("skeleton", "no_chain", *(["tracer"] if self.no_chain else [])):
+                other.__dict__[known] = getattr(self, known)
+        return other
+
+    @cached_property
+    def tracer(self) -> Tracer:
+        return Tracer(Step(self.task, self.loss), self.precision, dry=True)
+
     @cached_property
     def stages(self) -> "dict[int, _DryStage]":
         """What computes each part of a copy of the model, as far as it was needed."""
@@ -153,20 +171,22 @@ class Outline(Experiment):
     def part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
         place = node.rank % division.mesh.holders
         known = self.stages.get(place)
-        stage = _DryStage(
+        node.ties = division.ties(node.rank)
+        stage = (_DryTracedStage if isinstance(division, TracedDivision) else _DryStage)(
             known.chunks if known else division.part(division.skeleton, node.rank),
             self.precision,
             device_of(division.skeleton),
-            loss=self.loss,
+            step=learner.step,
+            traits=replace(learner.traits, known=True),  # nothing will change that needs to be watched
             model=division.skeleton,
-            first=node.rank == node.groups["pipeline"][0],
+            place=node.groups["pipeline"].index(node.rank),
             sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
         )
         if known:
             stage.learn_from(known)
         self.stages[place] = stage
         count = stage.shares[-1].stop + Layout.of(stage.modules).buffers
-        return stage, as_meta(torch.empty(count, device="meta", dtype=dtype_of(division.skeleton)))
+        return stage, as_meta(torch.empty(count, device="meta", dtype=self.numbers))
 
     def _sampler(self, rank: int) -> Sampler | None:
         sampler = super()._sampler(rank)
@@ -190,6 +210,7 @@ class _DryStage(Stage):
     """Layers of which only the shapes are known. Each is computed once for each shape of its inputs."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._width = 4
         self._known: dict[Any, tuple[Tensor, int]] = {}
         self._here: set[int] = set()
         super().__init__(*arguments, **options)
@@ -212,28 +233,31 @@ class _DryStage(Stage):
 
     def set_weights(self, number: int, shares: Sequence[Tensor]) -> None:
         self._here.add(number)
+        self._width = shares[0].element_size()
 
     def free_weights(self, number: int) -> None:
         self._here.discard(number)
 
     @property
     def weights_held(self) -> int:
-        return sum([self.sizes[number] for number in self._here]) * dtype_of(self.modules).itemsize
+        return sum([self.sizes[number] for number in self._here]) * self._width
 
-    def forward(self, layer: nn.Module, part: int, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
-        key = layer, inputs.shape, inputs.dtype
+    def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
+        key = layer, len(part), inputs.shape, inputs.dtype
         if key not in self._known:
-            plain = torch.zeros(inputs.shape, dtype=inputs.dtype, device=self.device)
-            if layer not in self._data and plain.is_floating_point():
-                plain.requires_grad_()
-            one = try_pass(layer, plain, self.precision)
-            self._costs[layer] = self.cost_of(layer, one.flops)
-            self._known[key] = as_meta(one.outputs), sum(one.kept.values())
+            self._known[key] = self._try(layer, len(part), inputs)
         outputs, size = self._known[key]
-        self._under_way[layer, part] = inputs, None, size
-        self.held += size
-        self.peak = max(self.peak, self.held)
+        self._keep(layer, part.part, inputs, None, size)
         return outputs
+
+    def _try(self, layer: nn.Module, samples: int, inputs: Tensor) -> tuple[Tensor, int]:
+        """The outputs of a layer without values, and the bytes that it keeps."""
+        plain = self._typed(layer, torch.zeros(inputs.shape, dtype=inputs.dtype, device=self.device))
+        if layer not in self._data and plain.is_floating_point():
+            plain.requires_grad_()
+        one = try_pass(layer, plain, self.precision)
+        self._costs[layer] = self.cost_of(layer, one.flops)
+        return as_meta(one.outputs), sum(one.kept.values())
 
     def backward(self, layer: nn.Module, part: int, gradient: Tensor | None, of: Of) -> Tensor | None:
         if of == "weights":
@@ -246,8 +270,34 @@ class _DryStage(Stage):
             self.held -= size
         return None if layer in self._data else inputs
 
-    def compare(self, outputs: Tensor, targets: Tensor, share: float) -> tuple[Tensor | None, Tensor]:
-        return None, outputs
+    def compare(
+        self, outputs: Tensor, targets: Tensor, seed: Callable[[str], int]
+    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+        return None, lambda share: outputs
+
+
+class _DryTracedStage(_DryStage):
+    """The same for the chunks of a `TracedDivision`: a traced step of the whole model shows their shapes."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._data = {self._first} if self.place == 0 else set()
+        self._nothing = as_meta(torch.empty(0, device="meta"))
+
+    @property
+    def outer(self) -> int:
+        return self.sizes[0] if cut_of(self._first).outer else 0
+
+    def data(self, part: Batch) -> tuple[Tensor, Tensor]:
+        return self._nothing, self._nothing
+
+    def _try(self, layer: nn.Module, samples: int, inputs: Tensor) -> tuple[Tensor, int]:
+        cut = cut_of(layer)
+        self._costs[layer] = cut.cost
+        following = cut.tracer.route_for(samples).sections[cut.sections.stop :]
+        hidden = following[0].hidden if following else None
+        size = cut.tracer.kept(cut.sections, samples, pauses=self.gathers and len(self.chunks) > 1)
+        return self._nothing if hidden is None else as_meta(hidden), size
 
 
 class _Done(NamedTuple):
@@ -301,8 +351,9 @@ def dry_loop(
     """The simulation of an experiment, ready to run without learning; ``at_end`` and ``profile`` as in `Loop`."""
     learner, cost, example = model
     make, untraced = experiment.make_nodes(learner, kind), Trace(0)
-    held = dtype_of(learner.module) if learner.traits.known or learner.initial_weights.is_meta else torch.float32
-    weights = as_meta(learner.initial_weights.to(held))
+    weights = as_meta(
+        learner.initial_weights.to(experiment.numbers if isinstance(experiment, Outline) else torch.float32)
+    )
 
     def make_node(rank: int) -> SimulatedNode:
         node = make(rank)

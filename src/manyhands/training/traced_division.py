@@ -1,0 +1,292 @@
+"""Divides a model that has a forward pass of its own, such as those of Hugging Face, at the calls of its blocks.
+
+Nothing of the model is rewritten. One step is traced (`training.route`) to see which weights each section uses, and
+where only one tensor flows on. Workers then run the model's own code, and stop it at these places
+(`training.traced_stage`).
+"""
+
+from collections.abc import Sequence
+from functools import cached_property
+from itertools import accumulate, chain
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from manyhands import seeds
+from manyhands.errors import UserError
+from manyhands.machine_memory import check_memory
+from manyhands.own_code import in_one_line
+from manyhands.tasks.batches import on_device
+from manyhands.tasks.models.shapes import copy_of, without_weights
+from manyhands.tensors import MARKS, floating, shard, trainable
+from manyhands.training.blocks import lists_of
+from manyhands.training.division import Chunk, Division, Layer, Tie, weighted
+from manyhands.training.optimizer import Optimizer
+from manyhands.training.precision import Precision
+from manyhands.training.route import Route, called_once, follow
+from manyhands.training.stage import LayerCost, absent
+from manyhands.training.step import Step
+from manyhands.training.trial import device_of, skeleton
+from manyhands.updates.compression import Compression, Uncompressed
+
+if TYPE_CHECKING:
+    from manyhands.nodes.mesh import Mesh
+
+TRIED = 2
+"""samples of the step that is traced; batch norm needs two"""
+
+
+class Tracer:
+    """Traces the steps of a task. Raises UserError if that is impossible.
+
+    dry: whether it is for dry runs, which ask for more sizes of batches, and whose models may not fit into memory.
+    """
+
+    def __init__(self, step: Step, precision: Precision, *, dry: bool = False) -> None:
+        self.step, self.precision, self.dry = step, precision, dry
+        self._routes: dict[int, Route] = {}
+        with seeds.seeded(0):  # all processes must find the same route, also if it depends on the weights
+            self.model = (skeleton(step.task.model) if dry else step.task.model()).train()
+            try:
+                self._begin()
+            except UserError:
+                if device_of(self.model).type != "meta":
+                    raise
+                size = sum(parameter.nbytes for parameter in self.model.parameters())
+                check_memory(2 * size, "a model that looks at its values, even in a dry run, needs", "model")
+                self.model = step.task.model().train()
+                self._begin()
+        if not dry:
+            self.model = without_weights(lambda: self.model)
+
+    def _begin(self) -> None:
+        self._lists = lists_of(self.model)
+        try:
+            self.blocks = called_once(self.model, list(chain(*self._lists)), lambda model: self.loss(model, TRIED))
+        except Exception as error:
+            raise self._untraceable(error) from error
+        self.route = self.route_for(TRIED)
+
+    def loss(self, model: nn.Module, samples: int) -> Tensor:
+        """The loss of the first training samples."""
+        device = device_of(model)
+        batch = on_device(self.step.task.example(samples), device)
+        with self.precision.autocast(device):
+            return self.step(model, batch, look=False).loss
+
+    def route_for(self, samples: int) -> Route:
+        """The route of a batch of this size."""
+        if samples not in self._routes:
+            try:
+                with seeds.seeded(0):
+                    self._routes[samples] = follow(self.model, self.blocks, lambda model: self.loss(model, samples))
+            except Exception as error:
+                raise self._untraceable(error) from error
+        return self._routes[samples]
+
+    def kept(self, sections: range, samples: int, *, pauses: bool) -> int:
+        """The bytes that these sections keep for the backward pass. ``pauses``: the earlier ones keep theirs too."""
+        found = self.route_for(samples).sections
+        earlier = {storage for section in found[: sections.start] for storage in section.kept} if pauses else set()
+        own = {storage: size for one in sections for storage, size in found[one].kept.items()}
+        return sum(size for storage, size in own.items() if storage not in earlier)
+
+    def _untraceable(self, error: Exception) -> UserError:
+        return UserError(f"the model of {self.step.task.name} cannot be divided: {in_one_line(error)}")
+
+    def tensors_in(self, section: int) -> set[Tensor]:
+        """The parameters and buffers of the block that begins a section."""
+        block = self.model.get_submodule(self.blocks[section - 1])
+        return {*block.parameters(), *block.buffers()}
+
+    @cached_property
+    def body(self) -> list[int]:
+        """The sections of the blocks in the list that has the most weights. A pipeline divides this list."""
+        lists = [[self.blocks.index(name) + 1 for name in names if name in self.blocks] for names in self._lists]
+        return sorted(max(lists, key=lambda body: sum(map(self._size, body)), default=[]))
+
+    def _size(self, section: int) -> int:
+        return sum(one.numel() for one in self.tensors_in(section) if isinstance(one, nn.Parameter))
+
+    @cached_property
+    def stage_starts(self) -> list[int]:
+        """The sections with which a stage of a pipeline can start."""
+        later = [section for section in self.body if self._size(section)][1:]
+        return [0, *(section for section in later if self.route.sections[section].starts)]
+
+
+class Cut(NamedTuple):
+    """Which part of a model's forward pass a chunk is."""
+
+    model: nn.Module
+    """the worker's own copy, in which the weights of other workers are `absent`"""
+    tracer: Tracer
+    sections: range
+    cost: LayerCost
+    outer: bool
+    """whether it has weights that the passes of other chunks use, such as those outside all blocks with ZeRO"""
+
+
+class Piece(nn.Module):
+    """The tensors of a chunk. They stay in the model, which computes with them."""
+
+    def __init__(self, cut: Cut, names: Sequence[str]) -> None:
+        super().__init__()
+        self.cut, changing = cut, set(floating(cut.model))
+        tensors = _tensors(cut.model)
+        own = {name.replace(".", "/"): tensors[name] for name in names}
+        for name, tensor in own.items():
+            if isinstance(tensor, nn.Parameter) and tensor not in changing:
+                self._parameters[name] = tensor
+            else:
+                self._buffers[name] = tensor
+        setattr(self, MARKS, {name: tensor in changing for name, tensor in own.items()})
+
+
+class TracedDivision(Division):
+    """A division into ranges of sections, without a tensor axis.
+
+    Along a pipeline, a chunk has the weights that its sections use. With ZeRO alone, each block that has weights for
+    itself is a chunk, and the first chunk has all other weights, as the root module does in torch's FSDP.
+    """
+
+    def __init__(self, tracer: Tracer, mesh: "Mesh", *, chunks: int = 1, shared_by: int = 1) -> None:
+        self.tracer = tracer
+        self.pauses = shared_by > 1 and mesh.holders == 1
+        """whether all chunks are at each worker, so that one forward pass goes through them"""
+        self._named = _tensors(tracer.model)
+        super().__init__(tracer.model, torch.empty(0), mesh, chunks=chunks, shared_by=shared_by)
+
+    @cached_property
+    def _inside(self) -> dict[str, set[int]]:
+        """For each tensor, the sections of the blocks that contain it."""
+        blocks = {section: self.tracer.tensors_in(section) for section in range(1, len(self.tracer.blocks) + 1)}
+        return {name: {one for one in blocks if tensor in blocks[one]} for name, tensor in self._named.items()}
+
+    def _needed(self, name: str) -> set[int]:
+        """The sections that need a tensor. Another batch may need more than the traced one, such as an expert."""
+        found = self.tracer.route.uses[name] | self._inside[name]
+        return found or ({0, len(self.tracer.blocks)} if isinstance(self._named[name], nn.Parameter) else {0})
+
+    def _home(self, name: str) -> int:
+        """With ZeRO: the section whose block has a trainable parameter for itself; 0 for all other tensors."""
+        alone = self._named[name].requires_grad and self._inside[name] and len(self._needed(name)) == 1
+        return min(self._inside[name]) if alone else 0
+
+    def _cut(self, example: Tensor) -> list[list[range]]:
+        sections = self.tracer.route.sections
+        if self.pauses:
+            starts = sorted({self._home(name) for name, tensor in self._named.items() if tensor.requires_grad})
+        else:
+            starts = self.tracer.stage_starts
+            self._check_length(len(starts))
+        groups = [range(*pair) for pair in zip([0, *starts[1:]], [*starts[1:], len(sections)], strict=True)]
+        return [groups] if self.pauses else self._balance(groups, [section.flops for section in sections])
+
+    @cached_property
+    def _names(self) -> list[list[list[str]]]:
+        """The names of the weights of each stage, for each of its chunks. A stage has each only once."""
+        found: list[list[list[str]]] = [[[] for _ in cuts] for cuts in self._cuts]
+        for name in _in_order(self.skeleton):
+            needed = {self._home(name)} if self.pauses else self._needed(name)
+            for cuts, own in zip(self._cuts, found, strict=True):
+                number = next((number for number, cut in enumerate(cuts) if not needed.isdisjoint(cut)), None)
+                if number is not None:
+                    own[number].append(name)
+        return found
+
+    def part(self, model: nn.Module, rank: int) -> list[Chunk]:
+        stage, tensors = rank % self.mesh.holders, _tensors(model)
+        own, changing = {tensors[name] for names in self._names[stage] for name in names}, set(floating(model))
+
+        def copy(tensor: Tensor) -> Tensor:
+            data = tensor.detach()
+            if not isinstance(tensor, nn.Parameter):
+                return data.clone()
+            if tensor in changing:
+                data = data.clone()
+            elif tensor.requires_grad or tensor not in own:  # the stage gives it its own trainable ones
+                data = absent(data)
+            return nn.Parameter(data, tensor.requires_grad)
+
+        model = copy_of(model, copy)
+        outer = self.pauses and any(self._home(name) == 0 for name in self._trained(0, 0))
+        return [
+            [Layer(Piece(Cut(model, self.tracer, cut, self._cost(cut), outer and cut.start == 0), names))]
+            for cut, names in zip(self._cuts[stage], self._names[stage], strict=True)
+        ]
+
+    def _cost(self, cut: range) -> LayerCost:
+        def layers(sections: range) -> int:
+            return sum(weighted(self.skeleton.get_submodule(blocks[one - 1])) for one in sections if one)
+
+        blocks, whole = self.tracer.blocks, weighted(self.skeleton)
+        outside = max(0, whole - layers(range(len(blocks) + 1))) if cut.start == 0 else 0
+        flops = sum(self.tracer.route.sections[section].flops for section in cut)
+        return LayerCost(flops // TRIED, (layers(cut) + outside) / max(1, whole))
+
+    def _trained(self, stage: int, number: int) -> list[str]:
+        return [name for name in self._names[stage][number] if self._named[name].requires_grad]
+
+    def places(self, rank: int) -> tuple[Tensor, Tensor]:
+        if rank not in self._places:
+            copy, stage = divmod(rank, self.mesh.holders)
+            *own, statistics = self.places_of_stage(stage)
+            if self.shared_by > 1:
+                own = [each[shard(len(each), copy, self.shared_by)] for each in own]
+            self._places[rank] = torch.cat(own), statistics
+        return self._places[rank]
+
+    def places_of_stage(self, stage: int) -> list[Tensor]:
+        """The positions in the model's weights of the parameters of each chunk, and last of the statistics: int64."""
+        vector = [*trainable(self.skeleton), *floating(self.skeleton)]
+        ends = dict(zip(vector, accumulate(tensor.numel() for tensor in vector), strict=True))
+        chunks = [[self._named[name] for name in names] for names in self._names[stage]]
+        groups = [[tensor for tensor in chunk if tensor.requires_grad] for chunk in chunks]
+        groups.append([tensor for tensor in chain(*chunks) if tensor in ends and not tensor.requires_grad])
+        return [
+            torch.cat([torch.arange(0), *(torch.arange(ends[one] - one.numel(), ends[one]) for one in group)])
+            for group in groups
+        ]
+
+    @cached_property
+    def _tied(self) -> dict[str, list[int]]:
+        """The trainable parameters that several stages have, with these stages."""
+        stages = [set(chain(*names)) for names in self._names]
+        holders = {name: [place for place, own in enumerate(stages) if name in own] for name in self._named}
+        return {name: places for name, places in holders.items() if len(places) > 1 and self._named[name].requires_grad}
+
+    def ties(self, rank: int) -> list[Tie]:
+        stage = rank % self.mesh.holders
+        names = [name for number in range(len(self._cuts[stage])) for name in self._trained(stage, number)]
+        ends = dict(zip(names, accumulate(self._named[name].numel() for name in names), strict=True))
+        return [
+            Tie(slice(ends[name] - self._named[name].numel(), ends[name]), stages)
+            for name, stages in self._tied.items()
+            if stage in stages
+        ]
+
+    def check(self, optimizer: Optimizer, compression: Compression) -> None:
+        self._check_options(optimizer, compression)
+        changing, cuts = set(floating(self.skeleton)), list(chain(*self._cuts))
+        for name, tensor in () if self.pauses else self._named.items():
+            if tensor in changing and sum(not self._needed(name).isdisjoint(cut) for cut in cuts) > 1:
+                raise UserError(
+                    f"the model changes '{name}' and uses it in several stages, so it cannot form a pipeline: use zero"
+                )
+        if self._tied and not isinstance(compression, Uncompressed):
+            raise UserError(
+                f"several stages have a copy of '{next(iter(self._tied))}', and compression would make the copies "
+                "different: remove --strategy.compression"
+            )
+
+
+def _tensors(model: nn.Module) -> dict[str, Tensor]:
+    return dict(chain(model.named_parameters(), model.named_buffers()))
+
+
+def _in_order(model: nn.Module) -> list[str]:
+    """The names of the weights: the parameters that the model does not change itself, then its statistics."""
+    names, changing = {tensor: name for name, tensor in _tensors(model).items()}, dict.fromkeys(floating(model))
+    return [names[tensor] for tensor in (*(one for one in model.parameters() if one not in changing), *changing)]
