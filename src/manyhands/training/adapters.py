@@ -70,15 +70,15 @@ def adapt(model: nn.Module, rank: int, scale: float, names: str = "*", exact: bo
     able = {
         name: layer
         for name, layer in model.named_modules()
-        if (type(layer) is nn.Linear or _is_conv1d(layer))
-        and uses[id(layer.weight)] == 1
-        and id(layer.weight) not in head
+        if (type(layer) is nn.Linear or _is_conv1d(layer)) and uses[id(layer.weight)] == 1
     }
     chosen = [layer for name, layer in able.items() if fnmatchcase(name, names)]
     if not chosen:
         found = f"choose from {', '.join(able)}" if able else "it has none that can have an adapter"
         raise UserError(f"--lora: the model has no dense layer called '{names}': {found}")
     for layer in chosen:
+        if id(layer.weight) in head:
+            continue
         layer.adapter = Adapter(layer, rank, scale)
         layer.register_forward_hook(_add)
         if exact:

@@ -138,6 +138,9 @@ def test_images_are_read_when_needed(hf: Any, home: Path, tmp_path: Path) -> Non
     wanted = descend(StartingPoint(specification, task).model, batch)
     torch.testing.assert_close(found(**batch).logits, wanted(**batch).logits)
     assert found.config.id2label == {0: "dark", 1: "light"}
+    adapted = Lora(rank=2).adapt(task, exact=False).model()  # its only dense layer is the head
+    trained = [name for name, parameter in adapted.named_parameters() if parameter.requires_grad]
+    assert trained == ["classifier.1.weight", "classifier.1.bias"]
 
     (tmp_path / "photos" / "train" / "light" / "5.png").write_bytes(b"damaged")
     with pytest.raises(UserError, match=r"cannot read the image \S*light/5\.png"):
