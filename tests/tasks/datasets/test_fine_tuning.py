@@ -147,6 +147,25 @@ def test_images_are_read_when_needed(hf: Any, home: Path, tmp_path: Path) -> Non
         task.example(12)
 
 
+def test_only_folders_decide_the_class_and_the_part_of_an_image(home: Path, tmp_path: Path) -> None:
+    from PIL import Image
+
+    names = [
+        "bus/test_1.png",
+        "bus/old/2.JPG",
+        "bus/.hidden.png",
+        *(f"train/train_{number}.png" for number in range(8)),
+    ]
+    for file in (tmp_path / name for name in names):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        Image.new("L", (4, 4)).save(file)
+    task = load_task(f"{tmp_path}/hf:{home / 'resnet'}")
+    assert (task.classes, len(task.train), len(task.test)) == (("bus", "train"), 9, 1)
+    Image.new("L", (4, 4)).save(tmp_path / "loose.png")
+    with pytest.raises(UserError, match=r"loose\.png has no class"):
+        load_task(f"{tmp_path}/hf:{home / 'resnet'}")
+
+
 @pytest.mark.parametrize("source", ["gpt2", "bert"])
 def test_lora_equals_that_of_peft_and_trains_the_head(source: str, hf: Any, home: Path, tmp_path: Path) -> None:
     import peft

@@ -19,6 +19,7 @@ from torch.nn.utils.rnn import pad_sequence
 from manyhands.errors import UserError
 from manyhands.tasks.datasets import hub
 from manyhands.tasks.datasets.hub_images import eight_bits
+from manyhands.tasks.datasets.image_folder import image_parts
 from manyhands.tasks.datasets.parts import TARGETS, check_options
 from manyhands.tasks.datasets.rows import Rows, files_of, is_number, names_in, read_rows
 from manyhands.tasks.models import pretrained, whole
@@ -171,13 +172,21 @@ def _data(
     """
     datasets, chosen = hub.library(), dict(options)
     unlabelled = chosen.get("targets") == "none" and chosen.pop("targets")
+    known: dict[str, Any] = {}
     if files := files_of(dataset, options.get("test")):
-        if wrong := {"train", "config"} & options.keys():
-            raise UserError(f"task '{name}': {files[0]} has no parts to choose from: remove {wrong.pop()}=")
         known, chosen = _of_files([read_rows(file) for file in files], chosen, images, labelled=not unlabelled)
-        load: Any = lambda part: known[part] if part else known  # noqa: E731
-    else:
-        load = partial(hub.load, dataset, chosen.get("config"), data_dir)
+        chosen.pop("test", None)
+    elif images:
+        known = image_parts(Path(dataset).expanduser(), options.get("test"))
+    if known and (wrong := {"train", "config"} & options.keys()):
+        raise UserError(f"task '{name}': remove {wrong.pop()}=, which is for the hub; for fewer samples, use --samples")
+
+    def load(part: str | None) -> Any:
+        if known:
+            return known[part] if part else known
+        return hub.load(dataset, options.get("config"), data_dir, part)
+
+    if not files:
         columns = (load(chosen["train"]) if "train" in chosen else next(iter(load(None).values()))).column_names
         if not unlabelled and (usual := [column for column in TARGETS if column in columns]):
             chosen.setdefault("targets", usual[0])
