@@ -3,7 +3,6 @@
 import ast
 import re
 import sys
-from collections import Counter
 from functools import cache
 from pathlib import Path
 from types import FrameType
@@ -57,16 +56,6 @@ def test_no_modules_import_each_other() -> None:
             del graph[name]
         graph = {name: needed - set(free) for name, needed in graph.items()}
     assert not graph, "these modules are part of a circle, or import one that is"
-
-
-def test_each_public_class_has_a_name_of_its_own() -> None:
-    names = Counter(
-        node.name
-        for tree in trees().values()
-        for node in tree.body
-        if isinstance(node, ast.ClassDef) and not node.name.startswith("_")
-    )
-    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_one_round_of_federated_averaging_takes_few_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -133,6 +133,7 @@ def carry_out(
     jobs: int | None = None,
 ) -> Study:
     """Compute what is missing of a study, and write its report, which shows the ``command`` that repeats it."""
+    from manyhands.lab import prepare
     from manyhands.predict.configurations import parse_network
     from manyhands.predict.networks import add_networks
     from manyhands.progress import watching
@@ -143,7 +144,7 @@ def carry_out(
     run = partial(
         run_study, command=command, task=task, data_dir=data_dir, jobs=jobs, watching=watching, tell=terminal.tell
     )
-    run(tune(study, out, run, terminal.tell), out)
+    run(tune(study, out, run, terminal.tell, partial(prepare, task=task, data_dir=data_dir)), out)
     if networks:
         with terminal.bar("computing the times on other networks", None, ""):
             add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)

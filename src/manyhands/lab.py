@@ -284,8 +284,9 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     """What else the run does differently from the user's own loop."""
     if task.loader and (replaced := task.loader.replaced(specification.batch_size)):
         yield replaced
-    if task.scheduler and not isinstance(specification.optimizer, FromTask):
-        yield f"the run uses --optimizer {specification.optimizer} instead of the task's optimizer and scheduler"
+    if callable(task.optimizer) and not isinstance(specification.optimizer, FromTask):
+        own = "optimizer and scheduler" if task.scheduler else "optimizer"
+        yield f"the run uses --optimizer {specification.optimizer} instead of the task's {own} (--optimizer torch)"
     flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
     if isinstance(task.train, Items) and (specification.partition.skews or flips):
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"

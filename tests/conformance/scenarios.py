@@ -20,7 +20,7 @@ from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.partition.features import FeatureSkew
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training.layerwise import OPTIMIZERS
+from manyhands.training.layerwise import BUILT_IN
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.privacy import PRIVACIES
@@ -105,7 +105,7 @@ def scenarios() -> dict[str, dict[str, Any]]:
     for name, text in members(PARTITIONS):
         if issubclass(PARTITIONS.members[name], FeatureSkew):
             runs[f"partition {name}"] = {"partition": text}
-    for name, kind in OPTIMIZERS.items():
+    for name, kind in BUILT_IN.items():
         runs[f"optimizer {name}"] = {"optimizer": kind(clip_norm=0.5)}
         runs[f"optimizer {name}, dense"] = {"optimizer": kind(), "model": dense}
     runs["fedavg privacy dp"]["model"] = dense  # it refuses batch statistics

@@ -18,7 +18,7 @@ from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Gossip, LocalSGD
 from manyhands.strategies.parameter_server import CONSISTENCIES
 from manyhands.strategies.topology import Complete, Exponential, Ring
 from manyhands.tasks.partition import Dirichlet, Iid, Labels, Partition, Shards
-from manyhands.training.layerwise import LAMB, LARS, OPTIMIZERS
+from manyhands.training.layerwise import BUILT_IN, LAMB, LARS
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.optimizer import SGD, AdamW, Optimizer
 from manyhands.training.schedule import Constant, Cosine, OneCycle, Schedule, Step
@@ -117,9 +117,9 @@ def test_the_optimizer_is_the_strategys_and_the_rate_the_optimizers() -> None:
 
 
 def test_the_help_names_every_default_rate() -> None:
-    rates = ", ".join(f"{name} {kind.default_lr:g}" for name, kind in OPTIMIZERS.items())
+    rates = ", ".join(f"{name} {kind.default_lr:g}" for name, kind in BUILT_IN.items())
     for kind in (Specification, Compare):
-        assert field_docs(kind)["lr"].endswith(f"default: {rates}")
+        assert field_docs(kind)["lr"].endswith(f"default: {rates}; torch: its own")
 
 
 def test_a_step_takes_all_micro_batches() -> None:

@@ -12,7 +12,6 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor, nn
-from torch.nn import MSELoss
 
 from manyhands import Metric, Processes, RunView, Simulated, Specification, StartingPoint, Task, lab, train
 from manyhands.errors import UserError
@@ -127,13 +126,11 @@ def test_classes_can_have_another_metric(tmp_path: Path) -> None:
     ("options", "message"),
     [
         ({"loss": None}, r"targets must be classes, .* for other targets, give the task a loss"),
-        ({"classes": ("a", "b")}, "a task with a loss of its own has no classes and no accuracy"),
-        ({"metrics": (ACCURACY,)}, "has no classes and no accuracy"),
         ({"metrics": (ERROR, ERROR)}, "two metrics are called 'largest_error'"),
         ({"metrics": (Metric(name=" ", of=squared),)}, "the name of a metric must be words such as 'largest error'"),
         ({"metrics": (Metric(name="accuracy", of=squared),)}, "must be a share from 0 to 1, with share=True"),
         ({"train": (INPUTS, torch.complex(TARGETS, TARGETS))}, "complex numbers are not supported"),
-        ({"metrics": (squared,)}, "metrics must be ACCURACY, LOSS or a Metric, not <function squared"),
+        ({"metrics": ("auc",)}, "a metric must be a function, a Metric or an object of torchmetrics, not 'auc'"),
         ({"test": (INPUTS, TARGETS[:, 0])}, r"training and test targets differ in type or shape: .*\[2\] and .*\[\]"),
     ],
 )
@@ -148,10 +145,10 @@ def test_what_is_no_task(options: dict[str, Any], message: str) -> None:
         (
             {"loss": lambda a, b: (a - b).square()},
             {},
-            r"must return one number per sample, shape",
+            r"must return one number, or one number per sample, shape",
         ),
-        ({"loss": lambda a, b: 3.0}, {}, r"must return one number per sample, shape \[2\], not float"),
-        ({"loss": MSELoss()}, {}, r'MSELoss must .* shape \[2\], not shape \[\]: use reduction="none"'),
+        ({"loss": lambda a, b: 3.0}, {}, r"must return one number, or one number per sample, shape \[2\], not float"),
+        ({"metrics": (ACCURACY,)}, {}, "accuracy of custom/net is unknown"),
         ({"metrics": (Metric(name="x", of=lambda a, b: a),)}, {}, "one number per sample"),
         ({"loss": lambda a, b: (a > b).sum(1)}, {}, "the loss of custom/net has no gradient"),
         (

@@ -116,11 +116,11 @@ def test_operations_are_counted() -> None:
     [
         (
             {"train": (IMAGES, CHOSEN[:9], TARGETS)},
-            r"inputs \[320, 1, 4, 4\] and \[9, 4\] and targets \[320\] must have",
+            r"same number of samples, but train\[0\] has 320, train\[1\] has 9",
         ),
         ({"test": (IMAGES, TARGETS)}, r"inputs differ in type or shape: .*\[1, 4, 4\], .*\[4\] and .*\[1, 4, 4\]"),
         ({"train": ((IMAGES, CHOSEN), TARGETS)}, r"must be \(inputs, targets\), or \(inputs, more inputs, targets\)"),
-        ({"train": [(IMAGES[0], 1), (IMAGES[0], CHOSEN[0], 1)]}, "or all have the same number of inputs"),
+        ({"train": [(IMAGES[0], 1), (IMAGES[0], CHOSEN[0], 1)]}, r"only one of the items 0 and 1 has \[2\]"),
         (
             {
                 "train": part(0, 9)[1:],

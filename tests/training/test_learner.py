@@ -320,15 +320,14 @@ class Synchronised(nn.Module):
         yield
         self.quiet = False
 
-    def forward(self, inputs: Tensor) -> Tensor:
+    def forward(self, *arguments):
         self.passes.append(not self.quiet)
-        outputs: Tensor = self.module(inputs)
-        return outputs
+        return self.module(*arguments)
 
 
 def test_a_wrapper_synchronises_in_the_last_micro_batch() -> None:
     learner = make_learner(plain_layers, micro_batch=2)
-    wrapper: Any = Synchronised(learner.module)
+    wrapper: Any = Synchronised(learner.stepping)
     learner.bind(learner.initial_weights.clone())
     learner.collect(torch.zeros(learner.parameters))
     learner.backward(batch(*range(5)), 0, wrapper)

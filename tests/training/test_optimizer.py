@@ -10,14 +10,14 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from manyhands.errors import UserError
 from manyhands.tasks.models import build
-from manyhands.training.layerwise import LAMB, LARS, OPTIMIZERS, Muon, hidden, orthogonal
+from manyhands.training.layerwise import BUILT_IN, LAMB, LARS, Muon, hidden, orthogonal
 from manyhands.training.loss import Objective
 from manyhands.training.optimizer import SGD, AdamW, Optimizer, SignSGD, decay_mask, shapes_of
 
 SHAPES = ((7, 3), (7,), (2, 2, 3, 3), (2,), ())
 ADAPTED = [slice(0, 21), slice(28, 64)]
 """the parts of a vector with these shapes that are weights, and no biases or norms"""
-LAYERWISE = [name for name, kind in OPTIMIZERS.items() if kind.layerwise]
+LAYERWISE = [name for name, kind in BUILT_IN.items() if kind.layerwise]
 
 OPTIONS: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
     {
@@ -237,7 +237,7 @@ def test_muon_s_steps_have_no_preferred_direction() -> None:
 def test_the_step_of_a_layer_is_as_long_as_its_weights_whatever_the_gradient(name: str) -> None:
     start = tensors(0)
     small, large = (
-        flat(start) - steps(OPTIMIZERS[name](weight_decay=0), start, [[factor * part for part in tensors(1)]], 1.0)
+        flat(start) - steps(BUILT_IN[name](weight_decay=0), start, [[factor * part for part in tensors(1)]], 1.0)
         for factor in (1e2, 1e6)
     )
     for part in ADAPTED:
@@ -251,7 +251,7 @@ def test_layers_without_length_take_plain_steps(name: str, nothing: str) -> None
     """New layers may start at zero; gradients of dead ones are zero."""
     start, gradient = tensors(0), tensors(1)
     zeros = [torch.zeros_like(part) for part in start]
-    moved = steps(OPTIMIZERS[name](), *((zeros, [gradient]) if nothing == "weights" else (start, [zeros])), 0.01)
+    moved = steps(BUILT_IN[name](), *((zeros, [gradient]) if nothing == "weights" else (start, [zeros])), 0.01)
     assert moved.isfinite().all()
     assert bool(moved.any())
 
@@ -260,11 +260,11 @@ def test_layers_without_length_take_plain_steps(name: str, nothing: str) -> None
 def test_shapes_of_another_model_are_a_defect(name: str) -> None:
     parameters = torch.ones(5)
     with pytest.raises(AssertionError, match="shapes"):
-        OPTIMIZERS[name]().step(parameters, parameters.clone(), {}, 0.1, shapes=((2, 2),))
+        BUILT_IN[name]().step(parameters, parameters.clone(), {}, 0.1, shapes=((2, 2),))
 
 
 @pytest.mark.parametrize(
-    "optimizer", [kind(**clip) for kind in OPTIMIZERS.values() for clip in ({}, {"clip_norm": 0.5})], ids=str
+    "optimizer", [kind(**clip) for kind in BUILT_IN.values() for clip in ({}, {"clip_norm": 0.5})], ids=str
 )
 def test_elementwise_optimizers_and_no_others_may_work_on_parts(optimizer: Optimizer) -> None:
     shapes = ((4, 3), (3, 4))
@@ -279,7 +279,7 @@ def test_elementwise_optimizers_and_no_others_may_work_on_parts(optimizer: Optim
 
 
 @pytest.mark.parametrize(
-    "optimizer", [*(kind() for kind in OPTIMIZERS.values()), SGD(momentum=0.9, clip_norm=1.0)], ids=str
+    "optimizer", [*(kind() for kind in BUILT_IN.values()), SGD(momentum=0.9, clip_norm=1.0)], ids=str
 )
 def test_shapes_without_values_are_enough(optimizer: Optimizer) -> None:
     size = sum(map(prod, SHAPES))
@@ -292,9 +292,9 @@ def test_shapes_without_values_are_enough(optimizer: Optimizer) -> None:
     }
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("name", BUILT_IN)
 def test_the_state_is_all_that_a_stopped_training_needs(name: str) -> None:
-    optimizer, start = OPTIMIZERS[name](), tensors(0)
+    optimizer, start = BUILT_IN[name](), tensors(0)
     gradients = [flat(tensors(step)) for step in range(1, 7)]
     whole, stopped = flat(start), flat(start)
     state = optimizer.init(whole)
@@ -307,22 +307,22 @@ def test_the_state_is_all_that_a_stopped_training_needs(name: str) -> None:
     assert torch.equal(whole, stopped)
 
 
-@pytest.mark.parametrize("name", sorted(set(OPTIMIZERS) - set(LAYERWISE)))
+@pytest.mark.parametrize("name", sorted(set(BUILT_IN) - set(LAYERWISE)))
 def test_the_number_of_threads_changes_no_bit(name: str) -> None:
     shapes = ((301, 703), (703,))
     threads, results = torch.get_num_threads(), []
     try:
         for count in (1, 2, 5):
             torch.set_num_threads(count)
-            results.append(steps(OPTIMIZERS[name](), tensors(0, shapes), [tensors(1, shapes)], 0.1))
+            results.append(steps(BUILT_IN[name](), tensors(0, shapes), [tensors(1, shapes)], 0.1))
     finally:
         torch.set_num_threads(threads)
     assert all(torch.equal(result, results[0]) for result in results)
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.parametrize("name", BUILT_IN)
 def test_a_training_with_the_defaults_comes_down(name: str) -> None:
-    optimizer = OPTIMIZERS[name]()
+    optimizer = BUILT_IN[name]()
     parameters, goal = flat(tensors(0)), flat(tensors(1))
     state, before = optimizer.init(parameters), float((parameters - goal).norm())
     for _ in range(200):
@@ -389,8 +389,8 @@ def test_decay_mask_covers_the_trainable_parameters_only() -> None:
         (SGD, {"nesterov": True}, "nesterov needs a momentum above 0"),
         (SGD, {"weight_decay": -1e-4}, "--optimizer.weight-decay must be at least 0, not -0.0001"),
         (SGD, {"weight_decay": float("inf")}, "--optimizer.weight-decay must be"),
-        *((kind, {"clip_norm": 0.0}, "--optimizer.clip-norm must be above 0, not 0.0") for kind in OPTIMIZERS.values()),
-        *((kind, {"weight_decay": -1.0}, "--optimizer.weight-decay must be") for kind in OPTIMIZERS.values()),
+        *((kind, {"clip_norm": 0.0}, "--optimizer.clip-norm must be above 0, not 0.0") for kind in BUILT_IN.values()),
+        *((kind, {"weight_decay": -1.0}, "--optimizer.weight-decay must be") for kind in BUILT_IN.values()),
         *((kind, {"beta1": 1.0}, "beta1 must be at least 0 and below 1, not 1.0") for kind in (AdamW, LAMB)),
         *((kind, {"beta2": -0.1}, "beta2 must be at least 0") for kind in (AdamW, LAMB)),
         *((kind, {"epsilon": 0.0}, "epsilon must be above 0, not 0.0") for kind in (AdamW, LAMB)),

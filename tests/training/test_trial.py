@@ -1,5 +1,6 @@
 """A model that does not fit its data is found before a run begins."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -44,10 +45,12 @@ def test_a_model_that_takes_other_inputs(layer: type[nn.Linear]) -> None:
 
 
 def test_a_model_with_another_number_of_classes() -> None:
-    with pytest.raises(
-        UserError, match=r"^the model of mine returns \[2, 5\] for 2 samples, but it must return \[2, 3\]"
-    ):
-        try_model(task(nn.Linear(6, 5)), 2)
+    message = r"^the model of mine returns \[2, {}\] for 2 samples, but it must return \[2, 3\]"
+    with pytest.raises(UserError, match=message.format(2)):
+        try_model(task(nn.Linear(6, 2)), 2)
+    with pytest.raises(UserError, match=message.format(5)):
+        try_model(replace(task(nn.Linear(6, 5)), classes=("a", "b", "c")), 2)
+    assert len(lab.prepare(Specification(), task(nn.Linear(6, 5))).task.classes) == 5, "the data need not have all"
 
 
 @pytest.mark.parametrize(

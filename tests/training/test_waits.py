@@ -15,7 +15,7 @@ from manyhands.runs.specification import Specification
 from manyhands.strategies import Single
 from manyhands.tasks.models import build
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training.layerwise import LAMB, LARS, OPTIMIZERS
+from manyhands.training.layerwise import BUILT_IN, LAMB, LARS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, CrossEntropy, Objective
 from manyhands.training.optimizer import SGD, AdamW, Optimizer, decay_mask
@@ -76,8 +76,8 @@ def train(make: Callable[[], Learner], optimizer: Optimizer, steps: int, **optio
 
 
 OPTIONS: list[Optimizer] = [
-    *(kind() for kind in OPTIMIZERS.values()),
-    *(kind(clip_norm=0.1) for kind in OPTIMIZERS.values()),
+    *(kind() for kind in BUILT_IN.values()),
+    *(kind(clip_norm=0.1) for kind in BUILT_IN.values()),
     SGD(momentum=0.9, nesterov=True, weight_decay=0.1, decay_norms_and_biases=False),
     AdamW(decay_norms_and_biases=False),
     LARS(weight_decay=0),

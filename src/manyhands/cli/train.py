@@ -180,9 +180,11 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.measures import headline_of
     from manyhands.report.clients import in_words
     from manyhands.report.numbers import duration, measured
+    from manyhands.runs.reading import kept_row
 
     run = RunFolder(folder)
-    row, record = run.read_last_row(), run.read_run()
+    last, record = run.read_last_row(), run.read_run()
+    row = kept_row(record, run.read_history())
     if output.json:
         content = {"folder": str(folder), "facts": record["facts"], "warnings": record.get("warnings", [])}
         content["reached"] = record.get("reached")
@@ -199,6 +201,9 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
         found |= {} if row["test_loss"] is None else {"loss": f"{row['test_loss']:.4f}"}
         told = ", ".join(f"{name} {value}" for name, value in found.items())
         print(f"test {told} after {row['epoch']:.4g} epoch{'s' * (row['epoch'] != 1)}, {clock} on the cluster's clock")
+        if headline.validation_key in row:
+            best = f", the best in {last['epoch']:.4g} epochs: the run has saved these weights" * ("kept" in record)
+            print(f"validation {headline.name} {measured(headline, row[headline.validation_key])}{best}")
         for change in record.get("changes", []):
             print(_told(change))
         if "changes" not in record and any(fault.startswith("crash:") for fault in record["specification"]["faults"]):
@@ -206,7 +211,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
         if (reached := record.get("reached")) is not None:
             target = measured(headline, record["specification"]["until"])
             print(f"the target of {target} was {'' if reached else 'not '}reached")
-        if replies := in_words([row]):
+        if replies := in_words([last]):
             print(replies)
         if (row.get("figures") or {}).get("uncompressed"):
             specification = record["specification"]

@@ -171,7 +171,8 @@ def _to_target(goal: str, name: str) -> tuple[Column, ...]:
             f"Time to {goal}",
             f"time to\n{goal}",
             lambda row: numbers.duration(row.seconds_to_target) if row.seconds_to_target else row.missed,
-            f"Time on the cluster’s clock until the test {name} reached {goal}, interpolated. "
+            f"Time on the cluster’s clock until the test {name} reached {goal}, interpolated; for a run that stops "
+            "there and has validation data, on these. "
             "A simulated clock follows a model of devices and network; a real clock is measured.",
         ),
         Column(

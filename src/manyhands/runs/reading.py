@@ -262,7 +262,15 @@ def final(run: RunView, quantity: str) -> float | None:
 
     That is the last evaluation, unless the run has kept the best on validation data. The test set selects nothing.
     """
-    return kept_row(run.record, run.history).get(quantity) if run.history else None
+    if not run.history:
+        return None
+    row = kept_row(run.record, run.history) if quantity.startswith(("test_", "validation_")) else run.history[-1]
+    return row.get(quantity)
+
+
+def is_validated(run: RunView) -> bool:
+    """Whether the run has validation data."""
+    return bool(run.history) and "validation_loss" in run.history[0]
 
 
 def kept_row(record: Json, history: list[Json]) -> Json:
@@ -303,12 +311,15 @@ def at_target(run: RunView, target: float, quantity: str) -> float | None:
     """The value of a growing quantity, such as seconds or bytes, when the run's headline first reached ``target``.
 
     Interpolated between the first evaluation that reached it and the one before, on the curve of the best value so
-    far, as in McMahan et al. (2017, https://arxiv.org/abs/1602.05629). None if no evaluation reached it.
+    far, as in McMahan et al. (2017, https://arxiv.org/abs/1602.05629). None if no evaluation reached it. A run that
+    stops at a target on validation data is judged on them.
     """
     before, best, headline = 0.0, None, run.headline
     better = max if headline.higher_is_better else min
+    stops = run.specification.get("until") is not None
+    key = headline.validation_key if stops and is_validated(run) else headline.key
     for row in run.history:
-        found, value = row.get(headline.key), row.get(quantity)
+        found, value = row.get(key), row.get(quantity)
         if found is None or value is None:
             continue
         if headline.is_reached(found, target):

@@ -91,9 +91,28 @@ def _names_in(functions: Iterable[object]) -> set[str]:
     return names
 
 
+def _differed_from_a_plain_loop(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from torch import nn
+
+    from manyhands.tasks.sources import Items
+    from manyhands.tensors import floating
+    from manyhands.training.adoption import WAS_EVALUATING
+
+    if isinstance(task.train, Items) and task.train.is_random:
+        return True
+    buffers = [id(buffer) for buffer in model.buffers() if buffer.is_floating_point()]
+    if hasattr(model, WAS_EVALUATING) or buffers != list(map(id, floating(model))):
+        return True
+    if task.traits is None or task.traits.regular:
+        return False
+    seeded = any(isinstance(layer, nn.modules.dropout._DropoutNd) for layer in model.modules())
+    return not (seeded and task.traits.only_draws)
+
+
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
     2: Revision("simulates the time of attention, recurrent and other layers correctly", _miscounted_operations),
+    3: Revision("treats modes, buffers, random numbers and Datasets as a plain loop does", _differed_from_a_plain_loop),
 }
 
 

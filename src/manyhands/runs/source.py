@@ -64,9 +64,9 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     return {
         "manyhands": __version__,
         "revisions": revisions_of(specification, task, model),
-        "files": _digests(codes) | _lambdas(given),
+        "files": _digests(codes) | _lambdas(given) | _settings(task),
         "data": _data(task, task.train.digest, task.test.digest),
-        "model": _digest(str(model), *_weights(specification)),
+        "model": _digest(str(model), *_weights(specification, task)),
         "own": [name for part in parts if (name := _own_name(part))],
     }
 
@@ -90,6 +90,12 @@ def updated(before: Json | None, now: Json, task: "Task") -> Json | None:
     return before
 
 
+def _settings(task: "Task") -> dict[str, str]:
+    """Digests of what a task says about its scheduler and its statistics, if anything."""
+    settings = {"scheduler_interval": task.scheduler and task.scheduler_interval, "statistics": task.statistics}
+    return {name: _digest(repr(value)) for name, value in settings.items() if value}
+
+
 def _lambdas(functions: dict[str, Any]) -> dict[str, str]:
     """Digests of the lambdas among some functions, which are often in the part of a file that does not count."""
     digests = {}
@@ -100,8 +106,10 @@ def _lambdas(functions: dict[str, Any]) -> dict[str, str]:
     return digests
 
 
-def _weights(specification: Specification) -> Iterator[str]:
-    """A digest of the weights that the run starts with, unless they are random."""
+def _weights(specification: Specification, task: "Task") -> Iterator[str]:
+    """A digest of the weights that the run starts with, unless a function makes them."""
+    if digest := task.weights_digest:
+        yield digest
     if specification.pretrained:
         yield hashlib.sha256(read_bytes(Path(specification.pretrained) / "model.safetensors")).hexdigest()
 

@@ -294,8 +294,9 @@ class Tuning:
 
     stages: Sequence[Callable[[Specification], Sequence[Specification]]]
     """each gets the best run of a method so far, and returns the runs to try next: equally many for every method"""
-    task: str
-    """the task of these trials; its test set must be validation data, so that the real test set selects nothing"""
+    task: str = ""
+    """the task of these trials, whose test set must be validation data; default: that of each run, with its validation
+    data. So the real test set selects nothing"""
 
     def __post_init__(self) -> None:
         if not isinstance(self.stages, list | tuple) or not self.stages or not all(map(callable, self.stages)):

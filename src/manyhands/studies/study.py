@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -61,9 +61,9 @@ def run_study(
     specification is impossible.
     """
     tasks = _load_tasks(study.specifications, task, data_dir)
-    for loaded in tasks.values():
-        loaded.metrics[0].check_target(study.target, "--target")
     wanted = [_Planned.of(specification, tasks[_data(specification)]) for specification in study.specifications]
+    for one in wanted:
+        one.task.metrics[0].check_target(study.target, "--target")
     planned = list({one.identity: one for one in wanted}.values())
     folder, differ = RunFolder(out), factors(study.specifications)
     folder.is_begun("study")
@@ -155,7 +155,8 @@ class _Planned:
         experiment = lab.prepare(specification, task)
         source = source_of(experiment.specification, experiment.task, experiment.meta_module())
         content = experiment.specification.to_json()
-        return cls(specification=specification, content=content, source=source, task=experiment.task)
+        used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
+        return cls(specification=specification, content=content, source=source, task=used)
 
     @property
     def identity(self) -> str:

@@ -7,6 +7,7 @@ from itertools import chain, count
 from math import inf
 from pathlib import Path
 
+from manyhands.clusters.experiment import Experiment
 from manyhands.errors import RunError, UserError
 from manyhands.json_files import flatten
 from manyhands.runs import reading
@@ -15,14 +16,16 @@ from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.runs.specification import Specification
 from manyhands.studies.grid import StudyPlan, distinct, with_seeds
+from manyhands.training.optimizer import FromTask
 from manyhands.values import write
 
 SEED = 100
 """of the trials; if the study uses it too, the next free one"""
 RunStudy = Callable[[StudyPlan, Path], object]
+Prepare = Callable[[Specification], Experiment]
 
 
-def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]) -> StudyPlan:
+def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None], prepare: Prepare) -> StudyPlan:
     """The study with the best settings of each method, and with its trials; unchanged if it has no tuning.
 
     A method is a group of runs that differ only in their seed. If the study has a target, trials stop there and the
@@ -35,10 +38,7 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     RunFolder(out).is_begun("study")
     seed = next(seed for seed in count(SEED) if all(one.seed != seed for one in study.specifications))
     methods = with_seeds(study.specifications, [seed])
-    best = {
-        method: replace(method, task=study.tuning.task, until=study.target if method.until is None else method.until)
-        for method in methods
-    }
+    best = {method: _first_trial(method, study.tuning.task, study.target, prepare) for method in methods}
     tried: dict[Specification, tuple[Specification, ...]] = dict.fromkeys(methods, ())
     results: dict[Specification, RunView] = {}
     for number, stage in enumerate(study.tuning.stages, 1):
@@ -63,6 +63,18 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
         for one in study.specifications
     ]
     return replace(study, specifications=distinct(runs), tuning=None, trials=tuple(records))
+
+
+def _first_trial(method: Specification, task: str, target: float | None, prepare: Prepare) -> Specification:
+    """What the first stage gets. Raises UserError if the test set would choose the settings."""
+    trial = replace(method, task=task or method.task, until=target if method.until is None else method.until)
+    experiment = prepare(trial)
+    if not task and experiment.task.validation is None:
+        raise UserError(
+            f"TUNING needs validation data, but {experiment.task.name} has none: give the runs validation=0.1"
+        )
+    chosen = experiment.specification
+    return replace(trial, optimizer=chosen.optimizer, lr=chosen.lr) if isinstance(chosen.optimizer, FromTask) else trial
 
 
 def _checked(trials: list[Sequence[Specification]]) -> list[Sequence[Specification]]:
@@ -95,7 +107,8 @@ def _outcome(trial: RunView) -> tuple[float | None, float | None]:
     if not trial.finished:
         return None, None
     until = trial.specification["until"]
-    return None if until is None else reading.seconds_to_target(trial, until), reading.final(trial, trial.headline.key)
+    key = trial.headline.validation_key if reading.is_validated(trial) else trial.headline.key
+    return None if until is None else reading.seconds_to_target(trial, until), reading.final(trial, key)
 
 
 def _cost(trial: RunView) -> tuple[float, float]:

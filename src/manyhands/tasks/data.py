@@ -25,7 +25,7 @@ from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as
 
 
 @dataclass(frozen=True)
-class Data:
+class Split:
     """One part of a task's data, and what else has come with it."""
 
     source: Source
@@ -56,7 +56,7 @@ class Loader:
 
 
 @dataclass(frozen=True)
-class Reading:
+class Conversion:
     """How the data of one task are read."""
 
     collate: Collate | None = None
@@ -65,7 +65,7 @@ class Reading:
     words: tuple[str, ...] = ()
     """the classes, if the targets of tables are words"""
 
-    def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, Data]:
+    def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, Split]:
         """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
         ranks = {np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and hasattr(one[0], "ndim")}
         clients = {name: self._clients(data, ranks) for name, data in given.items()}
@@ -76,21 +76,21 @@ class Reading:
         words = sorted({word for own in opened.values() for data in own.values() for word in _words(data)})
         if classes and (unknown := sorted(set(words) - set(classes))):
             raise UserError(f"the target '{unknown[0]}' is not among the classes {', '.join(classes)}")
-        reading = replace(self, words=tuple(classes or words) if words else ())
+        conversion = replace(self, words=tuple(classes or words) if words else ())
         return {
-            name: reading._joined(name, clients[name], own) if clients[name] else reading._one(own[name], name)
+            name: conversion._joined(name, clients[name], own) if clients[name] else conversion._one(own[name], name)
             for name, own in opened.items()
         }
 
     # ---- one dataset
 
-    def _one(self, data: Any, name: str) -> Data:
+    def _one(self, data: Any, name: str) -> Split:
         if isinstance(data, Source):
-            return Data(replace(data, collate=self.collate) if isinstance(data, Items) and self.collate else data)
+            return Split(replace(data, collate=self.collate) if isinstance(data, Items) and self.collate else data)
         if isinstance(data, torch_data.DataLoader):
             return self._of_loader(data, name)
         if _is_stream(data):
-            return Data(Stream(data, self, name), classes=_class_names(data))
+            return Split(ItemStream(data, self, name), classes=_class_names(data))
         dataset, places = self.dataset(data, name), None
         while type(dataset) is torch_data.Subset:
             indices = np.asarray(dataset.indices, np.int64)
@@ -98,7 +98,7 @@ class Reading:
         if not len(dataset if places is None else places):
             raise UserError(f"{name}= is empty: it must have at least one sample")
         source = self._in_memory(dataset) or Items(dataset, np.arange(len(dataset)), self.collate, f"{name}=")
-        return Data(source if places is None else source.select(places), classes=self.words or _class_names(dataset))
+        return Split(source if places is None else source.select(places), classes=self.words or _class_names(dataset))
 
     def _in_memory(self, dataset: Any) -> Samples | None:
         """Inputs and targets that are in memory anyway, as tensors."""
@@ -110,7 +110,7 @@ class Reading:
             return Samples.of(dataset) if isinstance(dataset, list) else None
         return None
 
-    def _of_loader(self, loader: "torch_data.DataLoader[Any]", name: str) -> Data:
+    def _of_loader(self, loader: "torch_data.DataLoader[Any]", name: str) -> Split:
         if loader.batch_sampler is None:
             raise UserError(f"the DataLoader of {name}= has no batch_size: give one whose items are single samples")
         own = None if loader.collate_fn is torch_data.default_collate else loader.collate_fn
@@ -205,7 +205,7 @@ class Reading:
             return _is_table(first) or first.ndim in ranks
         return len(lengths) > 1 and first.ndim > 1 and not self.collate
 
-    def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> Data:
+    def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> Split:
         parts = {client: self._one(data, f"{name}[{client!r}]") for client, data in opened.items()}
         sources = {client: part.source.first(len(part.source)) for client, part in parts.items()}
         first, sizes = next(iter(parts.values())), {client: len(source) for client, source in sources.items()}
@@ -215,11 +215,11 @@ class Reading:
         if len(tensors) == len(sources) and not any(map(callable, given.values())):
             return replace(first, source=_concatenated(tensors, list(sources), name), clients=sizes)
         clients = [
-            Client(source, self, client, given[client] if callable(given[client]) else None)
+            ClientDataset(source, self, client, given[client] if callable(given[client]) else None)
             for client, source in sources.items()
         ]
         collate = next((source.collate for source in sources.values() if isinstance(source, Items)), None)
-        joined = Clients(clients)
+        joined = ClientDatasets(clients)
         return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}="), clients=sizes)
 
 
@@ -307,18 +307,18 @@ def _concatenated(parts: Sequence[Samples], clients: Sequence[str], name: str) -
     return Samples.of(tuple(map(torch.cat, zip(*tensors, strict=True))))
 
 
-class Client:
+class ClientDataset:
     """The items of one client. If a function opens them, another process calls it only when it needs an item."""
 
-    def __init__(self, source: Source, reading: Reading, name: str, opener: Callable[[], Any] | None) -> None:
+    def __init__(self, source: Source, conversion: Conversion, name: str, opener: Callable[[], Any] | None) -> None:
         self.source: Source | None = source
-        self.reading, self.name, self.opener, self.size = reading, name, opener, len(source)
+        self.conversion, self.name, self.opener, self.size = conversion, name, opener, len(source)
         listed = listed_labels(source.dataset) if isinstance(source, Items) else None
         self.labels = listed[source.places] if isinstance(source, Items) and listed is not None else source.labels()
 
     def __getitem__(self, place: int) -> Any:
         if self.source is None:
-            whole = self.reading._one(_open(self.opener, self.name), self.name).source
+            whole = self.conversion._one(_open(self.opener, self.name), self.name).source
             if len(whole) != self.size:
                 raise UserError(f"the dataset '{self.name}' had {self.size} samples, and now it has {len(whole)}")
             self.source = whole.first(self.size)
@@ -330,10 +330,10 @@ class Client:
         return vars(self) | ({"source": None} if self.opener else {})
 
 
-class Clients:
+class ClientDatasets:
     """The datasets of clients as one, each after the other."""
 
-    def __init__(self, clients: Sequence[Client]) -> None:
+    def __init__(self, clients: Sequence[ClientDataset]) -> None:
         self.clients, self._starts = clients, [0, *accumulate(client.size for client in clients)]
         labels = [client.labels for client in clients if client.labels is not None]
         self.targets = np.concatenate(labels) if len(labels) == len(clients) else None
@@ -346,11 +346,11 @@ class Clients:
         return self.clients[number][place - self._starts[number]]
 
 
-class Stream(Source):
+class ItemStream(Source):
     """An IterableDataset. Workers need samples by position, so it is read once, as far as a run needs it."""
 
-    def __init__(self, stream: Iterable[Any], reading: Reading, name: str) -> None:
-        self._stream, self._reading, self._name = stream, reading, name
+    def __init__(self, stream: Iterable[Any], conversion: Conversion, name: str) -> None:
+        self._stream, self._conversion, self._name = stream, conversion, name
         self._items: list[Any] = []
         self._rest: Iterator[Any] | None = None
 
@@ -358,7 +358,7 @@ class Stream(Source):
         with terminal.bar(f"reading {self._name}", None, "items") as bar:
             while len(self._items) < count and self._read_one():
                 bar.move(len(self._items))
-        return self._reading._one(self._items[:count], self._name).source
+        return self._conversion._one(self._items[:count], self._name).source
 
     def _read_one(self) -> bool:
         place = len(self._items)

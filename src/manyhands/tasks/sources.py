@@ -317,19 +317,19 @@ class Items(Source):
     @cached_property
     def digest(self) -> str:
         """Of all items if they are in memory; otherwise of their number, some of them, and the labels if listed."""
-        text = hashlib.sha256(self.places.tobytes())
         if isinstance(self.dataset, Columns | list):
-            _add(text, getattr(self.dataset, "tensors", self.dataset))
-        elif self.repeats:
-            text.update(self._digest_of(self.probed))
-        _add(text, listed_labels(self.dataset))
-        return text.hexdigest()[:16]
+            content = getattr(self.dataset, "tensors", self.dataset)
+        else:
+            content = self._digest_of(self.probed) if self.repeats else ""
+        return digest_of([self.places, content, listed_labels(self.dataset)])
 
-    def _digest_of(self, places: Sequence[int]) -> bytes:
-        text = hashlib.sha256()
-        for place in places:
-            _add(text, self.read(np.array([place]), 0))
-        return text.digest()
+    def _digest_of(self, places: Sequence[int], seed: int = 0) -> str:
+        return digest_of([digest_of(self.read(np.array([place]), seed)) for place in places])
+
+    @cached_property
+    def is_random(self) -> bool:
+        """Whether items change with the seed, as with augmentation."""
+        return self._digest_of(self.probed[:8], 0) != self._digest_of(self.probed[:8], 1)
 
     @cached_property
     def in_memory(self) -> Samples:
@@ -362,6 +362,13 @@ def listed_labels(dataset: Any) -> Indices | None:
     except (TypeError, ValueError, RuntimeError):  # such as rows of different lengths
         return None
     return labels.astype(np.int64) if labels.shape == (len(dataset),) and labels.dtype.kind in "biu" else None
+
+
+def digest_of(value: Any) -> str:
+    """A short text that is the same for the same tensors, numbers and texts, in any structure."""
+    text = hashlib.sha256()
+    _add(text, value)
+    return text.hexdigest()[:16]
 
 
 def _add(text: "hashlib._Hash", value: Any, depth: int = 3) -> None:

@@ -11,16 +11,17 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
-from manyhands.tasks.data import Data, Loader, Reading, Stream
+from manyhands.tasks.data import Conversion, ItemStream, Loader, Split
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
-from manyhands.tasks.sources import Indices, Samples, Source
+from manyhands.tasks.sources import Indices, Samples, Source, digest_of
 from manyhands.tensors import to_device
 from manyhands.training.optimizer import Optimizer
 
@@ -81,7 +82,9 @@ class Traits:
     direct: bool = False
     """whether its step is ``loss(model(*inputs), targets)``, with tensors in float32 or of whole numbers"""
     regular: bool = False
-    """whether that step also uses every parameter, and changes nothing but batch statistics"""
+    """whether that step also uses every parameter, draws no random numbers, and changes only batch statistics"""
+    only_draws: bool = False
+    """whether it would be regular without its random numbers"""
     overlaps: bool = False
     """whether DistributedDataParallel can average its gradients during the backward pass"""
     own_loss: bool = False
@@ -179,7 +182,7 @@ class Task:
         self._take_code()
         classes = () if isinstance(self.classes, Guess) else tuple(map(str, self.classes))
         given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
-        data = Reading(self.collate, self.step is not None).all({"train": None, "test": None} | given, classes)
+        data = Conversion(self.collate, self.step is not None).all({"train": None, "test": None} | given, classes)
         self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
         self._take_groups(data)
         if self.traits is None:
@@ -231,7 +234,7 @@ class Task:
                 "it in step=, or freeze it with requires_grad_(False)"
             )
 
-    def _take_groups(self, data: Mapping[str, Data]) -> None:
+    def _take_groups(self, data: Mapping[str, Split]) -> None:
         """Number the groups of the samples. If each client has its own dataset, the clients are the groups."""
         if clients := data["train"].clients:
             if self.groups is not None and not self.clients:
@@ -317,6 +320,16 @@ class Task:
             if not all(std > 0 for std in self.std):
                 raise UserError(f"std must be above 0, not {self.std}")
 
+    @property
+    def weights_digest(self) -> str:
+        """A short text for the weights of the model if the task was given a module; empty if a function makes them."""
+        make = self.model
+        while isinstance(make, partial) and hasattr(make, "__wrapped__"):
+            make = make.__wrapped__
+        if not isinstance(make, partial) or make.func is not copy_of:
+            return ""
+        return digest_of([one for one in make.args[0].state_dict().values() if not is_lazy(one)])
+
     # ---- other tasks from this one
 
     def first(self, count: int) -> "Task":
@@ -332,7 +345,7 @@ class Task:
     def without_streams(self, samples: int | None, test_samples: int | None) -> "Task":
         """The same task after its streams have been read, to their end or to these numbers of samples."""
         limits = {"train": samples, "validation": test_samples, "test": test_samples}
-        streams = {name: part for name, part in self._parts.items() if isinstance(part, Stream)}
+        streams = {name: part for name, part in self._parts.items() if isinstance(part, ItemStream)}
         read: dict[str, Any] = {name: part.first(limits[name] or len(part)) for name, part in streams.items()}
         notes = [
             f"the IterableDataset of {name}= was read once: its {len(part):,} samples stay the same in every epoch"

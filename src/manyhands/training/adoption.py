@@ -24,6 +24,8 @@ from manyhands.training.lightning import as_lightning, is_lightning
 from manyhands.training.loss import loss_of
 from manyhands.training.step import Step
 
+WAS_EVALUATING = "_manyhands_was_evaluating"
+"""attribute of a model that was made with layers in evaluation mode"""
 _TRAINED = (torch.float32, torch.bfloat16, torch.float16)
 
 
@@ -104,7 +106,10 @@ def _tensors(module: nn.Module) -> Iterator[Tensor]:
 
 
 def _training(module: nn.Module) -> nn.Module:
+    before = [layer.training for layer in module.modules()]
     module.train()  # an override may return nothing
+    if before != [layer.training for layer in module.modules()]:
+        vars(module)[WAS_EVALUATING] = True
     return module
 
 

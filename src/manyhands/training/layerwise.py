@@ -173,7 +173,9 @@ def orthogonal(matrix: Tensor) -> Tensor:
     return wide if matrix.shape[0] <= matrix.shape[1] else wide.T
 
 
-OPTIMIZERS: dict[str, type[Optimizer]] = {kind.name: kind for kind in (SGD, AdamW, LARS, LAMB, Muon, SignSGD, FromTask)}
+BUILT_IN: dict[str, type[Optimizer]] = {kind.name: kind for kind in (SGD, AdamW, LARS, LAMB, Muon, SignSGD)}
+OPTIMIZERS: dict[str, type[Optimizer]] = {**BUILT_IN, FromTask.name: FromTask}
+"""all that a run can choose by name; your own classes join them"""
 
 
 def _layers(shapes: Shapes) -> Iterator[slice]:

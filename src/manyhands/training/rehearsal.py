@@ -74,10 +74,12 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
         isinstance(layer, nn.modules.batchnorm._NormBase) or hasattr(layer, "adapter")
         for layer, _, _ in statistics_of(module)
     )
+    usual = task.traits.direct and exact and norms and not (seen.unused or seen.irregular)
     traits = replace(
         task.traits,
         draws=seen.draws or branches,
-        regular=task.traits.direct and exact and norms and not (seen.draws or seen.unused or seen.irregular),
+        regular=usual and not seen.draws,
+        only_draws=usual and seen.draws,
         overlaps=exact and not seen.irregular,
     )
     return replace(task, traits=traits, notes=(*task.notes, *notes)).with_model(partial(_mark, marks=marks))

@@ -3,7 +3,7 @@
 `examine` finds its classes, metrics and `Traits`, with a `manyhands.training.rehearsal` if it has code of its own.
 """
 
-import time
+import timeit
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -89,9 +89,7 @@ def examine(task: Task, saved_as: Task) -> Task:
 
 
 def _item_seconds(items: Items) -> float:
-    start = time.perf_counter()
-    items.read(np.arange(2) % len(items), 0)
-    return (time.perf_counter() - start) / 2
+    return min(timeit.repeat(partial(items.read, np.arange(2) % len(items), 0), number=1, repeat=3)) / 2
 
 
 def try_model(task: Task, samples: int) -> None:

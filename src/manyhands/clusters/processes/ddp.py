@@ -59,15 +59,17 @@ class Parallel:
         return self.gradient
 
     def _wrap(self, batch: Batch) -> DistributedDataParallel:
-        buffers = self.node.buffers.clone()
+        buffers, stepping = self.node.buffers.clone(), self.learner.stepping
+        if unused := self._may_leave_unused(batch):  # torch warns at length if the first step uses all parameters
+            stepping.nothing = torch.nn.Parameter(self.gradient.new_empty(0))
         with warnings.catch_warnings():
             # The replacement in torch 2.13 is missing in 2.11, and overwrites the batch statistics of a resumed run.
             warnings.simplefilter("ignore", FutureWarning)
             parallel = DistributedDataParallel(
-                self.learner.stepping,
+                stepping,
                 process_group=self.group,
                 broadcast_buffers=False,
-                find_unused_parameters=self._may_leave_unused(batch),
+                find_unused_parameters=unused,
             )
         # The wrapper holds a reference that the garbage collector cannot see, so it must be a weak one.
         parallel.register_comm_hook(weakref.proxy(self), Parallel._reduce_bucket)

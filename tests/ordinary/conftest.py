@@ -1,0 +1,23 @@
+"""Ordinary PyTorch code, and what its own loop gives. Modules in this folder can be imported, also by processes."""
+
+import sys
+from pathlib import Path
+
+import cloudpickle
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+
+@pytest.fixture(autouse=True)
+def test_modules_are_sent_whole(request):
+    """Other processes cannot import them under the names that pytest gives them."""
+    cloudpickle.register_pickle_by_value(request.module)
+    yield
+    cloudpickle.unregister_pickle_by_value(request.module)
+
+
+@pytest.fixture(autouse=True)
+def items_are_read_here(monkeypatch):
+    """Whether another process reads them depends on how long that takes."""
+    monkeypatch.setattr("manyhands.clusters.experiment.SLOW_RUN", float("inf"))

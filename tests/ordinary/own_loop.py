@@ -1,0 +1,113 @@
+"""A user's own training loop with torch.optim, on the rows and with the random numbers of a run."""
+
+from dataclasses import replace
+from functools import partial
+
+import torch
+import torch.nn.functional as F
+from safetensors.torch import load_file
+from torch import nn
+
+from manyhands import Specification, StartingPoint, Task, seeds, train
+from manyhands.strategies import parse_strategy
+
+_generator = torch.Generator().manual_seed(0)
+X = torch.randn(64, 6, generator=_generator)
+Y = (X[:, 0] > 0).long() + (X[:, 1] > 0.5).long()
+DATA = {"train": (X[:48], Y[:48]), "test": (X[48:], Y[48:])}
+WAYS = ["single", "all-reduce", "fedavg"]
+
+
+def mlp():
+    return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
+
+
+def classify(model, rows):
+    return F.cross_entropy(model(X[rows]), Y[rows])
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.05)
+
+
+def specify(strategy="single", **options):
+    usual = {"workers": 1 if strategy == "single" else 2, "epochs": 2, "batch_size": 8, "device": "cpu"}
+    return Specification(strategy=parse_strategy(strategy), **(usual | options))
+
+
+def trained(specification, task, folder):
+    return load_file(train(specification, task=task, out=folder) / "model.safetensors")
+
+
+def _mean(models, shares):
+    states = [model.state_dict() for model in models]
+    means = {name: sum(s * state[name].double() for s, state in zip(shares, states, strict=True)) for name in states[0]}
+    return {
+        name: (mean if states[0][name].is_floating_point() else mean.round()).to(states[0][name].dtype)
+        for name, mean in means.items()
+    }
+
+
+def own_loop(specification, task, build, step=classify, optimizer=sgd, scheduler=None, by_epoch=False, samples=48):
+    """The final state of one model for each worker; ``step(model, rows)`` is the loss."""
+    start = StartingPoint(specification, task).model.state_dict()
+    rows = torch.arange(samples).float()[:, None], torch.zeros(samples, dtype=torch.int64)
+    numbers = Task(model=partial(nn.Linear, 1, 1), train=rows, test=rows)
+    point = StartingPoint(replace(specification, optimizer=None), numbers)
+    models, drawn = [build().train() for _ in range(point.workers)], [0] * point.workers
+    for model in models:
+        model.load_state_dict(start)
+    optimizers = list(map(optimizer, models))
+    schedulers = [scheduler(one) for one in optimizers] if scheduler else []
+
+    def backward(worker, batch):
+        torch.manual_seed(seeds.entropy(specification.seed, worker, "dropout", drawn[worker]) % 2**63)
+        drawn[worker] += 1
+        models[worker].zero_grad()
+        step(models[worker], batch[0][:, 0].long()).backward()
+
+    def update(worker):
+        optimizers[worker].step()
+        if schedulers and not by_epoch:
+            schedulers[worker].step()
+
+    for _ in range(specification.total):
+        if specification.strategy.name == "fedavg":
+            for worker in range(point.workers):
+                optimizers[worker].state.clear()
+                for batch in point.one_pass(worker):
+                    backward(worker, batch)
+                    update(worker)
+            mean = _mean(models, [held / samples for held in point.samples])
+            for model in models:
+                model.load_state_dict(mean)
+        else:
+            for _ in range(specification.steps_per_epoch(samples)):
+                for worker in range(point.workers):
+                    backward(worker, point.batch(worker))
+                for copies in zip(*(model.parameters() for model in models), strict=True):
+                    found = [one.grad for one in copies if one.grad is not None]
+                    for one in copies if found and len(copies) > 1 else ():
+                        one.grad = sum(found[1:], found[0]) / len(copies)
+                for worker in range(point.workers):
+                    update(worker)
+        for one in schedulers if by_epoch else ():
+            one.step()
+    return _mean(models, [1 / len(models)] * len(models))
+
+
+def assert_same(found, wanted, tolerance=2e-5):
+    assert found.keys() == wanted.keys()
+    for name, tensor in wanted.items():
+        if not name.endswith("num_batches_tracked"):
+            torch.testing.assert_close(
+                found[name], tensor, atol=tolerance, rtol=tolerance, msg=lambda text: f"{name}: {text}"
+            )  # noqa: B023
+
+
+def stop_after(completed):
+    def observer(row):
+        if row["completed"] == completed:
+            raise KeyboardInterrupt
+
+    return observer

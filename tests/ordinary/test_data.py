@@ -1,0 +1,274 @@
+"""Data as people have them."""
+
+import os
+import random
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+import torch.nn.functional as F
+from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
+from torch import nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils import data as loading
+
+from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
+from manyhands.clusters import experiment
+from manyhands.errors import UserError
+from manyhands.runs.folder import RunFolder
+from manyhands.tasks.partition import PARTITIONS
+
+
+class Rows(loading.Dataset):
+    def __init__(self, rows, item=lambda row: (X[row], int(Y[row]))):
+        self.rows, self.item, self.reads = rows, item, Counter()
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, place):
+        self.reads[place] += 1
+        return self.item(self.rows[place])
+
+
+class Streamed(loading.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return ((X[row % 64], Y[row % 64]) for row in self.rows)
+
+
+def table(rows):
+    return pd.DataFrame(X[rows].double().numpy(), index=list(rows)).assign(label=["abc"[one] for one in Y[rows]])
+
+
+def of_the_hub(rows):
+    import datasets
+
+    return datasets.Dataset.from_dict({"x": X[rows].tolist(), "label": Y[rows].tolist(), "id": list(map(str, rows))})
+
+
+FORMS = {
+    "arrays": lambda rows: (X[rows].double().numpy(), Y[rows].numpy().astype(np.int32)),
+    "dict": lambda rows: {"pixels": X[rows], "labels": Y[rows]},
+    "table": table,
+    "series": lambda rows: (table(rows).drop(columns="label"), table(rows)["label"].astype("category")),
+    "dataset": Rows,
+    "arrays in a dataset": partial(Rows, item=lambda row: (X[row].double().numpy()[::-1][::-1], np.uint8(Y[row]))),
+    "list of dicts": lambda rows: [{"input": X[row].tolist(), "y": int(Y[row])} for row in rows],
+    "subset": lambda rows: loading.Subset(loading.Subset(Rows(range(63, -1, -1)), range(63, -1, -1)), rows),
+    "concatenation": lambda rows: loading.ConcatDataset([Rows(rows[:5]), Rows(rows[5:])]),
+    "loader": lambda rows: loading.DataLoader(Rows(rows), batch_size=8, shuffle=True),
+    "sampler": lambda rows: loading.DataLoader(Rows(range(64)), 8, sampler=loading.SubsetRandomSampler(rows)),
+    "stream": Streamed,
+    "hub": of_the_hub,
+}
+
+
+@pytest.mark.parametrize("form", [pytest.param(form, marks=[pytest.mark.slow] * (form == "hub")) for form in FORMS])
+def test_every_form_trains_like_tensors(form, tmp_path):
+    task = Task(model=mlp, train=FORMS[form](range(48)), test=FORMS[form](range(48, 64)))
+    specification = specify("fedavg", partition=PARTITIONS.parse("dirichlet:1"))
+    wanted = trained(specification, Task(model=mlp, **DATA), tmp_path / "tensors")
+    assert_same(trained(specification, task, tmp_path / "run"), wanted, 1e-6)
+    runs = [RunView.read(tmp_path / name) for name in ("run", "tensors")]
+    assert runs[0].evaluation["confusion"] == runs[1].evaluation["confusion"]
+    assert runs[0].partition["counts"] == runs[1].partition["counts"]
+    assert runs[0].clients == runs[1].clients
+
+
+def test_a_dataset_keeps_the_bits_of_tensors(tmp_path):
+    lazy = Task(model=mlp, train=Rows(range(48)), test=Rows(range(48, 64)))
+    wanted = trained(specify("fedavg"), Task(model=mlp, **DATA), tmp_path / "tensors")
+    assert_same(trained(specify("fedavg"), lazy, tmp_path / "run"), wanted, 0)
+    assert torch.equal(lazy.train.inputs, X[:48])
+
+
+def test_only_the_items_of_batches_are_read(tmp_path):
+    data = Rows([row % 48 for row in range(100_000)])
+    task = Task(model=mlp, train=data, test=DATA["test"])
+    assert not data.reads
+    train(specify("fedavg:local_steps=2", epochs=None, rounds=1), task=task, out=tmp_path / "run")
+    assert 32 <= len(data.reads) < 100
+
+
+@pytest.mark.parametrize(("targets", "reads_all"), [(Y[:48].tolist(), False), ((2 - Y[:48]).tolist(), True)])
+def test_partitions_use_the_targets_if_items_confirm_them(targets, reads_all):
+    data = Rows(range(48))
+    data.targets = targets
+    specification = specify("fedavg", partition=PARTITIONS.parse("shards:1"))
+    parts = lab.prepare(specification, Task(model=mlp, train=data, test=DATA["test"])).parts
+    assert all(map(np.array_equal, parts, lab.prepare(specification, Task(model=mlp, **DATA)).parts))
+    assert (len(data.reads) == 48) == reads_all
+
+
+def jittered(row):
+    return X[row] + 0.1 * (torch.randn(6) + np.random.rand() + random.random()), Y[row]
+
+
+def dropping():
+    return nn.Sequential(nn.Dropout(0.1), mlp())
+
+
+AUGMENTED = Task(model=dropping, train=Rows(range(48), jittered), test=Rows(range(48, 64), jittered))
+
+
+def test_augmentation_is_fresh_in_each_pass_and_at_each_worker():
+    point = StartingPoint(specify("fedavg"), AUGMENTED)
+    noise = [float(row.sum()) for worker in (0, 1, 0) for inputs, _ in point.one_pass(worker) for row in inputs]
+    assert len(set(noise)) == 72
+
+
+@pytest.mark.parametrize("way", WAYS[1:])
+def test_augmentation_is_the_same_with_other_processes_and_after_a_stop(way, tmp_path, monkeypatch):
+    state = random.getstate()
+    whole = trained(specify(way, epochs=3, accumulate=2, batch_size=4), AUGMENTED, tmp_path / "whole")
+    assert random.getstate() == state
+    monkeypatch.setattr(experiment, "SLOW_BATCH", 0)
+    monkeypatch.setattr(experiment, "SLOW_RUN", 0)
+    monkeypatch.setattr(experiment, "available_cores", lambda: 4)
+    specification = specify(way, epochs=3, accumulate=2, batch_size=4, cluster=Simulated(threads=3))
+    AUGMENTED.train.dataset.reads.clear()
+    with pytest.raises(KeyboardInterrupt):
+        train(specification, task=AUGMENTED, out=tmp_path / "run", observer=stop_after(3))
+    assert AUGMENTED.train.dataset.reads.total() < 3 * 48, "others have read the batches"
+    assert_same(trained(specification, AUGMENTED, tmp_path / "run"), whole, 0)
+    losses = [[row["test_loss"] for row in RunView.read(tmp_path / name).history] for name in ("whole", "run")]
+    assert losses[0] == losses[1]
+
+
+@pytest.mark.slow
+def test_augmentation_is_the_same_on_real_processes(tmp_path):
+    real = trained(specify("all-reduce", cluster=Processes()), AUGMENTED, tmp_path / "real")
+    assert_same(real, trained(specify("all-reduce"), AUGMENTED, tmp_path / "simulated"), 1e-6)
+
+
+@dataclass
+class Graph:
+    nodes: torch.Tensor
+    y: torch.Tensor
+
+
+class OfGraphs(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(1, 8), nn.Tanh(), nn.Linear(8, 3))
+
+    def forward(self, graphs):
+        return self.layers(graphs.nodes[..., None]).sum(1)
+
+
+def graph(row):
+    return Graph(X[row, : 2 + row % 5], Y[row])
+
+
+def join(graphs):
+    return Graph(pad_sequence([one.nodes for one in graphs], True), torch.stack([one.y for one in graphs]))
+
+
+@pytest.mark.parametrize("in_loader", [False, True])
+def test_objects_of_different_sizes(in_loader, tmp_path):
+    def step(model, rows):
+        batch = join([graph(int(row)) for row in rows])
+        return F.cross_entropy(model(batch), batch.y)
+
+    parts = {"train": Rows(range(48), graph), "test": Rows(range(48, 64), graph)}
+    if in_loader:
+        parts = {name: loading.DataLoader(part, 8, collate_fn=join) for name, part in parts.items()}
+    task, specification = Task(model=OfGraphs, collate=None if in_loader else join, **parts), specify("all-reduce")
+    assert_same(trained(specification, task, tmp_path / "run"), own_loop(specification, task, OfGraphs, step))
+
+
+def test_dicts_can_be_cut_and_sent(tmp_path):
+    task = Task(model=mlp, train=FORMS["dict"](range(48)), test=DATA["test"])
+    wanted = trained(specify("data-parallel"), Task(model=mlp, **DATA), tmp_path / "tensors")
+    assert_same(trained(specify("data-parallel"), task, tmp_path / "run"), wanted, 1e-6)
+
+
+def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, capsys):
+    loader = loading.DataLoader(Rows(range(48)), 16, sampler=loading.WeightedRandomSampler([1] * 48, 48))
+    task = Task(model=mlp, train=loader, test=Streamed(range(10**12)))
+    run = train(specify(test_samples=20), task=task, out=tmp_path / "run")
+    stream, replaced = RunView.read(run).record["warnings"]
+    assert "test= was read once: its 20 samples" in stream
+    assert "batches of 8 samples (--batch-size), not 16" in replaced
+    assert "WeightedRandomSampler" in replaced
+    assert "WeightedRandomSampler" in capsys.readouterr().err
+
+
+SITES = {"south": range(16), "north": range(16, 48)}
+
+
+@pytest.mark.parametrize("form", ["arrays", "table", "dataset", "loader", "list of dicts"])
+@pytest.mark.parametrize("named", [True, False])
+def test_one_dataset_for_each_client(form, named, tmp_path):
+    if form == "list of dicts" and not named:
+        pytest.skip("a list of lists is a list of items")
+    own = {name: FORMS[form](rows) for name, rows in SITES.items()}
+    tests = {"north": FORMS[form](range(48, 53)), "south": FORMS[form](range(53, 64))}
+    task = (
+        Task(model=mlp, train=own, test=tests) if named else Task(model=mlp, train=[*own.values()], test=DATA["test"])
+    )
+    grouped = Task(model=mlp, groups=[0] * 16 + [1] * 32, **DATA)
+    wanted = trained(specify("fedavg", partition=PARTITIONS.parse("groups")), grouped, tmp_path / "groups")
+    assert_same(trained(specify("fedavg"), task, tmp_path / "run"), wanted, 1e-6)
+    if named:
+        partition = RunFolder(tmp_path / "run").read_json("partition.json")
+        assert (partition["clients"], partition["test_samples"]) == (["south", "north"], [11, 5])
+    with pytest.raises(UserError, match="has 2 clients, not 3: use --workers 2"):
+        lab.prepare(specify("fedavg", workers=3), task)
+
+
+def open_site(name, log):
+    with open(log, "a") as file:
+        print(os.getpid(), name, file=file)
+    return Rows(SITES[name])
+
+
+@pytest.mark.slow
+def test_a_real_worker_opens_only_its_own_dataset(tmp_path):
+    sites = {name: partial(open_site, name, tmp_path / "log") for name in SITES}
+    task = Task(model=dropping, train=sites, test=DATA["test"])
+    real = trained(specify("fedavg", cluster=Processes()), task, tmp_path / "real")
+    opened = [line.split() for line in (tmp_path / "log").read_text().splitlines()]
+    elsewhere = {process: name for process, name in opened if int(process) != os.getpid()}
+    assert sorted(elsewhere.values()) == ["north", "south"]
+    assert len(opened) == 4
+    assert_same(real, trained(specify("fedavg"), task, tmp_path / "simulated"), 1e-6)
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (
+            Rows(range(48), lambda row: (X[row], {}[row] if row == 29 else 0)),
+            r"item 29 of train= .*KeyError.*test_data.py, line",
+        ),
+        (
+            Rows(range(48), lambda row: {"x": X[row, : 6 - (row == 1)], "y": 0}),
+            r"item 1\['x'\] has shape \[5\], but item 0.*collate=",
+        ),
+        (
+            Rows(range(48), lambda row: (X[row], 3 * (row == 29))),
+            "sample 29 has the target 3, but the classes .* 0 to 2",
+        ),
+        (Rows(range(48), lambda row: (X[row], "cat")), "must be classes, whole numbers, not str"),
+        (Rows(range(48), lambda row: (X[row], None)), r"item 0\[1\] is a NoneType, which torch cannot stack: give the task collate="),
+        (Rows(range(48), lambda row: X[row]), "has no targets, and the model returns no loss"),
+        ({"x": X[:48], "labels": Y[:40]}, r"train\['x'\] has 48, train\['labels'\] has 40"),
+        (table(range(48)).assign(town="Ulm"), "the column 'town' cannot be used"),
+        (table(range(48)).rename(columns={"label": "kind"}), "has no column called labels, label"),
+        ({"a": (X, Y), "b": (X[:, :5], Y)}, "the samples of 'a' and 'b' differ in type or shape"),
+        ([], "train= is empty"),
+        ("train.csv", "train= must be .* not str"),
+    ],
+)
+def test_bad_data_take_one_line(data, message, tmp_path):
+    with pytest.raises(UserError, match=message):
+        train(specify(), task=Task(model=mlp, train=data, test=DATA["test"]), out=tmp_path / "run")
+    assert not (tmp_path / "run" / "model.safetensors").exists()

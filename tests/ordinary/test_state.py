@@ -1,0 +1,156 @@
+"""What belongs to the state of a model, and what a run says if it cannot keep it."""
+
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
+from test_random_models import PARTS, Branching, Masked, of_parts
+from torch import nn
+
+from manyhands import RunView, Simulated, Task, lab, train
+from manyhands.errors import RunError, UserError
+from manyhands.training.optimizer import AdamW
+
+
+class With(nn.Module):
+    """A small network; ``change(self, x)`` gives its inputs."""
+
+    def __init__(self, change, **buffers):
+        super().__init__()
+        self.layers, self.change, self.calls, self.mean = mlp(), change, 0, torch.zeros(6)
+        for name, value in buffers.items():
+            self.register_buffer(name, value.clone(), persistent=not name.startswith("unsaved"))
+
+    def forward(self, x):
+        return self.layers(self.change(self, x))
+
+
+def test_constant_buffers_are_not_sent(tmp_path):
+    found = []
+    for parts in ([], [Masked]):
+        run = train(
+            specify("fedavg"), task=Task(model=partial(of_parts, parts), **DATA), out=tmp_path / str(len(parts))
+        )
+        found.append(RunView.read(run).history[-1]["bytes"])
+    assert found == [2 * 2 * 2 * 4 * (42 + 21)] * 2
+
+
+@pytest.mark.parametrize("given", [lambda net: net, lambda net: lambda: net, lambda net: lambda: nn.Sequential(*net)])
+def test_a_model_object_is_copied(given, tmp_path):
+    net = mlp()
+    before = {name: tensor.clone() for name, tensor in net.state_dict().items()}
+    task, specification = Task(model=given(net), **DATA), specify("fedavg", kernels="torch")
+    assert_same(trained(specification, task, tmp_path / "run"), own_loop(specification, task, mlp))
+    assert_same(net.state_dict(), before, 0)
+
+
+def test_another_model_object_is_another_run(tmp_path):
+    train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
+    with pytest.raises(UserError, match="the model changed"):
+        train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
+
+
+def test_lazy_layers(tmp_path):
+    task = Task(model=lambda: nn.Sequential(nn.LazyLinear(8), nn.Tanh(), nn.LazyLinear(3)), **DATA)
+    assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
+
+
+@pytest.mark.parametrize("frozen", [True, False])
+def test_bfloat16(frozen, tmp_path):
+    class Mixed(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.body, self.head = nn.Linear(6, 8).bfloat16().requires_grad_(not frozen), nn.Linear(8, 3)
+
+        def forward(self, x):
+            return self.head(self.body(x).float())
+
+    task = Task(model=Mixed, train=(X[:48].bfloat16(), Y[:48]), test=(X[48:].bfloat16(), Y[48:]))
+    wanted = own_loop(specify(), task, Mixed, lambda model, rows: F.cross_entropy(model(X[rows].bfloat16()), Y[rows]))
+    assert_same(trained(specify(), task, tmp_path / "run"), wanted, 1e-6 if frozen else 0.006)
+
+
+@pytest.mark.parametrize("way", WAYS[1:])
+def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
+    task = Task(model=partial(of_parts, PARTS), **DATA)
+    options = {"epochs": 3, "optimizer": AdamW()}
+    whole = trained(specify(way, cluster=Simulated(threads=1), **options), task, tmp_path / "whole")
+    specification = specify(way, cluster=Simulated(threads=3), **options)
+    with pytest.raises(KeyboardInterrupt):
+        train(specification, task=task, out=tmp_path / "run", observer=stop_after(3))
+    assert_same(trained(specification, task, tmp_path / "run"), whole, 0)
+
+
+def test_servers_that_share_the_parameters_skip_unused_ones(tmp_path):
+    task, options = Task(model=partial(of_parts, [Branching]), **DATA), {"optimizer": AdamW(weight_decay=1.0)}
+    shared = trained(specify("parameter-server:servers=2", **options), task, tmp_path / "servers")
+    assert_same(shared, trained(specify("all-reduce", **options), task, tmp_path / "all"), 1e-6)
+
+
+def _late(self, x):
+    if self.training and self.count.add_(1) > 40:
+        self.get_buffer("shift").add_(0.01)
+    return x + self.shift
+
+
+def test_a_buffer_that_changes_late_is_named_and_can_be_declared(tmp_path):
+    build = partial(With, _late, count=torch.tensor(0), shift=torch.zeros(6))
+    specification = specify(epochs=8)
+    with pytest.raises(RunError, match=r"changed 'shift'.*statistics=\('shift',\)"):
+        train(specification, task=Task(model=build, **DATA), out=tmp_path / "first")
+    task = Task(model=build, statistics=("shift",), **DATA)
+    assert_same(trained(specification, task, tmp_path / "second"), own_loop(specification, task, build))
+
+
+def _attribute(self, x):
+    if self.training:
+        self.mean = 0.9 * self.mean + x.mean(0)
+    return x - self.mean
+
+
+def _unsaved(self, x):
+    if self.training:
+        self.unsaved += x.mean(0)
+    return x - self.unsaved
+
+
+def _warming(self, x):
+    self.calls += self.training
+    return x * self.calls / 50 if self.training else x
+
+
+def _growing(self, x):
+    self.seen = torch.cat([self.seen, x[:1, 0]])
+    return x
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [
+        (partial(With, _attribute), "gives other outputs .* 'mean' is not in its state_dict"),
+        (partial(With, _unsaved, unsaved=torch.zeros(6)), "gives other outputs .* 'unsaved' is not in its state_dict"),
+        (lambda: With(lambda self, x: x + self.unsaved, unsaved=torch.randn(6)), "'unsaved' is not in its state_dict"),
+        (partial(With, _warming), "workers could not exchange .* 'calls' is not in its state_dict"),
+        (partial(With, _growing, seen=torch.zeros(0)), "the buffer 'seen' of .* changes its shape"),
+        (partial(With, lambda self, x: x, graph=torch.eye(2).to_sparse()), "'graph' in the state_dict .* is sparse"),
+        (lambda: mlp().double(), r"the parameter '0.weight' of .* is float64"),
+        (lambda: mlp().requires_grad_(False), "has no parameter that requires a gradient"),
+        (lambda: [mlp()], "must return an nn.Module, not list"),
+        (lambda: 1 / 0, r"cannot be made: ZeroDivisionError.*test_state.py, line \d+"),
+    ],
+)
+def test_what_cannot_be_kept_is_refused(model, message, tmp_path):
+    with pytest.raises(UserError, match=message):
+        train(specify(), task=Task(model=model, **DATA), out=tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+def test_notes_and_caches_of_a_model_are_no_state():
+    def noting(self, x):
+        self.mean, self.unsaved = x.mean(0), torch.arange(len(x))
+        return x
+
+    task = Task(model=partial(With, noting, unsaved=torch.zeros(0)), **DATA)
+    assert lab.prepare(specify(), task).make_learner().buffers == 0
