@@ -39,6 +39,7 @@ from manyhands.training.device import repeatable
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.optimizer import FromTask
 from manyhands.training.precision import Precision
+from manyhands.training.reader import holds_open_files
 from manyhands.training.trial import examine
 
 if TYPE_CHECKING:
@@ -250,7 +251,14 @@ def _with_data(task: Task, specification: Specification) -> Task:
         task = task.first_tests(samples)
     if specification.validation and task.validation is not None:
         raise UserError(f"{task.name} has validation data already: remove --validation")
-    return task.with_validation(specification.validation) if specification.validation else task
+    if specification.validation:
+        task = task.with_validation(specification.validation)
+    if isinstance(specification.cluster, Processes) and "WORLD_SIZE" not in os.environ:
+        for part in (task.train, task.validation, task.test):
+            if isinstance(part, Items):
+                part.example(2)  # it may open its files only now
+        task = task.without_open_files(partial(holds_open_files, when_sent=True))
+    return task
 
 
 def _with_model(task: Task, specification: Specification) -> Task:

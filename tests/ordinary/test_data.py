@@ -18,6 +18,7 @@ from torch.utils import data as loading
 
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.clusters import experiment
+from manyhands.clusters.shipment import Shipment
 from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
@@ -93,7 +94,11 @@ def test_only_the_items_of_batches_are_read(tmp_path):
     data = Rows([row % 48 for row in range(100_000)])
     task = Task(model=mlp, train=data, test=DATA["test"])
     assert not data.reads
-    train(specify("fedavg:local_steps=2", epochs=None, rounds=1), task=task, out=tmp_path / "run")
+    train(
+        specify("fedavg:local_steps=2", epochs=None, rounds=1, cluster=Simulated(threads=1)),
+        task=task,
+        out=tmp_path / "run",
+    )
     assert 32 <= len(data.reads) < 100
 
 
@@ -146,6 +151,45 @@ def test_augmentation_is_the_same_with_other_processes_and_after_a_stop(way, tmp
 def test_augmentation_is_the_same_on_real_processes(tmp_path):
     real = trained(specify("all-reduce", cluster=Processes()), AUGMENTED, tmp_path / "real")
     assert_same(real, trained(specify("all-reduce"), AUGMENTED, tmp_path / "simulated"), 1e-6)
+
+
+class InFile(loading.Dataset):
+    """Opens its file when it first needs it."""
+
+    def __init__(self, path):
+        self.path, self.file = path, None
+        X.numpy().tofile(path)
+
+    def __len__(self):
+        return 48
+
+    def __getitem__(self, row):
+        self.file = self.file or open(self.path, "rb")  # noqa: SIM115
+        self.file.seek(24 * row)
+        return np.frombuffer(self.file.read(24), np.float32), Y[row]
+
+
+class Reopening(InFile):
+    def __getstate__(self):
+        return vars(self) | {"file": None}
+
+
+@pytest.mark.parametrize(("kind", "notes"), [(InFile, 1), (Reopening, 0)])
+def test_an_open_file_is_never_shared(kind, notes, tmp_path, monkeypatch):
+    monkeypatch.setattr(experiment, "SLOW_BATCH", 0)
+    monkeypatch.setattr(experiment, "SLOW_RUN", 0)
+    task = Task(model=mlp, train=kind(tmp_path / "rows"), test=DATA["test"])
+    assert not lab.prepare(specify(), task).reads_ahead
+    sent = Shipment.of(lab.prepare(specify("fedavg", cluster=Processes()), task).task).open()
+    assert len(sent.notes) == notes
+    assert torch.equal(sent.train.read(np.arange(48), 0)[0], X[:48])
+
+
+def test_a_mapped_file_is_not_copied_to_other_processes(tmp_path):
+    np.save(tmp_path / "rows.npy", numbers := np.arange(100_000).reshape(-1, 10))
+    shipment = Shipment.of(np.load(tmp_path / "rows.npy", mmap_mode="r")[500::3, 2:])
+    assert len(shipment.pickled) < 1000
+    assert np.array_equal(shipment.open(), numbers[500::3, 2:])
 
 
 @dataclass
@@ -258,7 +302,10 @@ def test_a_real_worker_opens_only_its_own_dataset(tmp_path):
             "sample 29 has the target 3, but the classes .* 0 to 2",
         ),
         (Rows(range(48), lambda row: (X[row], "cat")), "must be classes, whole numbers, not str"),
-        (Rows(range(48), lambda row: (X[row], None)), r"item 0\[1\] is a NoneType, which torch cannot stack: give the task collate="),
+        (
+            Rows(range(48), lambda row: (X[row], None)),
+            r"item 0\[1\] is a NoneType, which torch cannot stack: give the task collate=",
+        ),
         (Rows(range(48), lambda row: X[row]), "has no targets, and the model returns no loss"),
         ({"x": X[:48], "labels": Y[:40]}, r"train\['x'\] has 48, train\['labels'\] has 40"),
         (table(range(48)).assign(town="Ulm"), "the column 'town' cannot be used"),

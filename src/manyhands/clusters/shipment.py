@@ -6,10 +6,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from io import BytesIO
+from mmap import mmap
+from pathlib import Path
 from types import FunctionType, MethodType
 from typing import Any
 
 import cloudpickle
+import numpy as np
 import torch
 from torch import UntypedStorage
 from torch.storage import TypedStorage
@@ -78,6 +81,8 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, cached_property):  # it has a lock in Python 3.11
             return cached_property, (value.func,), {"attrname": value.attrname}
+        if isinstance(value, np.memmap) and (mapped := _mapping(value)):
+            return _mapped, mapped
         if isinstance(value, type | FunctionType | _Cached):
             named: Any = value
             local = "<" in named.__qualname__
@@ -86,6 +91,21 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
             if isinstance(value, _Cached) and (named.__module__ == "__main__" or local):
                 return _cached, (named.__wrapped__, named.cache_parameters())
         return super().reducer_override(value)
+
+
+def _mapping(array: np.memmap[Any, Any]) -> tuple[Any, ...] | None:
+    """Where in a file an array is, for `_mapped`; None if it is a copy, or may differ from the file."""
+    whole: Any = array
+    while isinstance(whole.base, np.memmap):
+        whole = whole.base
+    if not isinstance(whole.base, mmap) or whole.mode == "c" or not whole.filename or not Path(whole.filename).exists():
+        return None
+    start = whole.offset + array.ctypes.data - whole.ctypes.data
+    return str(whole.filename), array.shape, array.dtype, start, array.strides
+
+
+def _mapped(file: str, shape: tuple[int, ...], dtype: np.dtype[Any], start: int, strides: tuple[int, ...]) -> Any:
+    return np.ndarray(shape, dtype, np.memmap(file, mode="c"), start, strides)
 
 
 def _bytes(storage: UntypedStorage) -> bytes:

@@ -339,6 +339,12 @@ class Items(Source):
             raise UserError(f"the items of {self.name} must be pairs (input, target) of one shape to be kept in memory")
         return Samples.of(tuple(map(torch.cat, zip(*batches, strict=True))))
 
+    def listed(self) -> "Items":
+        """The same items, each read once, in a list."""
+        with seeds.seeded(0):
+            items = [item for _, part in self._pass() for item in self._items(self.places[part].tolist())]
+        return replace(self, dataset=items, places=np.arange(len(items)))
+
     def _pass(self) -> Iterator[tuple[int, Indices]]:
         for start in range(0, len(self), AT_ONCE):
             yield start, np.arange(start, min(start + AT_ONCE, len(self)))

@@ -21,7 +21,7 @@ from manyhands.tasks.data import Conversion, ItemStream, Loader, Split
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
-from manyhands.tasks.sources import Indices, Samples, Source, digest_of
+from manyhands.tasks.sources import Indices, Items, Samples, Source, digest_of
 from manyhands.tensors import to_device
 from manyhands.training.optimizer import Optimizer
 
@@ -350,6 +350,17 @@ class Task:
         notes = [
             f"the IterableDataset of {name}= was read once: its {len(part):,} samples stay the same in every epoch"
             for name, part in read.items()
+        ]
+        return replace(self, **read, notes=(*self.notes, *notes)) if read else self
+
+    def without_open_files(self, holds: Callable[[Source], bool]) -> "Task":
+        """The same task after the Datasets that other processes cannot get have been read."""
+        stuck = {name: part for name, part in self._parts.items() if isinstance(part, Items) and holds(part)}
+        read: dict[str, Any] = {name: part.listed() for name, part in stuck.items()}
+        notes = [
+            f"the Dataset of {name}= cannot be sent to other processes, so it was read once and is kept in memory; to "
+            "keep it lazy, leave its open files out in __getstate__"
+            for name in read
         ]
         return replace(self, **read, notes=(*self.notes, *notes)) if read else self
 

@@ -115,12 +115,20 @@ def _from_array(array: np.ndarray, strides: tuple[int, ...]) -> Tensor:
     return torch.empty_strided(tensor.shape, strides, dtype=tensor.dtype).copy_(tensor) if all(strides) else tensor
 
 
-def holds_open_files(source: Source) -> bool:
-    """Whether a dataset has something that a copy of this process must not use too, such as an open file."""
+def holds_open_files(source: Source, *, when_sent: bool = False) -> bool:
+    """Whether a dataset has something that a copy of this process must not use too, such as an open file.
+
+    ``when_sent``: whether it still has that after ``__getstate__``, so that it cannot be sent to another process.
+    """
 
     class Walker(pickle.Pickler):
         def persistent_id(self, value: Any) -> int | None:
-            return 0 if isinstance(value, Tensor | np.ndarray | type | FunctionType | ModuleType) else None
+            harmless = isinstance(value, Tensor | np.ndarray | type | FunctionType | ModuleType)
+            return 0 if harmless or type(value).__module__.startswith(("pyarrow", "pandas")) else None
+
+        def reducer_override(self, value: Any) -> Any:
+            hides = isinstance(getattr(type(value), "__getstate__", None), FunctionType) and hasattr(value, "__dict__")
+            return (object, (), vars(value)) if hides and not when_sent else NotImplemented
 
     try:
         with open(os.devnull, "wb") as nowhere:

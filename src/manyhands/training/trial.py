@@ -29,6 +29,7 @@ from manyhands.training.adoption import build, taking
 from manyhands.training.evaluation import evaluation_mode, given_to
 from manyhands.training.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
 from manyhands.training.rehearsal import rehearse
+from manyhands.training.specimen import EXAMPLES
 from manyhands.training.step import Outcome, Step, is_of_torch, logits_of
 from manyhands.training.torch_optimizer import base_lr, optimizer_for
 from manyhands.training.traits import is_known, is_ordinary, traits_of_layers
@@ -81,6 +82,7 @@ def examine(task: Task, saved_as: Task) -> Task:
     if callable(task.optimizer):
         traits = replace(traits, lr=base_lr(optimizer_for(task, module)))
     if isinstance(task.train, Items):
+        task.example(EXAMPLES)  # it keeps them, so that no worker has to read the samples of another one
         traits = replace(traits, item_seconds=_item_seconds(task.train))
         if not task.train.repeats:
             notes += ("the Dataset has a random generator of its own, so the same seed does not give the same run",)

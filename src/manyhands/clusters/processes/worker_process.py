@@ -13,6 +13,8 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from importlib import import_module
+from importlib.util import find_spec
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -113,6 +115,8 @@ def serve(
     """
     gc.freeze()  # a full collection would visit all objects of the imported modules, on the clock of a run
     die_with_launcher()
+    if find_spec("tqdm"):  # its usual lock would be reported as leaked when the launcher ends this process
+        import_module("tqdm").tqdm.set_lock(threading.RLock())
     os.environ.clear()
     os.environ.update(environment)
     store = TCPStore(LOOPBACK, port, timeout=timedelta(seconds=pool.timeout))
