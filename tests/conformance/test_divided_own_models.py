@@ -4,6 +4,7 @@ import gc
 import threading
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,10 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands import Specification, StartingPoint, Task, lab
+from manyhands.clusters.experiment import Experiment
 from manyhands.errors import RunError, UserError
 from manyhands.nodes.mesh import Mesh
+from manyhands.runs.revisions import IN_BLOCKS, REVISIONS
 from manyhands.training.optimizer import SGD, AdamW
 
 SAMPLES = 24
@@ -147,6 +150,18 @@ def test_a_resumed_run_is_uninterrupted(case: str, tmp_path: Path) -> None:
     whole = train(DIVIDED[case], task, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
         train(DIVIDED[case], task, tmp_path / "broken", observer=Interrupt(1))
+    assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
+
+
+def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Version 0.1.0 did so. Each worker's share was as long as it is today, but of other weights."""
+    task, specification = points(built(lambda: Stack(dense(), dense()))), setting("zero")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Experiment, "no_chain", "")
+        earlier.setitem(REVISIONS, IN_BLOCKS, replace(REVISIONS[IN_BLOCKS], concerns=lambda *_: False))
+        whole = train(specification, task, tmp_path / "whole")
+        with pytest.raises(KeyboardInterrupt):
+            train(specification, task, tmp_path / "broken", observer=Interrupt(1))
     assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
 
 

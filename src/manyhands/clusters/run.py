@@ -26,6 +26,7 @@ from manyhands.runs.folder import RunFolder, Stage, new_run_path
 from manyhands.runs.format import FORMAT
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.runs.recorder import Checkpoint, Observer, Recorder, Starter
+from manyhands.runs.revisions import IN_BLOCKS, REVISIONS
 from manyhands.runs.source import new_behaviour, own_changes, source_of, updated
 from manyhands.runs.specification import Specification, own_code, with_defaults
 from manyhands.stability import warnings
@@ -111,10 +112,17 @@ def _simulate(
 
 
 def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
-    """The experiment with the vector of weights that the run has: in version 0.1.0, it included constant buffers."""
+    """The experiment with the vectors of weights that the run has.
+
+    In version 0.1.0, they included constant buffers, and ZeRO divided only an nn.Sequential into blocks.
+    """
     if not folder.is_begun():
         return experiment
-    buffers = folder.read_run().get("model", {}).get("buffers")
+    record, model = folder.read_run(), experiment.meta_module()
+    began_with = (record.get("source") or {}).get("revisions", ())
+    if IN_BLOCKS not in began_with and REVISIONS[IN_BLOCKS].concerns(experiment.specification, experiment.task, model):
+        experiment = replace(experiment, one_block=True)
+    buffers = record.get("model", {}).get("buffers")
     if buffers in (None, Layout.of(experiment.meta_module()).buffers):
         return experiment
     earlier = replace(experiment, task=experiment.task.with_model(unmark))

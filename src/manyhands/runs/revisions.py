@@ -109,10 +109,21 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
     return not (seeded and task.traits.only_draws)
 
 
+def _was_one_block(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.tasks.models.shapes import blocks_of
+    from manyhands.training.blocks import lists_of
+
+    return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
+
+
+IN_BLOCKS = 3
+"""a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
+
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
     2: Revision("simulates the time of attention, recurrent and other layers correctly", _miscounted_operations),
     3: Revision("treats modes, buffers, random numbers and Datasets as a plain loop does", _differed_from_a_plain_loop),
+    IN_BLOCKS: Revision("divides a model with a forward pass of its own at its blocks", _was_one_block),
 }
 
 

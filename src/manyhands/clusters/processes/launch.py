@@ -65,10 +65,11 @@ def join(
     try:
         if stage:
             chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}
-            store.set("stage", json.dumps([stage, chosen]))
-        stage, chosen = json.loads(store.get("stage"))
+            store.set("stage", json.dumps([stage, chosen, experiment.one_block]))
+        stage, chosen, one_block = json.loads(store.get("stage"))
         if stage != "finished":
-            experiment = replace(experiment, specification=replace(experiment.specification, **chosen))
+            specification = replace(experiment.specification, **chosen)
+            experiment = replace(experiment, specification=specification, one_block=one_block)
             run_node(experiment, place, store, folder, stage == "stopped", observer)
         else:
             dist.barrier()  # nobody may end before all are connected
