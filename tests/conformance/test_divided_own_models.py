@@ -300,12 +300,12 @@ STATES: dict[str, Callable[[], nn.Module]] = {
 }
 
 
-@pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:schedule=gpipe,micro_batches=2"])
+@pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:schedule=gpipe,micro_batches=1"])
 @pytest.mark.parametrize("case", STATES)
 def test_the_state_of_a_model_changes_as_in_a_plain_loop(case: str, variant: str, tmp_path: Path) -> None:
-    model, specification = built(STATES[case]), setting(variant, batch_size=6)
+    model, specification = built(STATES[case]), setting(variant, batch_size=3, accumulate=2)
     copies = copies_in(specification)
-    wanted = plain_loop(model, of_points, specification, copies, parts=2 // copies)
+    wanted = plain_loop(model, of_points, specification, copies, parts=2)
     run = train(specification, points(model), tmp_path / "run")
     assert_trained_like(run, wanted, 1e-2 if "bfloat16" in case else 2e-5)
 
@@ -422,6 +422,12 @@ class Hides(Stack):
         return logits
 
 
+class Sums(Stack):
+    def forward(self, x: Tensor) -> Tensor:
+        logits: Tensor = self.head(self.blocks[0](x) + self.blocks[1](x))
+        return logits
+
+
 class Clamps(Stack):
     def forward(self, x: Tensor) -> Tensor:
         self.head.weight.data.clamp_(-0.1, 0.1)
@@ -431,13 +437,15 @@ class Clamps(Stack):
 @pytest.mark.parametrize(
     ("build", "variant", "message"),
     [
-        (FLOWS["experts"], "pipeline", "pass on one tensor"),
+        (FLOWS["twice"], "pipeline", "1 block is too short for a pipeline"),
+        (lambda: Sums(dense(), dense()), "pipeline", "needs more of what came before its block 'blocks.1'"),
         (
             lambda: Hides(dense(), dense()),
             "pipeline",
             "blocks pass on more than their first input, which changes the loss",
         ),
         (lambda: Stack(dense(), dense()), "tensor-parallel", "only split the layers of an nn.Sequential"),
+        (STATES["buffers in a list"], "pipeline", "changes its buffer 'mean' in each forward pass"),
         (lambda: Clamps(dense(), dense()), "zero", "changes its parameter 'head.weight' itself"),
     ],
 )

@@ -2,14 +2,14 @@
 
 from math import prod
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from manyhands.clusters.cluster import Processes
 from manyhands.clusters.experiment import Experiment
 from manyhands.errors import UserError
 from manyhands.machine_memory import check_memory
 from manyhands.nodes.faults import LabelFlip
-from manyhands.nodes.layout import Layout
+from manyhands.nodes.layout import NORMS, Layout
 from manyhands.runs.specification import Specification
 from manyhands.strategies.ape_x import ApeX
 from manyhands.strategies.base import DividedModel, Strategy
@@ -32,6 +32,7 @@ from manyhands.training.optimizer import FromTask
 from manyhands.training.torch_optimizer import TorchOptimizer
 from manyhands.training.traced_division import TracedDivision
 from manyhands.training.traced_stage import try_pipeline
+from manyhands.training.traits import is_known
 from manyhands.training.trial import skeleton, try_model
 
 
@@ -185,6 +186,8 @@ def check_division(experiment: Experiment) -> None:
     if not (division := experiment.division):
         return
     division.check(spec.chosen_optimizer, spec.strategy.compression)
+    if isinstance(divided, Pipeline) and divided.micro_batches > 1:
+        _check_micro_batches(division.skeleton)
     traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
     renormalises = any(getattr(layer, "max_norm", None) for layer in division.skeleton.modules())  # an nn.Embedding
     if traits is None or (traits.known and not (traced or renormalises)):
@@ -200,6 +203,16 @@ def check_division(experiment: Experiment) -> None:
         and not division.tracer.dry
     ):
         try_pipeline(division, traits)
+
+
+def _check_micro_batches(model: nn.Module) -> None:
+    """Statistics that would change several times per batch. For torch's norms, that is usual in a pipeline."""
+    for layer, name, _ in statistics_of(model):
+        if not (isinstance(layer, NORMS) or is_known(type(layer))):
+            raise UserError(
+                f"the model changes its buffer '{name}' in each forward pass, and a pipeline has one for each "
+                "micro-batch: use zero, or pipeline with --strategy.micro-batches 1 and --accumulate"
+            )
 
 
 def check_batches(experiment: Experiment) -> None:

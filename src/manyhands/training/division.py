@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard, runtime_
 import torch
 from torch import Tensor, nn
 
+from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.own_code import in_one_line
 from manyhands.tasks.batches import is_flat
@@ -102,9 +103,15 @@ def why_no_chain(task: Task, model: nn.Module) -> str:
     for outer in (module for module in model.modules() if module not in inside):
         if outer._parameters or outer._buffers or outer._forward_hooks or outer._forward_pre_hooks:
             return "an nn.Sequential in the model has weights or hooks of its own"
+    return ""
+
+
+def why_blocks_fail(task: Task, model: nn.Module) -> str:
+    """Why the blocks of a chain cannot be called one by one, each with a tensor; empty if they can."""
     try:
         if not (task.traits and task.traits.known):
-            _costs(blocks, example_for(task))
+            with seeds.seeded(0):
+                _costs(blocks_of(model), example_for(task))
     except Exception as error:
         return str(error) if isinstance(error, UserError) else f"its blocks fail by themselves: {in_one_line(error)}"
     return ""

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 
@@ -119,12 +120,12 @@ class _Watch(TorchDispatchMode):
         self.count = Count()
         self._tensors = dict(chain(model.named_parameters(), model.named_buffers()))
         self.uses: dict[str, set[int]] = {name: set() for name in self._tensors}
-        self._alive = [tensor.detach() for tensor in self._tensors.values()]  # so that no other gets their addresses
+        self._storages = Storages()
         self._names = defaultdict[int, list[str]](list)
         for name, tensor in self._tensors.items():
-            self._names[storage_of(tensor)].append(name)
-        self._weights = {storage_of(tensor) for tensor in chain(model.parameters(), floating(model))}
-        self.trained = {name: storage_of(one) for name, one in self._tensors.items() if one.requires_grad}
+            self._names[self._storages.of(tensor)].append(name)
+        self._weights = {self._storages.of(tensor) for tensor in chain(model.parameters(), floating(model))}
+        self.trained = {name: self._storages.of(one) for name, one in self._tensors.items() if one.requires_grad}
         self.written = set[int]()
         self._born: dict[int, int] = {}
         """the section that computed each storage from weights"""
@@ -137,7 +138,7 @@ class _Watch(TorchDispatchMode):
         if (hidden := call.hidden) is not None and hidden.is_floating_point():
             self.sections[call.section].hidden = torch.empty(hidden.shape, dtype=hidden.dtype, device="meta")
             self.sections[call.section].starts = True
-            self._hidden[call.section] = storage_of(hidden)
+            self._hidden[call.section] = self._storages.of(hidden)
 
     def end_forward(self) -> None:
         self._leave()
@@ -155,11 +156,13 @@ class _Watch(TorchDispatchMode):
     def __torch_dispatch__(self, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
         outputs = function(*arguments, **(options or {}))
         name = getattr(function, "overloadpacket", function).__name__
-        reads = set() if name.endswith("_like") or name.startswith("new_") else _storages((arguments, options))
+        reads = (
+            set() if name.endswith("_like") or name.startswith("new_") else self._storages.among((arguments, options))
+        )
         for storage in reads & self._names.keys():
             for tensor in self._names[storage]:
                 self.uses[tensor].add(self.section)
-        writes = _storages(outputs) - (set() if name.endswith("_") else reads)
+        writes = self._storages.among(outputs) - (set() if name.endswith("_") else reads)
         self.written |= writes & self._weights
         if self._forward:
             self._trace(reads, writes - self._weights)
@@ -169,18 +172,26 @@ class _Watch(TorchDispatchMode):
         for storage in reads & self._born.keys():
             for crossed in range(self._born[storage] + 1, self.section + 1):
                 self.sections[crossed].starts &= self._hidden.get(crossed) == storage
-        from_weights = any(storage in self._born or storage in self._weights for storage in reads)
-        for storage in writes:
-            if from_weights:
-                self._born[storage] = self.section
-            else:
-                self._born.pop(storage, None)  # its address may have been that of another
+        if any(storage in self._born or storage in self._weights for storage in reads):
+            self._born |= dict.fromkeys(writes, self.section)
 
 
 def storage_of(tensor: Tensor) -> int:
-    """A number that a tensor has in common with its views."""
+    """A number that a tensor has in common with its views. Once they are freed, another tensor may get it."""
     return tensor.untyped_storage()._cdata if tensor.layout == torch.strided else id(tensor)
 
 
-def _storages(values: Any) -> set[int]:
-    return {storage_of(leaf) for leaf in tree_leaves(values) if isinstance(leaf, Tensor)}
+class Storages:
+    """Gives out `storage_of` tensors, and keeps these numbers from being used again. It holds no values."""
+
+    def __init__(self) -> None:
+        self._reserved: dict[int, object] = {}
+
+    def of(self, tensor: Tensor) -> int:
+        if (number := storage_of(tensor)) not in self._reserved:
+            dense = tensor.layout == torch.strided
+            self._reserved[number] = StorageWeakRef(tensor.untyped_storage()) if dense else tensor
+        return number
+
+    def among(self, values: Any) -> set[int]:
+        return {self.of(leaf) for leaf in tree_leaves(values) if isinstance(leaf, Tensor)}

@@ -115,6 +115,15 @@ class Tracer:
         later = [section for section in self.body if self._size(section)][1:]
         return [0, *(section for section in later if self.route.sections[section].starts)]
 
+    def check_pipeline(self) -> None:
+        """Raise UserError if the model has a list of blocks, but cannot be cut anywhere in it."""
+        blocks = [self.blocks[section - 1] for section in self.body if self._size(section)]
+        if len(blocks) > 1 == len(self.stage_starts):
+            raise UserError(
+                f"the model of {self.step.task.name} cannot form a pipeline, because it needs more of what came before "
+                f"its block '{blocks[1]}' than the first input of this block: use zero"
+            )
+
 
 class Cut(NamedTuple):
     """Which part of a model's forward pass a chunk is."""
@@ -180,6 +189,8 @@ class TracedDivision(Division):
             starts = sorted({self._home(name) for name, tensor in self._named.items() if tensor.requires_grad})
         else:
             starts = self.tracer.stage_starts
+            if self.mesh.pipeline * self.chunks > 1:
+                self.tracer.check_pipeline()
             self._check_length(len(starts))
         groups = [range(*pair) for pair in zip([0, *starts[1:]], [*starts[1:], len(sections)], strict=True)]
         return [groups] if self.pauses else self._balance(groups, [section.flops for section in sections])

@@ -30,7 +30,7 @@ from manyhands.training.blocks import BlockCall, Gates, backward, mark
 from manyhands.training.device import CPU
 from manyhands.training.passes import FP32
 from manyhands.training.pausing import Pausing
-from manyhands.training.route import storage_of
+from manyhands.training.route import Storages, storage_of
 from manyhands.training.sampler import Batch
 from manyhands.training.stage import LayerCost, Stage
 from manyhands.training.state import Constants, ModelState
@@ -53,8 +53,10 @@ class _Kept(dict[int, int]):
         self.weights = set(map(storage_of, chain(model.parameters(), model.buffers())))
 
     def counting(self) -> AbstractContextManager[None]:
+        storages = Storages()
+
         def keep(tensor: Tensor) -> Tensor:
-            if tensor.layout == torch.strided and (storage := storage_of(tensor)) not in self.weights:
+            if tensor.layout == torch.strided and (storage := storages.of(tensor)) not in self.weights:
                 self[storage] = tensor.untyped_storage().nbytes()
             return tensor.detach()
 

@@ -146,7 +146,7 @@ class Outline(Experiment):
         """The outline of a run that divides the same model in another way, in which one worker stands for many."""
         other = replace(self, specification=specification, alike=True)
         if other.divided:
-            for known in ("skeleton", "no_chain", *(["tracer"] if self.no_chain else [])):
+            for known in ("no_chain", "tracer" if self.no_chain else "skeleton"):
                 other.__dict__[known] = getattr(self, known)
         return other
 
