@@ -22,6 +22,7 @@ from manyhands.clusters.experiment import Experiment
 from manyhands.errors import RunError, UserError
 from manyhands.nodes.mesh import Mesh
 from manyhands.runs.revisions import IN_BLOCKS, REVISIONS
+from manyhands.training import trial
 from manyhands.training.optimizer import SGD, AdamW
 
 SAMPLES = 24
@@ -503,3 +504,17 @@ def test_transformers_train_as_in_a_plain_loop(name: str, case: str, tmp_path: P
         model.gradient_checkpointing_enable()  # type: ignore[operator]
     run = train(specification, texts(model), tmp_path / "run")
     assert_trained_like(run, plain_loop(model, of_texts, specification, copies_in(specification)), 1e-4)
+
+
+@pytest.mark.slow
+def test_a_pipeline_of_a_model_that_is_tried_without_its_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Then nothing shows that the frequencies of Llama's positions, which all stages need, are constant."""
+    monkeypatch.setattr(trial, "LARGE", 0)
+    model, specification = transformer("LlamaForCausalLM"), DIVIDED["late gradients"]
+    task = Task(model=model, train={"input_ids": TOKENS, "labels": LABELS}, test=TEXTS)
+    wanted = plain_loop(model, lambda model, rows: model(TOKENS[rows], labels=LABELS[rows]).loss, specification, 1)
+    run, dry = train(specification, task, tmp_path / "run"), lab.dry_run(specification, task=task)
+    assert_trained_like(run, wanted, 1e-4)
+    assert sum(ledger.bytes_sent for ledger in dry.ledgers.values()) == run.history[-1]["bytes"]

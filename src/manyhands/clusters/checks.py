@@ -29,6 +29,7 @@ from manyhands.tensors import floating, statistics_of
 from manyhands.training.device import read_device
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.optimizer import FromTask
+from manyhands.training.route import changing
 from manyhands.training.torch_optimizer import TorchOptimizer
 from manyhands.training.traced_division import TracedDivision
 from manyhands.training.traced_stage import try_pipeline
@@ -207,7 +208,7 @@ def check_division(experiment: Experiment) -> None:
 
 def _check_micro_batches(model: nn.Module) -> None:
     """Statistics that would change several times per batch. For torch's norms, that is usual in a pipeline."""
-    for layer, name, _ in statistics_of(model):
+    for layer, name, _ in changing(model):
         if not (isinstance(layer, NORMS) or is_known(type(layer))):
             raise UserError(
                 f"the model changes its buffer '{name}' in each forward pass, and a pipeline has one for each "

@@ -116,7 +116,7 @@ def _was_one_block(specification: Specification, task: "Task", model: "nn.Module
     return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
 
 
-IN_BLOCKS = 3
+IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 
 REVISIONS: dict[int, Revision] = {

@@ -13,10 +13,11 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 
-from manyhands.tensors import floating
+from manyhands.tensors import MARKS, statistics_of
 from manyhands.training.blocks import BlockCall, Gates, backward, mark
 from manyhands.training.flops import Count, counting_flops
 from manyhands.training.memory import counting
+from manyhands.training.traits import changes_in_code
 
 Loss = Callable[[nn.Module], Tensor]
 """computes the loss of a model on a batch"""
@@ -52,6 +53,18 @@ class Route:
     """the trainable parameters that the step changes in place"""
     assigned: Sequence[str]
     """those to which it assigns new data"""
+
+
+def changing(model: nn.Module) -> list[tuple[nn.Module, str, Tensor]]:
+    """Those of the `statistics_of` a model that are known to change.
+
+    If a model is too large for the trial, all its buffers of real numbers are statistics, also constant ones.
+    """
+    return [
+        (layer, name, tensor)
+        for layer, name, tensor in statistics_of(model)
+        if name in vars(layer).get(MARKS, {}) or name.startswith("running_") or changes_in_code(layer, name)
+    ]
 
 
 def called_once(model: nn.Module, blocks: Sequence[str], loss: Loss) -> list[str]:
@@ -124,7 +137,9 @@ class _Watch(TorchDispatchMode):
         self._names = defaultdict[int, list[str]](list)
         for name, tensor in self._tensors.items():
             self._names[self._storages.of(tensor)].append(name)
-        self._weights = {self._storages.of(tensor) for tensor in chain(model.parameters(), floating(model))}
+        self._weights = {
+            self._storages.of(tensor) for tensor in chain(model.parameters(), (one for *_, one in changing(model)))
+        }
         self.trained = {name: self._storages.of(one) for name, one in self._tensors.items() if one.requires_grad}
         self.written = set[int]()
         self._born: dict[int, int] = {}

@@ -24,7 +24,7 @@ from manyhands.training.blocks import lists_of
 from manyhands.training.division import Chunk, Division, Layer, Tie, weighted
 from manyhands.training.optimizer import Optimizer
 from manyhands.training.precision import Precision
-from manyhands.training.route import Route, called_once, follow
+from manyhands.training.route import Route, called_once, changing, follow
 from manyhands.training.stage import LayerCost, absent
 from manyhands.training.step import Step
 from manyhands.training.trial import device_of, skeleton
@@ -142,15 +142,15 @@ class Piece(nn.Module):
 
     def __init__(self, cut: Cut, names: Sequence[str]) -> None:
         super().__init__()
-        self.cut, changing = cut, set(floating(cut.model))
+        self.cut, statistics = cut, set(floating(cut.model))
         tensors = _tensors(cut.model)
         own = {name.replace(".", "/"): tensors[name] for name in names}
         for name, tensor in own.items():
-            if isinstance(tensor, nn.Parameter) and tensor not in changing:
+            if isinstance(tensor, nn.Parameter) and tensor not in statistics:
                 self._parameters[name] = tensor
             else:
                 self._buffers[name] = tensor
-        setattr(self, MARKS, {name: tensor in changing for name, tensor in own.items()})
+        setattr(self, MARKS, {name: tensor in statistics for name, tensor in own.items()})
 
 
 class TracedDivision(Division):
@@ -198,9 +198,12 @@ class TracedDivision(Division):
     @cached_property
     def _names(self) -> list[list[list[str]]]:
         """The names of the weights of each stage, for each of its chunks. A stage has each only once."""
+        statistics = set(floating(self.skeleton))
         found: list[list[list[str]]] = [[[] for _ in cuts] for cuts in self._cuts]
         for name in _in_order(self.skeleton):
             needed = {self._home(name)} if self.pauses else self._needed(name)
+            if self._named[name] in statistics:  # if several stages need one, it is constant: see `check`
+                needed = {min(needed)}
             for cuts, own in zip(self._cuts, found, strict=True):
                 number = next((number for number, cut in enumerate(cuts) if not needed.isdisjoint(cut)), None)
                 if number is not None:
@@ -209,13 +212,13 @@ class TracedDivision(Division):
 
     def part(self, model: nn.Module, rank: int) -> list[Chunk]:
         stage, tensors = rank % self.mesh.holders, _tensors(model)
-        own, changing = {tensors[name] for names in self._names[stage] for name in names}, set(floating(model))
+        own, statistics = {tensors[name] for names in self._names[stage] for name in names}, set(floating(model))
 
         def copy(tensor: Tensor) -> Tensor:
             data = tensor.detach()
             if not isinstance(tensor, nn.Parameter):
                 return data.clone()
-            if tensor in changing:
+            if tensor in statistics:
                 data = data.clone()
             elif tensor.requires_grad or tensor not in own:  # the stage gives it its own trainable ones
                 data = absent(data)
@@ -280,9 +283,9 @@ class TracedDivision(Division):
 
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         self._check_options(optimizer, compression)
-        changing, cuts = set(floating(self.skeleton)), list(chain(*self._cuts))
+        statistics, cuts = {tensor for *_, tensor in changing(self.skeleton)}, list(chain(*self._cuts))
         for name, tensor in () if self.pauses else self._named.items():
-            if tensor in changing and sum(not self._needed(name).isdisjoint(cut) for cut in cuts) > 1:
+            if tensor in statistics and sum(not self._needed(name).isdisjoint(cut) for cut in cuts) > 1:
                 raise UserError(
                     f"the model changes '{name}' and uses it in several stages, so it cannot form a pipeline: use zero"
                 )
@@ -299,5 +302,5 @@ def _tensors(model: nn.Module) -> dict[str, Tensor]:
 
 def _in_order(model: nn.Module) -> list[str]:
     """The names of the weights: the parameters that the model does not change itself, then its statistics."""
-    names, changing = {tensor: name for name, tensor in _tensors(model).items()}, dict.fromkeys(floating(model))
-    return [names[tensor] for tensor in (*(one for one in model.parameters() if one not in changing), *changing)]
+    names, statistics = {tensor: name for name, tensor in _tensors(model).items()}, dict.fromkeys(floating(model))
+    return [names[tensor] for tensor in (*(one for one in model.parameters() if one not in statistics), *statistics)]

@@ -223,8 +223,10 @@ def try_pipeline(division: TracedDivision, traits: Traits) -> None:
         passed: Tensor | None = torch.ones_like(values)
         for stage, layer in reversed(order):
             passed = stage.backward(layer, 0, passed, "all")
+    except RunError as error:
+        raise UserError(str(error)) from error
     except Exception as error:
-        raise UserError(f"{problem}, use zero: {in_one_line(error)}") from error
+        raise UserError(f"{problem}, only zero can divide it: {in_one_line(error)}") from error
     found = torch.zeros_like(weights)
     for rank, vector in enumerate(vectors):
         found.index_add_(0, torch.cat(division.places_of_stage(rank)), torch.cat(vector))
