@@ -98,11 +98,9 @@ def own_loop(specification, task, build, step=classify, optimizer=sgd, scheduler
 
 def assert_same(found, wanted, tolerance=2e-5):
     assert found.keys() == wanted.keys()
-    for name, tensor in wanted.items():
-        if not name.endswith("num_batches_tracked"):
-            torch.testing.assert_close(
-                found[name], tensor, atol=tolerance, rtol=tolerance, msg=lambda text: f"{name}: {text}"
-            )  # noqa: B023
+    names = [name for name in wanted if not name.endswith("num_batches_tracked")]
+    found, wanted = ({name: state[name] for name in names} for state in (found, wanted))
+    torch.testing.assert_close(found, wanted, atol=tolerance, rtol=tolerance)
 
 
 def stop_after(completed):
