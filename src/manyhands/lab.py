@@ -33,7 +33,7 @@ from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.sources import Items
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Metric, Task
 from manyhands.training.adoption import adopt, made_once
 from manyhands.training.device import repeatable
 from manyhands.training.evaluation import Evaluation
@@ -212,7 +212,7 @@ def _prepare(
     trains: bool = True,
 ) -> AnyExperiment:
     task = task or load_task(specification.task, data_dir, augment=specification.augment)
-    task = _with_model(_with_data(task, specification), specification)
+    task = _with_model(_with_data(task, specification), specification, predicts=kind is not Experiment)
     specification = _for_task(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
@@ -261,7 +261,7 @@ def _with_data(task: Task, specification: Specification) -> Task:
     return task
 
 
-def _with_model(task: Task, specification: Specification) -> Task:
+def _with_model(task: Task, specification: Specification, predicts: bool) -> Task:
     """The task with the model that the run trains, after its trial."""
     adopted, loads = adopt(task)
     task = adopted
@@ -269,7 +269,7 @@ def _with_model(task: Task, specification: Specification) -> Task:
         task = _pretrained(task, RunFolder(Path(specification.pretrained)))
     if specification.lora:
         task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
-    return examine(made_once(task, specification.seed) if loads else task, saved_as=adopted)
+    return examine(made_once(task, specification.seed) if loads else task, saved_as=adopted, predicts=predicts)
 
 
 def _for_task(specification: Specification, task: Task) -> Specification:
@@ -279,12 +279,11 @@ def _for_task(specification: Specification, task: Task) -> Specification:
     partition, strategy = specification.partition, specification.strategy
     if task.clients and isinstance(partition, Iid) and specification.size > 1 and not strategy.pools_data:
         partition = Groups()
-        if (
-            specification.size > (clients := len(task.clients))
-            and not isinstance(strategy, DividedModel)
-            and not specification.mesh
-        ):
-            raise UserError(f"{task.name} has {clients} clients, not {specification.size}: use --workers {clients}")
+        whole = not (isinstance(strategy, DividedModel) or specification.mesh)
+        if whole and specification.size > (clients := len(task.clients)):
+            if specification.size != specification.cluster.default_workers:
+                raise UserError(f"{task.name} has {clients} clients, not {specification.size}: use --workers {clients}")
+            specification = replace(specification, workers=clients)
     return replace(specification, task=task.name, optimizer=optimizer, lr=lr, partition=partition).resolved()
 
 
@@ -295,6 +294,10 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     if callable(task.optimizer) and not isinstance(specification.optimizer, FromTask):
         own = "optimizer and scheduler" if task.scheduler else "optimizer"
         yield f"the run uses --optimizer {specification.optimizer} instead of the task's {own} (--optimizer torch)"
+    if 1 < specification.size < len(task.clients):
+        yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
+    if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
+        yield f"reports take more of '{first.name}' as better; if it is not, write Metric(…, higher_is_better=False)"
     flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
     if isinstance(task.train, Items) and (specification.partition.skews or flips):
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"

@@ -78,6 +78,18 @@ def without_gradient(gradient: "Tensor", shapes: "Sequence[Sequence[int]]") -> l
     ]
 
 
+CALLED = "_manyhands_called"
+"""attribute of a dense layer: its place among those of a forward pass, if that is not the order of the model"""
+
+
+def dense_layers(module: "nn.Module") -> "list[nn.Linear]":
+    """The dense layers of a model, the one that computes last at the end."""
+    from torch import nn
+
+    layers = [layer for layer in module.modules() if isinstance(layer, nn.Linear)]
+    return sorted(layers, key=lambda layer: vars(layer).get(CALLED, 0))
+
+
 def bytes_of(tensor: "Tensor") -> "Tensor":
     """The content of a tensor of any type, uint8 [n]."""
     import torch

@@ -56,6 +56,7 @@ def of_the_hub(rows):
 
 FORMS = {
     "arrays": lambda rows: (X[rows].double().numpy(), Y[rows].numpy().astype(np.int32)),
+    "a list of tensors with gradients": lambda rows: [X[rows].requires_grad_() * 1, Y[rows]],
     "dict": lambda rows: {"pixels": X[rows], "labels": Y[rows]},
     "table": table,
     "series": lambda rows: (table(rows).drop(columns="label"), table(rows)["label"].astype("category")),
@@ -266,6 +267,7 @@ def test_one_dataset_for_each_client(form, named, tmp_path):
         assert (partition["clients"], partition["test_samples"]) == (["south", "north"], [11, 5])
     with pytest.raises(UserError, match="has 2 clients, not 3: use --workers 2"):
         lab.prepare(specify("fedavg", workers=3), task)
+    assert lab.prepare(specify("fedavg", workers=None), task).specification.workers == 2
 
 
 def open_site(name, log):
@@ -312,6 +314,9 @@ def test_a_real_worker_opens_only_its_own_dataset(tmp_path):
         (table(range(48)).rename(columns={"label": "kind"}), "has no column called labels, label"),
         ({"a": (X, Y), "b": (X[:, :5], Y)}, "the samples of 'a' and 'b' differ in type or shape"),
         ([], "train= is empty"),
+        ((), "train= is empty"),
+        ((X.to_sparse(), Y), "sparse tensors are not supported"),
+        (Rows(range(48), lambda row: (X[row] * (np.nan if row == 29 else 1), 0)), "sample 29 has a value that is NaN"),
         ("train.csv", "train= must be .* not str"),
     ],
 )

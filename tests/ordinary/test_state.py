@@ -6,11 +6,13 @@ import pytest
 import torch
 import torch.nn.functional as F
 from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
-from test_random_models import PARTS, Branching, Masked, of_parts
+from test_random_models import PARTS, Branching, Counted, Masked, of_parts
 from torch import nn
 
 from manyhands import RunView, Simulated, Task, lab, train
+from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError, UserError
+from manyhands.nodes.layout import Layout
 from manyhands.training.optimizer import AdamW
 
 
@@ -46,10 +48,36 @@ def test_a_model_object_is_copied(given, tmp_path):
     assert_same(net.state_dict(), before, 0)
 
 
+def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
+    (net := mlp())[0].weight.register_hook(lambda gradient: 0 * gradient)
+    task = Shipment.of(Task(model=net, **DATA)).open()
+    found = trained(specify("fedavg"), task, tmp_path / "run")
+    assert torch.equal(found["0.weight"], net[0].weight)
+    assert not torch.equal(found["0.bias"], net[0].bias)
+
+
+@pytest.mark.parametrize("strategy", ["gossip", "gossip:compression=int8", "push-sum", "local-sgd:period=2", "diloco"])
+def test_a_counter_counts_the_steps_of_a_worker(strategy, tmp_path):
+    task = Task(model=partial(of_parts, [Counted]), **DATA)
+    assert trained(specify(strategy, workers=4, batch_size=2), task, tmp_path / "run")["1.steps"] == 12
+
+
 def test_another_model_object_is_another_run(tmp_path):
     train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
     with pytest.raises(UserError, match="the model changed"):
         train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
+
+
+def test_a_large_model_is_rehearsed_unless_it_is_only_predicted(monkeypatch):
+    monkeypatch.setattr("manyhands.training.trial.LARGE", 10)
+    task = Task(model=partial(of_parts, [Masked]), **DATA)
+    assert [Layout.of(make(specify(), task).meta_module()).buffers for make in (lab.prepare, lab.outline)] == [0, 6]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_torchscript(tmp_path):
+    task = Task(model=lambda: torch.jit.script(mlp()), **DATA)
+    assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
 
 
 def test_lazy_layers(tmp_path):

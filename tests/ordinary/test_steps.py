@@ -1,5 +1,6 @@
 """Steps, losses and metrics as people write them."""
 
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 
@@ -10,8 +11,9 @@ from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, spe
 from sklearn.metrics import f1_score, roc_auc_score
 from torch import nn
 
-from manyhands import Metric, Processes, RunView, Task, lab, train
+from manyhands import Metric, Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.errors import RunError, UserError
+from manyhands.nodes.layout import Layout
 
 WEIGHTS = torch.tensor([1.0, 2.0, 10.0])
 _generator = torch.Generator().manual_seed(1)
@@ -59,6 +61,30 @@ def summed(model, rows):
     return F.cross_entropy(model(X[rows]), Y[rows], reduction="sum")
 
 
+def sum_and_term(model, rows):
+    outputs = model(X[rows])
+    return 0.1 * (F.cross_entropy(outputs, Y[rows], reduction="sum") + outputs.square().sum())
+
+
+def own_mean(model, rows):
+    losses = F.cross_entropy(model(TOKENS[rows]).mT, LABELS[rows], reduction="none")
+    return losses.sum() / (LABELS[rows] >= 0).sum() if rows.sum() % 2 else losses[LABELS[rows] >= 0].mean()
+
+
+def adversarial(model, rows):
+    """Attacks with the gradient of the inputs, which also gives one to the weights."""
+    inputs = X[rows].requires_grad_()
+    F.cross_entropy(model(inputs), Y[rows], reduction="sum").backward()
+    model.zero_grad()
+    return F.cross_entropy(model(X[rows] + 0.1 * inputs.grad), Y[rows])
+
+
+def penalised(model, rows):
+    inputs = X[rows].requires_grad_()
+    (slope,) = torch.autograd.grad(model(inputs).sum(), inputs, create_graph=True)
+    return slope.square().mean()
+
+
 TEXT = {"train": (TOKENS[:48], LABELS[:48]), "test": (TOKENS[48:], LABELS[48:])}
 DICTS = {name: {"tokens": tokens, "label": labels, "id": tokens[:, 0]} for name, (tokens, labels) in TEXT.items()}
 ROWS = {"train": range(48), "test": range(48, 64)}
@@ -66,6 +92,9 @@ CASES = {
     "class weights": (mlp, weighted, {"loss": nn.CrossEntropyLoss(WEIGHTS), **DATA}),
     "a sum": (mlp, summed, {"loss": nn.CrossEntropyLoss(reduction="sum"), **DATA}),
     "a step with class weights": (mlp, weighted, {"step": weighted, **ROWS}),
+    "a sum and a term": (mlp, sum_and_term, {"step": sum_and_term, **ROWS}),
+    "zero_grad and backward in a step": (mlp, adversarial, {"step": adversarial, **ROWS}),
+    "gradients of inputs": (mlp, penalised, {"step": penalised, **ROWS}),
     "padded tokens": (tagger, tag, TEXT),
     "a step with its weight": (tagger, tag, {"step": masked_mean, **ROWS}),
     "the model's loss": (partial(Named, with_loss), tag_named, DICTS),
@@ -85,7 +114,7 @@ def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, wa
     assert_same(found, own_loop(specify(way, batch_size=12), task, build, step))
     saved = build()
     saved.load_state_dict(found)
-    wanted = step(saved, torch.arange(48, 64)).item() / (16 if case == "a sum" else 1)
+    wanted = step(saved, torch.arange(48, 64)).item() / (16 if case.startswith("a sum") else 1)
     assert RunView.read(tmp_path / "run").history[-1]["test_loss"] == pytest.approx(wanted, rel=1e-5)
 
 
@@ -94,6 +123,73 @@ def test_accumulation_on_real_processes(tmp_path):
     task = Task(model=partial(Named, with_loss), **DICTS)
     found = trained(specify("all-reduce", batch_size=1, accumulate=12, cluster=Processes()), task, tmp_path / "run")
     assert_same(found, own_loop(specify("all-reduce", batch_size=12), task, task.model, tag_named))
+
+
+def test_a_mean_of_ones_own_counts_its_tokens(tmp_path):
+    task = Task(model=tagger, step=own_mean, **ROWS)
+    found = trained(specify(batch_size=3, accumulate=4), task, tmp_path / "run")
+    assert_same(found, own_loop(specify(batch_size=12), task, tagger, tag))
+
+
+class TwoHeads(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.head, self.other, self.body = nn.Linear(8, 3), nn.Linear(8, 3), nn.Linear(6, 8)
+
+    def forward(self, x, mask=None):
+        other = self.other(hidden := self.body(x).tanh())
+        return self.head(hidden), other, hidden.square().mean()
+
+
+def test_a_scalar_of_a_model_without_targets_is_not_the_loss(tmp_path):
+    data = {name: {"x": x, "attention_mask": x, "labels": y} for name, (x, y) in DATA.items()}
+    task = Task(model=TwoHeads, **data)
+    wanted = own_loop(specify(), task, TwoHeads, lambda model, rows: F.cross_entropy(model(X[rows])[0], Y[rows]))
+    assert_same(trained(specify(), task, tmp_path / "run"), wanted)
+    (note,) = RunView.read(tmp_path / "run").record["warnings"]
+    assert "does not get 'attention_mask'" in note
+
+
+def test_no_accuracy_comes_from_an_auxiliary_head():
+    def step(model, rows):
+        main, other, _ = model(X[rows])
+        return main.logsumexp(1).mean() + F.cross_entropy(other, Y[rows])
+
+    assert [metric.name for metric in lab.prepare(specify(), Task(model=TwoHeads, step=step, **ROWS)).task.metrics] == [
+        "loss"
+    ]
+
+
+def test_the_last_layer_is_the_one_that_computes_last():
+    learner = lab.prepare(specify("moon"), Task(model=TwoHeads, **DATA)).make_learner()
+    hidden = learner.module.body(X[:4]).tanh()
+    learner.bind(learner.initial_weights)
+    torch.testing.assert_close(learner.representation(learner.initial_weights, (X[:4], Y[:4])), hidden)
+    assert Layout.of(learner.module).linears[-1] == (range(27),)
+
+
+def test_a_model_that_scales_bytes_itself_gets_them(tmp_path):
+    class Scaling(nn.Linear):
+        def forward(self, x):
+            return super().forward(x.float() / 255)
+
+    pixels, build = (X.sigmoid() * 255).byte(), partial(Scaling, 6, 3)
+    task = Task(model=build, train=(pixels[:48], Y[:48]), test=(pixels[48:], Y[48:]))
+    wanted = own_loop(specify(), task, build, lambda model, rows: F.cross_entropy(model(pixels[rows]), Y[rows]))
+    assert_same(trained(specify(), task, tmp_path / "run"), wanted)
+
+
+def test_which_values_of_a_metric_are_better():
+    metrics = {
+        "mae": lambda outputs, targets: 1.0,
+        "spread": F.cross_entropy,
+        "top": auc,
+        "odd": lambda outputs, targets: 1.0,
+    }
+    task = Task(model=mlp, metrics=metrics, **DATA)
+    assert [metric.higher_is_better for metric in task.metrics] == [False, False, True, True]
+    with pytest.raises(UserError, match="nothing says whether more of the metric 'odd' is better"):
+        lab.prepare(specify(validation=0.2, keep="best"), replace(task, metrics=task.metrics[3:]))
 
 
 def test_segmentation_has_the_accuracy_of_its_pixels(tmp_path):
@@ -201,6 +297,37 @@ def test_a_lightning_module(way, tmp_path):
     assert note.endswith("does not call on_train_epoch_end of Regression")
 
 
+@pytest.mark.slow
+def test_the_result_of_a_lightning_trainer(tmp_path):
+    import lightning
+
+    class WarmingUp(lightning.LightningModule):
+        def setup(self, stage):
+            if not hasattr(self, "layers"):
+                self.layers = mlp()
+
+        def training_step(self, batch, batch_idx):
+            return (1 + self.current_epoch + 0.1 * self.global_step) * F.cross_entropy(self.layers(-batch[0]), batch[1])
+
+        def validation_step(self, batch, batch_idx):
+            self.log("val_loss", F.cross_entropy(self.layers(batch[0]), batch[1]))
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0.1, self.trainer.estimated_stepping_batches)
+            return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
+
+    task, specification = Task(model=WarmingUp, **DATA), specify(batch_size=48, epochs=4)
+    (own := WarmingUp()).setup("fit")
+    own.load_state_dict(StartingPoint(specification, task).model.state_dict())
+    silent = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(*DATA["train"]), 48)
+    lightning.Trainer(max_epochs=4, accelerator="cpu", **silent).fit(own, loader)
+    assert_same(trained(specification, task, tmp_path / "run"), own.state_dict())
+    accuracy = (own.layers(X[48:]).argmax(1) == Y[48:]).float().mean()
+    assert RunView.read(tmp_path / "run").history[-1]["test_accuracy"] == pytest.approx(accuracy)
+
+
 OTHER = mlp()
 
 
@@ -214,6 +341,9 @@ OTHER = mlp()
         ),
         ({"step": lambda model, batch: OTHER(batch[0]).sum()}, "a parameter of shape .* that is not in the model"),
         ({"step": lambda model, batch: model(batch[0]).sum(), "metrics": (auc,)}, "'auc' needs outputs and targets"),
+        ({"model": OTHER, "loss": lambda outputs, _: outputs.sum() + OTHER[0].weight.norm()}, "workers train copies"),
+        ({"metrics": (lambda outputs, targets: outputs,)}, "'metric' must give one number"),
+        ({"statistics": "nope"}, "no buffer or frozen parameter 'nope'"),
         ({"step": classify, "loss": F.cross_entropy}, "give step= or loss=, not both"),
         ({"loss": nn.CrossEntropyLoss}, "loss= must be a function of .* not <class"),
         ({"loss": nn.AdaptiveLogSoftmaxWithLoss(8, 3, [1])}, "the loss has trainable parameters"),

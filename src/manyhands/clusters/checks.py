@@ -24,9 +24,11 @@ from manyhands.strategies.pipeline_timeline import check_schedule
 from manyhands.strategies.scaffold import Scaffold
 from manyhands.strategies.slow_momentum import SlowMomentum
 from manyhands.tasks.batches import leaves
+from manyhands.tasks.metrics import Metric
 from manyhands.tasks.partition import Iid
 from manyhands.tensors import floating, statistics_of
 from manyhands.training.device import read_device
+from manyhands.training.lightning import trainer_of
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.optimizer import FromTask
 from manyhands.training.route import changing
@@ -151,6 +153,12 @@ def _check_validation(experiment: Experiment) -> None:
     needs = {"--patience": spec.patience, "--keep best": spec.keep == "best", "ReduceLROnPlateau": experiment.follows}
     if task.validation is None and (option := next((option for option, given in needs.items() if given), None)):
         raise UserError(f"{option} needs validation data: add --validation 0.1, or give the task validation=")
+    first, decides = task.metrics[0], spec.may_stop_early or spec.keep == "best" or experiment.follows == "max"
+    if decides and isinstance(first, Metric) and not first.has_direction:
+        raise UserError(
+            f"nothing says whether more of the metric '{first.name}' is better: write Metric(name=…, of=…, "
+            "higher_is_better=…)"
+        )
     if spec.keep == "best" and spec.strategy.personal(Layout.of(experiment.meta_module())) is not None:
         raise UserError(
             f"the clients of {spec.strategy.name} have weights of their own, so --keep best cannot keep them"
@@ -190,6 +198,9 @@ def check_division(experiment: Experiment) -> None:
     if isinstance(divided, Pipeline) and divided.micro_batches > 1:
         _check_micro_batches(division.skeleton)
     traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
+    if traits and (traits.touches_gradients or trainer_of(division.skeleton)):
+        what = "calls zero_grad or backward itself" if traits.touches_gradients else "is that of a LightningModule"
+        raise UserError(f"the step of {experiment.task.name} {what}, so it needs the whole model: use all-reduce")
     renormalises = any(getattr(layer, "max_norm", None) for layer in division.skeleton.modules())  # an nn.Embedding
     if traits is None or (traits.known and not (traced or renormalises)):
         return

@@ -18,6 +18,7 @@ from torch import UntypedStorage
 from torch.storage import TypedStorage
 
 from manyhands.errors import UserError
+from manyhands.tasks.models.shapes import hooks_on, with_hooks
 
 LARGE = 2**16
 """bytes from which on processes share the memory of a tensor"""
@@ -81,6 +82,8 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, cached_property):  # it has a lock in Python 3.11
             return cached_property, (value.func,), {"attrname": value.attrname}
+        if type(value) is torch.nn.Parameter and any(hooks := hooks_on(value)):
+            return with_hooks, (torch.nn.Parameter(value.data, value.requires_grad), hooks)
         if isinstance(value, np.memmap) and (mapped := _mapping(value)):
             return _mapped, mapped
         if isinstance(value, type | FunctionType | _Cached):

@@ -10,7 +10,7 @@ from typing import NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
-from manyhands.tensors import floating, shard, trainable
+from manyhands.tensors import dense_layers, floating, shard, trainable
 from manyhands.training.adapters import Adapter
 from manyhands.training.optimizer import shapes_of
 
@@ -56,7 +56,7 @@ class Layout:
     norms: Ranges = ()
     """positions of the norm layers: scales, shifts and batch statistics"""
     linears: tuple[Ranges, ...] = ()
-    """positions of each linear layer, in the order of the model"""
+    """positions of each linear layer, in the order in which they compute"""
     variances: Ranges = ()
     """positions of the variances of batch norms, which cannot be negative"""
     frozen: int = 0
@@ -78,7 +78,7 @@ class Layout:
             buffers=sum(tensor.numel() for tensor in buffers),
             shapes=shapes_of(module),
             norms=_places(_tensors([layer for layer in layers if isinstance(layer, NORMS)]), places),
-            linears=tuple(_places(_tensors([layer]), places) for layer in layers if isinstance(layer, nn.Linear)),
+            linears=tuple(_places(_tensors([layer]), places) for layer in dense_layers(module)),
             variances=_places([t for name, t in module.named_buffers() if name.endswith("running_var")], places),
             frozen=sum(parameter.numel() for parameter in module.parameters() if id(parameter) not in places),
             corrected=tuple(
@@ -127,6 +127,12 @@ class Layout:
             start = taken.stop
         gaps.append(range(start, self.parameters + self.buffers))
         return tuple(gap for gap in gaps if gap)
+
+    @cached_property
+    def own_statistics(self) -> Ranges:
+        """The positions of the statistics that are not those of norm layers, such as counters of steps."""
+        gaps = (range(max(gap.start, self.parameters), gap.stop) for gap in self.others(self.norms))
+        return tuple(filter(None, gaps))
 
     def mask(self, ranges: Iterable[range]) -> Tensor:
         """True at these positions, bool [P]."""

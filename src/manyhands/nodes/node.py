@@ -139,18 +139,20 @@ class Node(TalkingNode):
         step = number if step is None else step
         ends_epoch = (step + 1) % self.plan.steps_per_epoch == 0
         indices = sampler.next_batch(self.plan.last_batch if ends_epoch else None)
-        return Batch(indices, number, step, ends_epoch, actor=sampler.actor)
+        place = step % self.plan.steps_per_epoch
+        return Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=self._epoch, place=place)
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
         """The batches of ``epochs`` whole passes over this worker's samples, or ``steps`` batches of the stream."""
         assert self.sampler is not None, "servers hold no samples"
         if steps:
             return [self.next_batch() for _ in range(steps)]
-        batches = []
+        batches: list[Batch] = []
+        actor, epoch, first = self.sampler.actor, self._epoch, self.sampler.drawn
         for _ in range(epochs):
             number = self.sampler.drawn
             passed = enumerate(self.sampler.one_pass(), number)
-            batches += [Batch(indices, each, actor=self.sampler.actor) for each, indices in passed]
+            batches += [Batch(indices, each, actor=actor, epoch=epoch, place=each - first) for each, indices in passed]
         if self.reads_ahead:
             batches[:-1] = [replace(batch, upcoming=upcoming) for batch, upcoming in pairwise(batches)]
         return batches
@@ -159,11 +161,11 @@ class Node(TalkingNode):
         """All samples of this worker in one batch."""
         assert self.sampler is not None, "servers hold no samples"
         number, indices = self.sampler.whole()
-        return Batch(indices, number, actor=self.sampler.actor)
+        return Batch(indices, number, actor=self.sampler.actor, epoch=self._epoch)
 
     def batch_of(self, tensors: Sequence[Tensor], number: int) -> Batch:
         """A batch of samples from a message, as `load` returns them; ``number``: the sender's count."""
-        return Batch(np.empty(0, dtype=np.int64), number, tensors=tuple(tensors))
+        return Batch(np.empty(0, dtype=np.int64), number, tensors=tuple(tensors), epoch=self._epoch)
 
     def choose(
         self, candidates: Sequence[int], size: int, *purpose: int | str, shares: Sequence[float] | None = None

@@ -159,6 +159,26 @@ class NodeState:
     def buffers(self, value: Tensor) -> None:
         self.buffers.copy_(value)
 
+    @contextmanager
+    def statistics_aside(self) -> Iterator[Callable[[], None]]:
+        """Yields a function that undoes the changes of the statistics since the block began; its end adds them again.
+
+        Those of norm layers stay as they are: running means only become slower if they are diluted.
+        """
+        layout = self.layout
+        if not (places := layout.own_statistics):
+            yield lambda: None
+            return
+        before = layout.take(self.weights, places)
+        change = before * 0
+
+        def put_aside() -> None:
+            change.add_(layout.take(self.weights, places) - before)
+            layout.put(self.weights, places, before)
+
+        yield put_aside
+        layout.put(self.weights, places, layout.take(self.weights, places) + change)
+
     @property
     def holds_weights(self) -> bool:
         """Whether it has weights now. A client has none before its first round, or after `forget`."""

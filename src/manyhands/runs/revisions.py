@@ -95,13 +95,19 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
     from torch import nn
 
     from manyhands.tasks.sources import Items
-    from manyhands.tensors import floating
+    from manyhands.tensors import CALLED, floating
     from manyhands.training.adoption import WAS_EVALUATING
 
     if isinstance(task.train, Items) and task.train.is_random:
         return True
     buffers = [id(buffer) for buffer in model.buffers() if buffer.is_floating_point()]
     if hasattr(model, WAS_EVALUATING) or buffers != list(map(id, floating(model))):
+        return True
+    if task.traits and task.traits.scales_bytes:
+        return True
+    if specification.strategy.name in ("moon", "fedper", "fedrep") and any(
+        CALLED in vars(one) for one in model.modules()
+    ):
         return True
     if task.traits is None or task.traits.regular:
         return False

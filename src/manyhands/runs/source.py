@@ -108,8 +108,12 @@ def _lambdas(functions: dict[str, Any]) -> dict[str, str]:
 
 def _weights(specification: Specification, task: "Task") -> Iterator[str]:
     """A digest of the weights that the run starts with, unless a function makes them."""
-    if digest := task.weights_digest:
-        yield digest
+    if (given := task.given_model) is not None:
+        from torch.nn.parameter import is_lazy
+
+        from manyhands.tasks.sources import digest_of
+
+        yield digest_of([tensor for tensor in given.state_dict().values() if not is_lazy(tensor)])
     if specification.pretrained:
         yield hashlib.sha256(read_bytes(Path(specification.pretrained) / "model.safetensors")).hexdigest()
 

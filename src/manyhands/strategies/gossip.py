@@ -86,8 +86,10 @@ class Gossip(Decentralised):
             else:
                 await node.broadcast(receivers, own := self.outgoing(node))
                 await node.ask(sources)  # their weights travel while it computes
-                gradient = await node.gradient(batch)
-                node.weights = self.combine(node, mixing, own, await node.gather(sources))
+                with node.statistics_aside() as put_aside:
+                    gradient = await node.gradient(batch)
+                    put_aside()  # like the step, a counter's change comes after the mean, which would dilute it
+                    node.weights = self.combine(node, mixing, own, await node.gather(sources))
                 node.step(gradient)
 
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:

@@ -43,6 +43,19 @@ def are_classes(targets: Any) -> bool:
     return isinstance(targets, Tensor) and targets.dim() == 1 and not targets.is_floating_point()
 
 
+def check_classes(targets: Any, classes: int, kind: str, places: np.ndarray) -> None:
+    """Raise UserError unless the samples at these places, of a kind such as ``training``, have one class each."""
+    if not are_classes(targets) or len(targets) != len(places):
+        raise UserError(f"the targets of the {kind} samples {places.tolist()} are not one class for each")
+    if len(wrong := ((targets < 0) | (targets >= classes)).nonzero()):
+        first = int(wrong[0])
+        raise UserError(
+            f"{kind} sample {places[first]} has the target {int(targets[first])}, but the classes of the model are 0 "
+            "to "
+            f"{classes - 1}"
+        )
+
+
 def leaves(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """All that is no container in a value, each with the way to it, such as ``['tokens'][0]``."""
     if isinstance(value, Mapping):

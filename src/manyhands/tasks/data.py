@@ -67,7 +67,9 @@ class Conversion:
 
     def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, Split]:
         """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
-        ranks = {np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and hasattr(one[0], "ndim")}
+        ranks = {
+            np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")
+        }
         clients = {name: self._clients(data, ranks) for name, data in given.items()}
         opened = {
             name: {client: _open(data, client) for client, data in (clients[name] or {name: given[name]}).items()}
@@ -113,7 +115,11 @@ class Conversion:
     def _of_loader(self, loader: "torch_data.DataLoader[Any]", name: str) -> Split:
         if loader.batch_sampler is None:
             raise UserError(f"the DataLoader of {name}= has no batch_size: give one whose items are single samples")
-        own = None if loader.collate_fn is torch_data.default_collate else loader.collate_fn
+        own: Collate | None = loader.collate_fn
+        if own is torch_data.default_collate and (
+            not self.as_they_are or type(loader.dataset) is torch_data.TensorDataset
+        ):
+            own = None  # a step of the user's own must get lists as torch collates them
         dataset, sampler = loader.dataset, getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
         if isinstance(sampler, torch_data.SubsetRandomSampler | Sequence):  # these choose the samples
             dataset = torch_data.Subset(dataset, list(getattr(sampler, "indices", sampler)))
@@ -129,6 +135,8 @@ class Conversion:
             data = data.tensors
         elif _is_table(data):
             data = self._of_table(data, name)
+        elif isinstance(data, list) and len(data) == 2 and not self.collate and _are_columns(*data):
+            data = tuple(data)
         if isinstance(data, tuple) and data:
             return _checked(Columns((*map(self._column, data[:-1]), self._column(data[-1], targets=True))), name)
         if isinstance(data, Mapping) and data:
@@ -232,6 +240,11 @@ def _open(data: Any, client: str) -> Any:
             return data()
     except Exception as error:
         raise UserError(f"the dataset '{client}' cannot be opened: {in_one_line(error)}") from error
+
+
+def _are_columns(inputs: Any, targets: Any) -> bool:
+    """Whether two things are inputs and their targets, and cannot be two items."""
+    return getattr(inputs, "ndim", 0) > getattr(targets, "ndim", 0) > 0 and len(inputs) == len(targets)
 
 
 def _is_table(data: Any) -> bool:

@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -19,8 +19,13 @@ from manyhands.tasks.batches import map_tensors, tensors_in
 PerSample = Callable[[Any, Tensor], Tensor]
 """Compares the outputs of a model with the targets of a batch [b, …], and returns one number per sample, [b]."""
 
-_LOWER = re.compile(r"\b(error|loss|distance|perplexity|r?mse|mae|mape|nll|brier|ece|[wc]er)\b")
-"""names of functions for which less is better"""
+_LOWER = re.compile(
+    r"\b(err(or)?|loss|distance|perplexity|entropy|kl|div(ergence)?|r?msl?e|mae|s?mape|nll|brier|ece|[wc]er)\b"
+)
+_HIGHER = re.compile(
+    r"\b(acc(uracy)?|auc|auroc|f1|precision|recall|r2|m?iou|dice|score|corr(elation)?|psnr|ssim|bleu|right|correct)\b"
+)
+"""words in the names of metrics that tell which values are better"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +39,8 @@ class Metric(Measure):
     """applied to the mean, e.g. ``math.exp`` for a perplexity"""
     whole: bool = False
     """whether ``of`` needs all samples at once; the trial before a run finds this out"""
+    has_direction: bool = field(default=True, repr=False)
+    """False if nothing has said whether higher is better"""
 
     def of_mean(self, mean: float) -> float:
         """The metric from the mean over the samples; NaN if there is none, such as the logarithm of 0."""
@@ -49,26 +56,31 @@ class Metric(Measure):
 def as_measures(given: Any) -> tuple[Measure, ...]:
     """The metrics of a task from one, several, or a dict by name; raises UserError for other things."""
     if isinstance(given, Mapping) or hasattr(given, "items"):
-        return tuple(replace(_as_measure(one), name=str(name)) for name, one in given.items())
+        return tuple(_as_measure(one, str(name)) for name, one in given.items())
     return tuple(map(_as_measure, given if isinstance(given, tuple | list) else [given]))
 
 
-def _as_measure(given: Any) -> Measure:
+def _as_measure(given: Any, name: str = "") -> Measure:
+    if isinstance(given, Metric) and accumulates(given.of):
+        lower = getattr(given.of, "higher_is_better", None) is False
+        given = replace(given, whole=True, higher_is_better=given.higher_is_better and not lower)
     if isinstance(given, Measure):
-        return replace(given, whole=True) if isinstance(given, Metric) and accumulates(given.of) else given
-    if accumulates(given):
-        name = name_of_class(type(given)).replace("-", " ")
-        higher = getattr(given, "higher_is_better", None)
-        return Metric(
-            name=name, of=given, whole=True, higher_is_better=not _LOWER.search(name) if higher is None else higher
-        )
-    if not callable(given) or isinstance(given, type):
+        return replace(given, name=name) if name else given
+    if not (callable(given) or accumulates(given)) or isinstance(given, type):
         raise UserError(f"a metric must be a function, a Metric or an object of torchmetrics, not {given!r:.60}")
-    name = getattr(getattr(given, "func", given), "__name__", type(given).__name__).strip("_").replace("_", " ")
+    own = getattr(getattr(given, "func", given), "__name__", name_of_class(type(given)))
+    own = "metric" if own == "<lambda>" else re.sub("[_-]+", " ", own).strip()
     if inspect.isfunction(given) and next(iter(inspect.signature(given).parameters), "") == "y_true":
-        raise UserError(f"the metric '{name}' takes the targets first: call it from a function of (outputs, targets)")
-    name = "metric" if name == "<lambda>" else name
-    return Metric(name=name, of=given, whole=True, higher_is_better=not _LOWER.search(name), share=name == "accuracy")
+        raise UserError(f"the metric '{own}' takes the targets first: call it from a function of (outputs, targets)")
+    higher = getattr(given, "higher_is_better", None)
+    for words in (name.lower().replace("_", " "), own.lower()):
+        if higher is None and (_LOWER.search(words) or _HIGHER.search(words)):
+            higher = not _LOWER.search(words)
+    name = name or own
+    known, share = higher is not None, name == "accuracy"
+    return Metric(
+        name=name, of=given, whole=True, higher_is_better=higher is not False, has_direction=known, share=share
+    )
 
 
 def accumulates(of: Any) -> bool:
@@ -80,7 +92,7 @@ class Tally:
     """Computes a metric that needs all samples, from one batch after another."""
 
     def __init__(self, metric: Metric, device: torch.device) -> None:
-        self._of: Any = metric.of
+        self._name, self._of = metric.name, metric.of
         self._batches: list[Any] = []
         if accumulates(metric.of):
             self._of = deepcopy(metric.of)
@@ -106,4 +118,6 @@ class Tally:
         else:
             joined = map(torch.cat, zip(*map(tensors_in, self._batches), strict=True))
             found = self._of(*map_tensors(lambda _: next(joined), self._batches[0]))
+        if isinstance(found, tuple | Mapping) or getattr(found, "ndim", 0) > 1:
+            raise UserError(f"the metric '{self._name}' must give one number, or one for each class")
         return float(torch.as_tensor(found, dtype=torch.float64).mean())

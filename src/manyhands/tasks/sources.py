@@ -184,9 +184,11 @@ def as_tensor(value: Any) -> Tensor:
         raise UserError(f"inputs and targets must be tensors, arrays or numbers, not {type(value).__name__}")
     try:
         tensor = torch.as_tensor(value)
+        if tensor.layout != torch.strided:
+            raise TypeError("sparse tensors are not supported: use to_dense, or a Dataset with collate=")
         if tensor.is_complex():
             raise TypeError("complex numbers are not supported: use torch.view_as_real")
-        return tensor
+        return tensor.detach() if tensor.requires_grad else tensor
     except (TypeError, ValueError, RuntimeError) as error:
         raise UserError(
             "samples must be (inputs, targets), or (inputs, more inputs, targets), each of them a tensor or an array "

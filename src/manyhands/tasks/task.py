@@ -11,7 +11,6 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from manyhands import seeds
 from manyhands.errors import UserError
@@ -21,7 +20,7 @@ from manyhands.tasks.data import Conversion, ItemStream, Loader, Split
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
-from manyhands.tasks.sources import Indices, Items, Samples, Source, digest_of
+from manyhands.tasks.sources import Indices, Items, Samples, Source
 from manyhands.tensors import to_device
 from manyhands.training.optimizer import Optimizer
 
@@ -93,6 +92,14 @@ class Traits:
     """whether it is known which of the task's classes the model predicts"""
     per_sample: bool = True
     """whether the loss of each sample is known"""
+    sums: bool = False
+    """whether the loss grows with the number of samples"""
+    touches_gradients: bool = False
+    """whether the step itself calls ``zero_grad`` or ``backward``"""
+    differentiates: bool = False
+    """whether an evaluation needs gradients, such as those of the inputs"""
+    scales_bytes: bool = False
+    """whether the model divides inputs of type uint8 by 255 itself"""
     input_type: torch.dtype = torch.float32
     """of the real numbers that the model takes"""
     evaluation_batch: int = 500
@@ -180,7 +187,8 @@ class Task:
 
     def __post_init__(self) -> None:
         self._take_code()
-        classes = () if isinstance(self.classes, Guess) else tuple(map(str, self.classes))
+        self._take_values()
+        classes = () if isinstance(self.classes, Guess) else self.classes
         given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
         data = Conversion(self.collate, self.step is not None).all({"train": None, "test": None} | given, classes)
         self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
@@ -233,6 +241,14 @@ class Task:
                 "call "
                 "it in step=, or freeze it with requires_grad_(False)"
             )
+
+    def _take_values(self) -> None:
+        """One value stands for a tuple of one, and a number of classes for their numbers."""
+        given: dict[str, Any] = vars(self)
+        if not isinstance(classes := given["classes"], Guess):
+            self._set(classes=tuple(map(str, range(classes) if isinstance(classes, int) else classes)))
+        self._set(**{name: (given[name],) for name in ("mean", "std") if isinstance(given[name], int | float)})
+        self._set(name=str(self.name), statistics=(one,) if isinstance(one := given["statistics"], str) else tuple(one))
 
     def _take_groups(self, data: Mapping[str, Split]) -> None:
         """Number the groups of the samples. If each client has its own dataset, the clients are the groups."""
@@ -321,14 +337,18 @@ class Task:
                 raise UserError(f"std must be above 0, not {self.std}")
 
     @property
-    def weights_digest(self) -> str:
-        """A short text for the weights of the model if the task was given a module; empty if a function makes them."""
+    def given_model(self) -> nn.Module | None:
+        """The module that the task was given and makes copies of; None if it was given a function."""
+        make = self.original_model
+        return make.args[0] if isinstance(make, partial) and make.func is copy_of else None
+
+    @property
+    def original_model(self) -> Callable[[], nn.Module]:
+        """``model`` before any `with_model`."""
         make = self.model
         while isinstance(make, partial) and hasattr(make, "__wrapped__"):
             make = make.__wrapped__
-        if not isinstance(make, partial) or make.func is not copy_of:
-            return ""
-        return digest_of([one for one in make.args[0].state_dict().values() if not is_lazy(one)])
+        return make
 
     # ---- other tasks from this one
 
@@ -436,7 +456,7 @@ class Task:
         if not isinstance(self.train, Samples) or self.step:
             return None
         inputs = self.train.inputs
-        if inputs.dtype != torch.uint8 and self.mean is None:
+        if (inputs.dtype != torch.uint8 or (self.traits and self.traits.scales_bytes)) and self.mean is None:
             return inputs
         if 4 * inputs.numel() > limit:
             return None
@@ -468,7 +488,7 @@ class Task:
 
     def prepare(self, inputs: Tensor) -> Tensor:
         """A batch as the model takes it, on the same device: uint8 becomes float32 from 0 to 1, and is normalised."""
-        if inputs.dtype == torch.uint8:
+        if inputs.dtype == torch.uint8 and not (self.traits and self.traits.scales_bytes):
             inputs = inputs.float() / 255
         if self.mean is None or self.std is None:
             return inputs

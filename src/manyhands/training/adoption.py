@@ -23,6 +23,7 @@ from manyhands.training.evaluation import evaluation_mode
 from manyhands.training.lightning import as_lightning, is_lightning
 from manyhands.training.loss import loss_of
 from manyhands.training.step import Step
+from manyhands.training.traits import hooks_of
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
 """attribute of a model that was made with layers in evaluation mode"""
@@ -41,7 +42,7 @@ def adopt(task: Task) -> tuple[Task, bool]:
         task = task.with_model(copy_of)  # it may return the same layers each time
         module = build(task)
     if is_lightning(module):
-        task = as_lightning(task, module)
+        task, module = as_lightning(task, module)
     if any(map(is_lazy, _tensors(module))):
         task = task.with_model(partial(_initialise, task=task))
     for name, parameter in module.named_parameters():
@@ -116,7 +117,7 @@ def _training(module: nn.Module) -> nn.Module:
 def _initialise(module: nn.Module, task: Task) -> nn.Module:
     """Let lazy layers see a batch, from which they take their shapes."""
     batch = task.example(2)
-    with torch.no_grad(), evaluation_mode(module), taking(task, batch):
+    with evaluation_mode(module), taking(task, batch):
         Step(task, loss_of(task))(module, batch, look=False)
     if lazy := [name for name, parameter in module.named_parameters() if is_lazy(parameter)]:
         raise UserError(f"the lazy parameter '{lazy[0]}' of {task.name} has no shape after a batch: give its layer one")
@@ -131,7 +132,9 @@ def taking(task: Task, batch: Any) -> Iterator[None]:
     except UserError:
         raise
     except Exception as error:
-        who = "step" if task.step else "model"
+        who, given = "step" if task.step else "model", task.given_model
+        hooked = given is not None and any(map(hooks_of, given.modules()))
+        hint = "; the hooks of a copy may use the original, so give the task a function that makes the model" * hooked
         raise UserError(
-            f"the {who} of {task.name} does not take a batch of {describe(batch)}: {in_one_line(error)}"
+            f"the {who} of {task.name} does not take a batch of {describe(batch)}: {in_one_line(error)}{hint}"
         ) from error

@@ -17,7 +17,7 @@ from manyhands import seeds
 from manyhands.errors import RunError, UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.own_code import in_one_line, is_own_fault
-from manyhands.tasks.batches import is_flat, map_tensors, on_device
+from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of
 from manyhands.tasks.metrics import Metric, Tally, accumulates
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tensors import to_float64
@@ -266,7 +266,7 @@ def evaluate(
     per_batch = bool(task.traits and not task.traits.per_sample)
     sums = _Sums(task, device, measured)
     batches = list(_batches(len(samples), batch, owners if per_batch else None))
-    with torch.no_grad(), evaluation_mode(module):
+    with torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)), evaluation_mode(module):
         for number, places in enumerate(batches):
             data = samples.read(places, seeds.entropy("test", first or 0, number) % 2**63)
             data = task.unpack(
@@ -275,12 +275,14 @@ def evaluate(
             if task.acting:
                 sums.add_metrics(Outcome(torch.empty(0), task.acting.play(module, data[0]), data[-1]))
                 continue
+            if task.classes and task.loss is None and not per_batch and not isinstance(samples, Samples):
+                check_classes(targets_of(data), len(task.classes), "test or validation", (first or 0) + places)
             if is_flat(data) and not task.step:
                 data = *map(precision.layout, data[:-1]), data[-1]
             with _naming(f"the evaluation of {task.name} fails"):
                 with precision.autocast(device):
                     outcome = step(module, data, look=per_batch)
-                sums.add(outcome, len(places))
+                sums.add(map_tensors(Tensor.detach, outcome) if outcome.loss.requires_grad else outcome, len(places))
     with _naming(f"a metric of {task.name} fails"):
         return sums.evaluation(np.concatenate(batches), owners, clients, first)
 

@@ -14,15 +14,16 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.own_code import in_one_line
-from manyhands.tasks.batches import are_classes, map_tensors, on_device, targets_of, tensors_in
+from manyhands.tasks.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
-from manyhands.tensors import to_device
+from manyhands.tensors import dense_layers, to_device
 from manyhands.training.cuda_graph import CudaGraph
 from manyhands.training.evaluation import Evaluation, evaluate, evaluation_mode
 from manyhands.training.kernels import NativeGradient
-from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of, last_linear
+from manyhands.training.lightning import trainer_of
+from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.training.many_clients import ClientSteps, ManyClients
 from manyhands.training.optimizer import Optimizer, shapes_of
 from manyhands.training.precision import Precision
@@ -66,7 +67,8 @@ class Learner:
         with seeds.seeded(seeds.of_weights(seed)):
             self.module = task.model().to(device).train()
         self.traits = task.traits or traits_of_layers(self.module)
-        self.state = ModelState(self.module)
+        self.state = ModelState(self.module, own_gradients=self.traits.touches_gradients)
+        self._trainer = trainer_of(self.module)
         self.step = Step(task, loss)
         self.stepping = Stepping(self.module, self.step)
         """the module and its step as one module"""
@@ -92,6 +94,7 @@ class Learner:
         self._recorded = CudaGraph(self._compute, changes=slice(1)) if kernels == "cuda-graph" else None
         self.many_clients: ManyClients | None = None
         """computes several clients at once; None if they are computed one after another"""
+        self._reads = not isinstance(task.train, Samples)
         self._on_gpu = device.type != "cpu"
 
     def bind(self, weights: Tensor) -> None:
@@ -137,7 +140,7 @@ class Learner:
         data = (self.reader or self.task.train).read(batch.indices, batch.seed(self.seed, rank, "data"))
         data = self.task.unpack(data, generator)
         if self.task.classes and self.task.loss is None and not self.traits.own_loss:
-            self._check_classes(targets_of(data), batch)
+            check_classes(targets_of(data), len(self.task.classes), "training", batch.indices)
         if self.native and data[0].shape[1:] != self.native.input_shape:
             raise UserError(
                 f"training sample {batch.indices[0]} has another shape than the first ones: use --kernels torch"
@@ -146,16 +149,11 @@ class Learner:
             data = on_device(data, self.device)
         return (*map(self.precision.layout, data[:-1]), data[-1]) if self.traits.direct else data
 
-    def _check_classes(self, targets: Any, batch: Batch) -> None:
-        count = len(self.task.classes)
-        if not are_classes(targets) or len(targets) != len(batch):
-            raise UserError(f"the targets of the training samples {batch.indices.tolist()} are not one class for each")
-        if len(wrong := ((targets < 0) | (targets >= count)).nonzero()):
-            place = int(wrong[0])
-            raise UserError(
-                f"training sample {batch.indices[place]} has the target {int(targets[place])}, but the classes of the "
-                f"model are 0 to {count - 1}"
-            )
+    def _check_numbers(self, batch: Batch, rank: int) -> None:
+        """Raise UserError if a sample has NaN: the training would seem to diverge."""
+        for tensor in tensors_in(self.inputs(batch, rank)) if batch.tensors is None else ():
+            if tensor.shape[:1] == (len(batch),) and len(found := tensor.isnan().nonzero()):
+                raise UserError(f"training sample {batch.indices[int(found[0, 0])]} has a value that is NaN: remove it")
 
     def _read_ahead(self, parts: Sequence[Batch], rank: int) -> None:
         """Tell the reader of these micro-batches, and of those that follow."""
@@ -249,6 +247,10 @@ class Learner:
         for place, part in enumerate(parts, 1):
             last, data = place == len(parts), self.inputs(part, rank)
             self.state.refresh()
+            if self._trainer:
+                self._trainer.move_to(batch)
+            if self.traits.touches_gradients:
+                self.module.zero_grad()  # an evaluation may have left some
             with nullcontext() if last or module is None else module.no_sync(), self._seeded(part, rank):
                 with naming_faults(batch, rank):
                     (loss, weight, summed), term = self._forward(module, data, look, contrast)
@@ -261,6 +263,8 @@ class Learner:
                     if weight or (last and module):  # a mean over nothing is NaN, but its gradient is zero
                         (loss * share if term is None else (loss + term) * share).backward()  # type: ignore[no-untyped-call]
                 losses.append((loss.detach() if weight else loss.detach().nan_to_num()) * share)
+            if self._reads and loss.is_cpu and weight and not loss.isfinite():
+                self._check_numbers(part, rank)
             if self._constants:
                 self.state.gather()
                 self.state.store()
@@ -275,9 +279,9 @@ class Learner:
             with self.precision.autocast(self.device):
                 return (module or self.stepping.forward)(data, look), None
         like, unlike = (self.representation(weights, data) for weights in (contrast.like, contrast.unlike))
-        with inputs_of(last_linear(self.module)) as own, self.precision.autocast(self.device):
+        with inputs_of(dense_layers(self.module)[-1]) as own, self.precision.autocast(self.device):
             found = self.stepping.forward(data, look)
-        return found, contrast.term(own[0], like, unlike)
+        return found, contrast.term(own[-1], like, unlike)
 
     def _native_backward(
         self, native: NativeGradient, weights: Tensor, gradient: Tensor, batch: Batch, rank: int
@@ -318,14 +322,14 @@ class Learner:
         assert bound is not None
         self.bind(weights)
         with (
-            torch.no_grad(),
+            torch.set_grad_enabled(self.traits.differentiates),
             evaluation_mode(self.module),
             self.precision.autocast(self.device),
-            inputs_of(last_linear(self.module)) as found,
+            inputs_of(dense_layers(self.module)[-1]) as found,
         ):
             self.step(self.module, data, look=False)
         self.bind(bound)
-        return found[0]
+        return found[-1].detach()
 
     def outputs(self, weights: Tensor, *inputs: Tensor) -> Tensor:
         """What the model returns for inputs [b, …] with these weights, in evaluation mode."""
@@ -458,6 +462,8 @@ class Learner:
     ) -> Evaluation:
         """Evaluate the model with these weights on the samples, as `training.evaluation.evaluate` does."""
         self.state.bind(weights, protect=not self.traits.known and self.buffers > 0)
+        if self._trainer:
+            self._trainer.move_to(None)
         seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
         with seeds.seeded(seed, self.device) if self.stochastic and not self.traits.known else nullcontext():
             return evaluate(

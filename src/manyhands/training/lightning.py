@@ -1,16 +1,18 @@
 """Trains a LightningModule with its own ``training_step`` and ``configure_optimizers``, without a Trainer."""
 
 import inspect
-from collections.abc import Mapping
-from dataclasses import replace
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from manyhands.errors import UserError
 from manyhands.own_code import in_one_line
 from manyhands.tasks.task import Task
+from manyhands.training.sampler import Batch
 
 _HOOKS = (
     "on_",
@@ -28,14 +30,18 @@ def is_lightning(module: nn.Module) -> bool:
     return hasattr(module, "training_step") and hasattr(module, "configure_optimizers")
 
 
-def as_lightning(task: Task, module: Any) -> Task:
-    """The task with the step, optimizer and scheduler of its model, unless it has its own."""
+def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
+    """The task with the step, optimizer and scheduler of its model, unless it has its own; and that model, set up."""
     name = type(module).__name__
     if not getattr(module, "automatic_optimization", True):
         raise UserError(f"{name} optimises manually, but strategies need one loss for each batch: remove that setting")
-    changes: dict[str, Any] = {}
+    try:
+        module = _set_up(module)
+    except Exception as error:
+        raise UserError(f"setup of {name} fails without a Trainer: {in_one_line(error)}") from error
+    changes: dict[str, Any] = {"notes": task.notes}
     if task.step is None and task.loss is None:
-        changes["step"] = training_step
+        changes["step"] = step
     if task.optimizer is None and _is_own(module, "configure_optimizers"):
         try:
             _, scheduler, interval = _configured(module)
@@ -50,8 +56,13 @@ def as_lightning(task: Task, module: Any) -> Task:
         if scheduler:
             changes |= {"scheduler": configured_scheduler, "scheduler_interval": interval}
     if hooks := [hook for hook in dir(type(module)) if hook.startswith(_HOOKS) and _is_own(module, hook)]:
-        changes["notes"] = *task.notes, f"the run has no Trainer, so it does not call {', '.join(hooks)} of {name}"
-    return replace(task, **changes).with_model(_without_logging)
+        changes["notes"] += (f"the run has no Trainer, so it does not call {', '.join(hooks)} of {name}",)
+    if frozen := [path for path, layer in module.named_modules() if path and not layer.training and module.training]:
+        changes["notes"] += (
+            f"unlike a Trainer, the run puts '{frozen[0]}' of {name} into training mode: override train() to prevent "
+            "it",
+        )
+    return replace(task, **changes).with_model(_set_up), module
 
 
 def _is_own(module: nn.Module, method: str) -> bool:
@@ -59,19 +70,79 @@ def _is_own(module: nn.Module, method: str) -> bool:
     return inspect.isfunction(found) and found.__module__.partition(".")[0] not in _PACKAGES
 
 
-def _without_logging(module: Any) -> nn.Module:
-    module.log = module.log_dict = _ignore
+@dataclass(eq=False)
+class Trainer:
+    """What a module finds as ``self.trainer``: how far the training is, and what its last step has logged."""
+
+    max_epochs: int = 10
+    estimated_stepping_batches: int = 1000
+    """the numbers of a run replace these two, with which a module is tried"""
+    current_epoch: int = 0
+    global_step: int = 0
+    batch_idx: int = 0
+    logged: dict[str, Any] = field(default_factory=dict)
+    global_rank: int = 0
+    is_global_zero: bool = True
+    sanity_checking: bool = False
+    logger: None = None
+    loggers: tuple[()] = ()
+
+    def move_to(self, batch: Batch | None) -> None:
+        """To the time of a batch. Evaluations all happen at the end, so that their losses can be compared."""
+        end = self.max_epochs - 1, self.estimated_stepping_batches, 0
+        self.current_epoch, self.global_step, self.batch_idx = (
+            (batch.epoch, batch.number, batch.place) if batch else end
+        )
+
+    def log(self, name: str, value: Any, *_: Any, **__: Any) -> None:
+        if isinstance(value, Tensor):
+            self.logged[name] = value.detach() if value.requires_grad else value
+
+    def log_dict(self, dictionary: Mapping[str, Any], *_: Any, **__: Any) -> None:
+        for name, value in dictionary.items():
+            self.log(name, value)
+
+
+def trainer_of(module: nn.Module) -> Trainer | None:
+    """None unless the model is a LightningModule."""
+    if not isinstance(trainer := getattr(vars(module).get("log"), "__self__", None), Trainer):
+        return None
+    vars(module)["_trainer"] = trainer  # Lightning leaves it out of a copy
+    return trainer
+
+
+def planned(module: nn.Module, epochs: int, steps: int) -> nn.Module:
+    """The model, after its trainer has learned the length of the training, if it has one."""
+    if trainer := trainer_of(module):
+        trainer.max_epochs, trainer.estimated_stepping_batches = epochs, steps
+    return module
+
+
+def _set_up(module: Any) -> nn.Module:
+    module._trainer = trainer = Trainer()
+    module.log, module.log_dict = trainer.log, trainer.log_dict
+    module.setup("fit")
+    module.configure_model()
     return module  # type: ignore[no-any-return]
 
 
-def _ignore(*_: Any, **__: Any) -> None:
-    pass
+def step(module: Any, batch: Any) -> Any:
+    """In evaluation mode, ``validation_step`` or ``test_step`` if it returns or logs a loss; else ``training_step``."""
+    trainer = trainer_of(module)
+    assert trainer
+    for name in () if module.training else ("validation_step", "test_step"):
+        if _is_own(module, name):
+            trainer.logged.clear()
+            returned = _call(getattr(module, name), batch, trainer.batch_idx)
+            named = trainer.logged | (dict(returned) if isinstance(returned, Mapping) else {})
+            losses = [one for key, one in named.items() if re.fullmatch(r"((val\w*|test)[_/])?loss", key.lower())]
+            if scalars := [one for one in (*losses, returned) if isinstance(one, Tensor) and one.numel() == 1]:
+                return scalars[0]
+    return _call(module.training_step, batch, trainer.batch_idx)
 
 
-def training_step(module: Any, batch: Any) -> Any:
-    """The number of the batch is always 0."""
-    numbered = len(inspect.signature(module.training_step).parameters) > 1
-    return module.training_step(batch, 0) if numbered else module.training_step(batch)
+def _call(method: Callable[..., Any], batch: Any, number: int) -> Any:
+    return method(batch, number) if len(inspect.signature(method).parameters) > 1 else method(batch)
 
 
 def configure_optimizers(module: Any) -> torch.optim.Optimizer:
@@ -86,6 +157,7 @@ def configured_scheduler(optimizer: Any) -> Any:
 
 def _configured(module: Any) -> tuple[Any, Any, str]:
     """The optimizer, the scheduler or None, and when that steps, from any of the forms that Lightning allows."""
+    trainer_of(module)
     found = module.configure_optimizers()
     if isinstance(found, list | tuple) and len(found) == 1:
         found = found[0]

@@ -183,13 +183,6 @@ class Contrast:
         return self.weight * F.cross_entropy(logits, torch.zeros(len(own), dtype=torch.int64, device=own.device))
 
 
-def last_linear(module: nn.Module) -> nn.Linear:
-    """The linear layer that was added last to the module."""
-    from torch import nn
-
-    return [layer for layer in module.modules() if isinstance(layer, nn.Linear)][-1]
-
-
 @contextmanager
 def inputs_of(layer: nn.Module) -> Iterator[list[Tensor]]:
     """A list that collects all inputs of the layer inside the ``with`` block."""

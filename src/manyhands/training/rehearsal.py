@@ -5,8 +5,9 @@ model that loads what the run saves gives the same outputs.
 """
 
 import random
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ from manyhands.errors import UserError
 from manyhands.own_code import in_one_line
 from manyhands.tasks.batches import leaves, tensors_in
 from manyhands.tasks.task import Task
-from manyhands.tensors import MARKS, statistics_of, trainable
+from manyhands.tensors import CALLED, MARKS, statistics_of, trainable
 from manyhands.training.adoption import quietly
 from manyhands.training.evaluation import evaluation_mode
 from manyhands.training.loss import loss_of
@@ -46,6 +47,8 @@ class _Seen:
     unused: bool = False
     irregular: bool = False
     """gradients that are sparse, or come from a backward pass of their own"""
+    dense: list[str] = field(default_factory=list)
+    """the names of the dense layers, in the order of their last calls"""
 
 
 def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
@@ -63,10 +66,12 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
     before = {path: checksum(getattr(*place)) for path, place in untrained(fresh).items()}
     changed: set[str] = set()
     for number in range(STEPS if small else FEW_STEPS):
-        _train(step, module, number, seen)
+        with _dense_calls(module, seen.dense) if number == 0 else nullcontext():
+            _train(step, module, number, seen)
         now = {path: checksum(getattr(*place)) for path, place in untrained(module).items()}
         changed |= {path for path in before if now.get(path) != before[path]}
     marks = _marks(task, fresh, module, changed)
+    touches, differentiates, sums = _touches_gradients(step, module), _differentiates(step, module), _sums(step, module)
     notes = _check_promise(step, _mark(module, marks), _mark(fresh, marks), saved_as)
     branches = may_branch([*codes_of(module), task.step, task.loss]) or task.step is not None
     exact = all(parameter.dtype == torch.float32 for parameter in trainable(module))
@@ -74,15 +79,20 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
         isinstance(layer, nn.modules.batchnorm._NormBase) or hasattr(layer, "adapter")
         for layer, _, _ in statistics_of(module)
     )
-    usual = task.traits.direct and exact and norms and not (seen.unused or seen.irregular)
+    usual = task.traits.direct and exact and norms and not (seen.unused or seen.irregular or touches or sums)
     traits = replace(
         task.traits,
         draws=seen.draws or branches,
         regular=usual and not seen.draws,
         only_draws=usual and seen.draws,
-        overlaps=exact and not seen.irregular,
+        overlaps=exact and not (seen.irregular or touches),
+        touches_gradients=touches,
+        differentiates=differentiates,
+        sums=sums,
+        known=False,
     )
-    return replace(task, traits=traits, notes=(*task.notes, *notes)).with_model(partial(_mark, marks=marks))
+    marked = partial(_mark, marks=marks, called=seen.dense)
+    return replace(task, traits=traits, notes=(*task.notes, *notes)).with_model(marked)
 
 
 def _check_savable(task: Task, module: nn.Module) -> None:
@@ -113,12 +123,7 @@ def _train(step: Step, module: nn.Module, number: int, seen: _Seen) -> None:
         seen.draws |= _generators() != before
     seen.irregular |= any("Checkpoint" in type(node).__name__ for node in nodes)
     others = {node.variable for node in nodes if isinstance(getattr(node, "variable", None), nn.Parameter)}
-    if task.step and (others := others - set(parameters)):
-        raise UserError(
-            f"the step of {task.name} uses a parameter of shape {list(others.pop().shape)} that is not in the model "
-            "that "
-            "it is given: make it a part of the model, or freeze it with requires_grad_(False)"
-        )
+    _check_others(task, others - set(parameters))
     with torch.no_grad():
         for parameter in parameters:
             seen.unused |= parameter.grad is None
@@ -126,6 +131,74 @@ def _train(step: Step, module: nn.Module, number: int, seen: _Seen) -> None:
                 seen.irregular |= parameter.grad.is_sparse
                 parameter.sub_(parameter.grad.to_dense().nan_to_num().sign(), alpha=NUDGE)
                 parameter.grad = None
+
+
+def _check_others(task: Task, others: set[nn.Parameter]) -> None:
+    """Raise UserError if the loss depends on these parameters outside the model, and they are meant to be trained."""
+    if not others:
+        return
+    original = task.original_model() if task.given_model is None else task.given_model
+    if not others.isdisjoint(original.parameters()):
+        raise UserError(
+            f"the loss of {task.name} uses the parameters of your own module, but workers train copies of it: use the "
+            "model that step=lambda model, batch: … is given"
+        )
+    if task.step:
+        raise UserError(
+            f"the step of {task.name} uses a parameter of shape {list(others.pop().shape)} that is not in the model "
+            "that it is given: make it a part of the model, or freeze it with requires_grad_(False)"
+        )
+
+
+@contextmanager
+def _dense_calls(module: nn.Module, called: list[str]) -> Iterator[None]:
+    """Add the name of each dense layer that computes to a list."""
+    with ExitStack() as hooks:
+        for name, layer in module.named_modules():
+            if isinstance(layer, nn.Linear):
+                hooks.enter_context(layer.register_forward_pre_hook(partial(_note, called, name)))
+        yield
+
+
+def _note(called: list[str], name: str, *_: Any) -> None:
+    called.append(name)
+
+
+def _touches_gradients(step: Step, module: nn.Module) -> bool:
+    """Whether a step replaces or changes the gradients of the parameters before its loss is returned."""
+    gradients = {parameter: torch.ones_like(parameter) for parameter in trainable(module)}
+    for parameter, gradient in gradients.items():
+        parameter.grad = gradient
+    with seeds.seeded(0):
+        step(module, step.task.example(2), look=False)
+    touches = any(parameter.grad is not gradient or gradient._version for parameter, gradient in gradients.items())
+    module.zero_grad()
+    return touches
+
+
+def _differentiates(step: Step, module: nn.Module) -> bool:
+    """Whether a step in evaluation mode fails without gradients; it has not failed with them."""
+    try:
+        with seeds.seeded(0), torch.no_grad(), evaluation_mode(module):
+            step(module, step.task.example(2), look=False)
+    except RuntimeError:
+        return True
+    return False
+
+
+def _sums(step: Step, module: nn.Module) -> bool:
+    """Whether the loss of four copies of some samples is four times theirs. A contrastive loss grows less than that."""
+    task = step.task
+    assert task.traits
+    if task.traits.per_sample or task.traits.evaluation_batch < 4 * EXAMPLES or task.acting:
+        return False
+    places, losses = np.arange(EXAMPLES) % len(task.train), []
+    for copies in (1, 4):
+        batch = task.unpack(task.train.read(np.tile(places, copies), 0))
+        with seeds.seeded(0), evaluation_mode(module), suppress(Exception):  # it may need samples that differ
+            losses.append(float(step(module, batch, look=False).loss.detach()))
+    module.zero_grad()
+    return len(losses) == 2 and losses[0] != 0 and 3.2 < losses[1] / losses[0] < 5
 
 
 def _generators() -> object:
@@ -163,7 +236,11 @@ def _marks(task: Task, fresh: nn.Module, trained: nn.Module, changed: set[str]) 
     return marks
 
 
-def _mark(module: nn.Module, marks: Mapping[str, bool]) -> nn.Module:
+def _mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:
+    dense = [name for name, layer in module.named_modules() if isinstance(layer, nn.Linear)]
+    if called and dense[-1] != called[-1]:  # the last layer is not the one that was made last
+        for place, name in enumerate(called, 1):
+            vars(module.get_submodule(name))[CALLED] = place
     for path, (layer, name) in untrained(module).items():
         if path in marks:
             vars(layer).setdefault(MARKS, {})[name] = marks[path]
@@ -174,6 +251,7 @@ def unmark(module: nn.Module) -> nn.Module:
     """The model with all its buffers of real numbers as statistics, as in the checkpoints of version 0.1.0."""
     for layer in module.modules():
         vars(layer).pop(MARKS, None)
+        vars(layer).pop(CALLED, None)
     return module
 
 
@@ -223,7 +301,7 @@ def _agree(step: Step, one: nn.Module, other: nn.Module, tolerance: float) -> bo
 
 def _attributes(module: nn.Module) -> dict[str, Any]:
     """All that a model has besides its ``state_dict``, by name."""
-    usual, found = vars(nn.Module()).keys() | {MARKS}, dict[str, Any]()
+    usual, found = vars(nn.Module()).keys() | {MARKS, CALLED}, dict[str, Any]()
     for path, layer in module.named_modules():
         own = {name: value for name, value in vars(layer).items() if name not in usual}
         own |= {name: one for name, one in layer._buffers.items() if name in layer._non_persistent_buffers_set}

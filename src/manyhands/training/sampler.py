@@ -31,6 +31,10 @@ class Batch:
     """number of this micro-batch in a larger batch, from 0"""
     actor: "Actor | None" = None
     """what makes the data, if they do not come from the training set"""
+    epoch: int = 0
+    """the epoch or round in which it is drawn, from 0"""
+    place: int = 0
+    """among the worker's batches of that epoch or round"""
     upcoming: "Batch | None" = None
     """the worker's next batch, if it can be read in the meantime"""
     position: int | None = None

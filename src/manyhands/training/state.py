@@ -23,7 +23,9 @@ class ModelState:
     computes. Afterwards, `store` writes into the vector what the module has changed in a copy, or by assignment.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, *, own_gradients: bool = False) -> None:
+        """``own_gradients``: whether the step uses ``.grad`` itself, so that it cannot be a view."""
+        self._own_gradients = own_gradients
         self.module, self.parameters = module, trainable(module)
         self._statistics = list(statistics_of(module))
         self._pieces = [*self.parameters, *(tensor for _, _, tensor in self._statistics)]
@@ -85,7 +87,7 @@ class ModelState:
             return
         self._other_gradients = []
         for parameter, part in cut(gradient, self.parameters):
-            if parameter.dtype == torch.float32:
+            if parameter.dtype == torch.float32 and not self._own_gradients:
                 parameter.grad = part
             else:
                 self._other_gradients.append((parameter, part))

@@ -7,24 +7,15 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from manyhands.errors import RunError, UserError
 from manyhands.own_code import in_one_line, is_own_fault
-from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of
+from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
 from manyhands.tasks.task import Task
 from manyhands.training.loss import OwnLoss
+from manyhands.training.loss_calls import LossCalls
 from manyhands.training.sampler import Batch
-
-_OVER_CLASSES = (F.cross_entropy, F.nll_loss)
-_LOSSES = {
-    *_OVER_CLASSES,
-    *(F.binary_cross_entropy, F.binary_cross_entropy_with_logits),
-    *(F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss),
-}
-"""torch's functions that compare outputs with targets"""
 
 
 class Outcome(NamedTuple):
@@ -43,6 +34,8 @@ class Outcome(NamedTuple):
     """the loss of each sample, float32 [b], if the task's loss gives it"""
     own: bool = False
     """whether the model or the step has computed the loss"""
+    over_classes: bool = False
+    """whether the loss has a cross-entropy in it"""
 
 
 class Step:
@@ -51,22 +44,50 @@ class Step:
     def __init__(self, task: Task, loss: Callable[[Any, Any], Tensor]) -> None:
         self.task, self.loss = task, loss
         self._input_type = task.traits.input_type if task.traits else torch.float32
+        self._sums = bool(task.traits and task.traits.sums)
         self._takes_logits = task.loss is None or is_of_torch(task.loss)
 
     def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> Outcome:
         """Without ``look``, which takes a little time, only the loss is sure to be known."""
-        calls = _LossCalls() if look else None
+        calls = LossCalls() if look else None
         if self.task.step:
-            with calls or nullcontext():
+            with calls or nullcontext(), _outputs_of(model, look) as outputs:
                 returned = self.task.step(model, batch)
-            return _of_step(returned, calls)
+            return self._of_step(returned, calls, outputs)
         arguments, options, targets = self.arguments(model, batch)
-        may_be_own = self.task.loss is None and (bool(options) or targets is None)
-        with calls if calls and may_be_own else nullcontext():
+        # A scalar among the outputs of a model that has not seen the targets is only a term of a loss.
+        informed = (
+            targets is None
+            or (bool(arguments) and targets_of(arguments[0]) is not None)
+            or target_key(options) is not None
+        )
+        with calls if calls and informed and self.task.loss is None else nullcontext():
             outputs = model(*arguments, **options)
-        if self.task.loss is None and (own := _loss_in(outputs, bare=may_be_own)) is not None:
-            return Outcome(own, outputs, targets, *(calls.weight(own) if calls else (None, False)), own=True)
+        if self.task.loss is None and (own := _loss_in(outputs, informed)) is not None:
+            return self._weighed(Outcome(own, outputs, targets, own=True), calls)
         return self.compare(outputs, targets, look=look)
+
+    def _weighed(self, outcome: Outcome, calls: LossCalls | None) -> Outcome:
+        if calls is None:
+            return outcome
+        weight, summed = (None, True) if self._sums else calls.weight(outcome.loss)
+        return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
+
+    def _of_step(self, returned: Any, calls: LossCalls | None, of_model: list[Any]) -> Outcome:
+        """The outcome of a step that returns its loss, or a dict that may have ``outputs``, ``targets``, ``weight``."""
+        told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}
+        loss = told.get("loss")
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(returned).__name__
+            raise UserError(f"the step must return the loss of the batch, a tensor with one number, not {found}")
+        several = len(of_model) == 1 and isinstance(of_model[0], tuple | list) and len(tensors_in(of_model)) > 1
+        outputs, targets = calls.compared(loss, logits_of(of_model[0]) if several else None) if calls else (None, None)
+        outcome = self._weighed(
+            Outcome(loss, told.get("outputs", outputs), told.get("targets", targets), own=True), calls
+        )
+        if calls and "weight" in told:
+            outcome = outcome._replace(weight=float(told["weight"]), summed=False)
+        return outcome._replace(loss=loss.reshape(()))
 
     def compare(self, outputs: Any, targets: Any, *, look: bool = True) -> Outcome:
         """The task's loss for the outputs of the model."""
@@ -76,20 +97,29 @@ class Step:
                 f"of each item, call them {' or '.join(map(repr, TARGETS[:2]))}, or give the task step="
             )
         compared = logits_of(outputs) if self._takes_logits else outputs
-        calls = _LossCalls() if look else None
+        calls = LossCalls() if look else None
         with calls or nullcontext():
             values = (
                 self.loss.values(compared, targets) if isinstance(self.loss, OwnLoss) else self.loss(compared, targets)
             )
         if values.dim():
             return Outcome(values.mean(), outputs, targets, each=values)
-        return Outcome(values, outputs, targets, *(calls.weight(values) if calls else ()))
+        return self._weighed(Outcome(values, outputs, targets), calls)
 
     def arguments(self, model: nn.Module, batch: Any) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
         """How the model is called for a batch, by position and by name, and the targets; None if there are none."""
         if self._input_type != torch.float32:
             return self._arguments(model, batch, self._cast)
         return self._arguments(model, batch, lambda inputs: inputs)
+
+    def dropped(self, model: nn.Module, batch: Any) -> list[str]:
+        """The tensors in a dict that the model does not get, by their keys."""
+        arguments, options, _ = self.arguments(model, batch)
+        if self.task.step or arguments or not isinstance(batch, Mapping):
+            return []
+        return [
+            key for key, one in batch.items() if key not in (*options, target_key(batch)) and isinstance(one, Tensor)
+        ]
 
     def _cast(self, inputs: Any) -> Any:
         return map_tensors(lambda one: one.to(self._input_type) if one.is_floating_point() else one, inputs)
@@ -128,18 +158,17 @@ class _Forward(NamedTuple):
 
     @staticmethod
     def of(model: nn.Module) -> "_Forward":
-        model = model._modules.get("_orig_mod") or model  # torch.compile passes everything on
+        model = getattr(model, "_orig_mod", model)  # torch.compile passes everything on
         if "base_model" in model._modules and hasattr(model, "get_base_model"):  # and so does peft
             model = model.get_base_model()  # type: ignore[operator]
+        if isinstance(model, torch.jit.ScriptModule):
+            return _Forward((), (), True, False)
         return _read_forward(type(model).forward, "config" in vars(model))
 
 
 @cache
 def _read_forward(forward: Callable[..., Any], configured: bool) -> _Forward:
-    try:
-        _, *parameters = inspect.signature(forward).parameters.values()
-    except (TypeError, ValueError):  # TorchScript
-        return _Forward((), (), True, False)
+    _, *parameters = inspect.signature(forward).parameters.values()
     named = [one for one in parameters if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
     names, required = tuple(one.name for one in named), tuple(one.name for one in named if one.default is one.empty)
     return _Forward(
@@ -172,82 +201,24 @@ def _entry(value: Any, name: str) -> Any:
     return value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
 
 
-def _loss_in(outputs: Any, bare: bool) -> Tensor | None:
-    """The loss that a model has returned; ``bare``: it may also be a scalar by itself or in a tuple."""
+def _loss_in(outputs: Any, informed: bool) -> Tensor | None:
+    """The loss that a model has returned; ``informed``: whether it has seen the targets, if there are any."""
     if not isinstance(outputs, Tensor) and isinstance(loss := _entry(outputs, "loss"), Tensor):
-        return loss.mean()
-    parts = (outputs if isinstance(outputs, tuple | list) else [outputs]) if bare else []
+        is_whole = informed or not isinstance(logits_of(outputs), Tensor)
+        return (loss.mean() if loss.dim() else loss) if is_whole else None
+    parts = (outputs if isinstance(outputs, tuple | list) else [outputs]) if informed else []
     return next((part for part in parts if isinstance(part, Tensor) and not part.dim()), None)
 
 
-def _of_step(returned: Any, calls: "_LossCalls | None") -> Outcome:
-    """The outcome of a step that returns its loss, or a dict with ``loss`` and ``outputs``, ``targets``, ``weight``."""
-    told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}
-    loss = told.get("loss")
-    if not isinstance(loss, Tensor) or loss.numel() != 1:
-        found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(returned).__name__
-        raise UserError(f"the step must return the loss of the batch, a tensor with one number, not {found}")
-    outputs, targets = calls.compared() if calls else (None, None)
-    weight, summed = calls.weight(loss) if calls else (None, False)
-    if calls and "weight" in told:
-        weight = float(told["weight"])
-    return Outcome(
-        loss.reshape(()), told.get("outputs", outputs), told.get("targets", targets), weight, summed, own=True
-    )
-
-
-class _Call(NamedTuple):
-    function: Callable[..., Any]
-    arguments: dict[str, Any]
-    result: Tensor
-
-
-class _LossCalls(TorchFunctionMode):
-    """Notes the calls of torch's losses, however deep in the user's code they are.
-
-    They show what a loss is a mean over, and which outputs a step compares with which targets.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._calls: list[_Call] = []
-
-    def __torch_function__(
-        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
-    ) -> Any:
-        result = function(*arguments, **(options or {}))
-        if function in _LOSSES:  # torch passes all but the first two arguments by name
-            self._calls.append(
-                _Call(function, dict(zip(("input", "target"), arguments, strict=False)) | options, result)
-            )
-        return result
-
-    def compared(self) -> tuple[Tensor | None, Tensor | None]:
-        """The outputs and targets of the only call; None if there are several, or none."""
-        if len(self._calls) != 1:
-            return None, None
-        return self._calls[0].arguments["input"], self._calls[0].arguments["target"]
-
-    def weight(self, loss: Tensor) -> tuple[float | None, bool]:
-        """`Outcome.weight` and `Outcome.summed` of a loss that was computed from these calls."""
-        reductions = {call.arguments.get("reduction") for call in self._calls}
-        if reductions == {"sum"} and any(call.result is loss for call in self._calls):
-            return None, True
-        if reductions != {"mean"} or loss.is_meta:
-            return None, False
-        weights = {_denominator(call) for call in self._calls}
-        return weights.pop() if len(weights) == 1 else None, False
-
-
-def _denominator(call: _Call) -> float:
-    """What torch has divided the sum of the losses by."""
-    targets, weights = call.arguments["target"], call.arguments.get("weight")
-    if call.function not in _OVER_CLASSES:
-        return float(targets.numel())
-    if targets.is_floating_point():  # probabilities of the classes
-        return float(targets.numel() // call.arguments["input"].shape[min(1, targets.dim() - 1)])
-    counted = targets[targets != call.arguments.get("ignore_index", -100)]
-    return float(counted.numel() if weights is None else weights[counted].sum())
+@contextmanager
+def _outputs_of(model: nn.Module, look: bool) -> Iterator[list[Any]]:
+    """A list that collects what the model returns inside the ``with`` block, if it is to ``look``."""
+    outputs: list[Any] = []
+    if not look or isinstance(model, torch.jit.ScriptModule):  # which has no hooks
+        yield outputs
+        return
+    with model.register_forward_hook(lambda _, __, returned: outputs.append(returned)):
+        yield outputs
 
 
 class Stepping(nn.Module):

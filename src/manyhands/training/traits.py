@@ -75,18 +75,26 @@ def irregularity(task: Task) -> str:
 
 def may_branch(codes: Iterable[Any]) -> bool:
     """Whether classes or functions have conditions, so that they may do something else in another step."""
+    steps = (step for code in _reached(codes) for step in get_instructions(code))
+    return any({"JUMP", "IF"} <= {*step.opname.split("_")} for step in steps)
+
+
+def has_constant(codes: Iterable[Any], number: float) -> bool:
+    """Whether classes or functions have this number in their code, or its inverse."""
+    return any(number in code.co_consts or 1 / number in code.co_consts for code in _reached(codes))
+
+
+def _reached(codes: Iterable[Any]) -> Iterator[CodeType]:
+    """The code of classes or functions, and of the functions that it calls by name."""
     seen: set[FunctionType] = set()
     left = [function for code in codes for function in _functions(code)]
     while left:
-        if (function := left.pop()) in seen:
-            continue
-        seen.add(function)
-        for code in _nested(function.__code__):
-            if any({"JUMP", "IF"} <= {*step.opname.split("_")} for step in get_instructions(code)):
-                return True
-            called = [function.__globals__.get(name) for name in code.co_names]
-            left += [other for one in called if isinstance(one, FunctionType) for other in _functions(one)]
-    return False
+        if (function := left.pop()) not in seen:
+            seen.add(function)
+            for code in _nested(function.__code__):
+                yield code
+                called = [function.__globals__.get(name) for name in code.co_names]
+                left += [other for one in called if isinstance(one, FunctionType) for other in _functions(one)]
 
 
 def changes_in_code(layer: nn.Module, name: str) -> bool:

@@ -21,7 +21,7 @@ from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.own_code import in_one_line
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
-from manyhands.tasks.metrics import Metric, Tally, accumulates
+from manyhands.tasks.metrics import Metric, Tally
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.sources import Items, Samples
 from manyhands.tasks.task import Guess, Task, Traits
@@ -32,7 +32,7 @@ from manyhands.training.rehearsal import rehearse
 from manyhands.training.specimen import EXAMPLES
 from manyhands.training.step import Outcome, Step, is_of_torch, logits_of
 from manyhands.training.torch_optimizer import base_lr, optimizer_for
-from manyhands.training.traits import is_known, is_ordinary, traits_of_layers
+from manyhands.training.traits import codes_of, has_constant, is_known, is_ordinary, traits_of_layers
 
 SMALL = 1_000_000
 """parameters of models that are tried on the processor at once"""
@@ -69,15 +69,18 @@ def dtype_of(module: nn.Module) -> torch.dtype:
     return next((parameter.dtype for parameter in module.parameters()), torch.float32)
 
 
-def examine(task: Task, saved_as: Task) -> Task:
+def examine(task: Task, saved_as: Task, *, predicts: bool = False) -> Task:
     """An adopted task with its classes, metrics and traits, and with models whose statistics are marked.
 
-    ``saved_as``: the task whose models load what a run saves. Raises UserError if a run could not train the task.
+    ``saved_as``: the task whose models load what a run saves. ``predicts``: whether the model will not be trained, so
+    that a large one may stay without weights. Raises UserError if a run could not train the task.
     """
-    task, module = _tried(task, 2)
+    task, module = _tried(_with_bytes(task), 2)
     assert task.traits
     if not any(parameter.requires_grad for parameter in module.parameters()):
         raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
+    if device_of(module).type == "meta" and not (task.traits.known or predicts):
+        module = build(task)
     traits, notes = task.traits, task.notes
     if callable(task.optimizer):
         traits = replace(traits, lr=base_lr(optimizer_for(task, module)))
@@ -87,7 +90,29 @@ def examine(task: Task, saved_as: Task) -> Task:
         if not task.train.repeats:
             notes += ("the Dataset has a random generator of its own, so the same seed does not give the same run",)
     task = replace(task, traits=traits, notes=notes)
-    return task if traits.known or device_of(module).type == "meta" else rehearse(task, module, saved_as)
+    return (
+        task
+        if (traits.known and not task.statistics) or device_of(module).type == "meta"
+        else rehearse(task, module, saved_as)
+    )
+
+
+def _with_bytes(task: Task) -> Task:
+    """The task with `Traits.scales_bytes`, or with a note if its model takes the uint8 inputs that the run scales."""
+    batch = task.train.example(2)
+    if task.step or task.mean or not is_flat(batch) or batch[0].dtype != torch.uint8:
+        return task
+    if is_ordinary(module := skeleton(task.model)):
+        return task
+    try:
+        with torch.no_grad(), seeds.seeded(0):
+            module(*on_device(batch[:-1], device_of(module)))
+    except Exception:
+        return task
+    if has_constant(codes_of(module), 255):
+        return replace(task, traits=Traits(scales_bytes=True))
+    note = "the run scales inputs of type uint8 to 0 to 1; if the model wants them as they are, make them float"
+    return replace(task, notes=(*task.notes, note))
 
 
 def _item_seconds(items: Items) -> float:
@@ -121,12 +146,14 @@ def _tried(task: Task, samples: int) -> tuple[Task, nn.Module]:
 
 def _check(task: Task, module: nn.Module, samples: int) -> Task:
     first = dtype_of(module)
-    traits = Traits(input_type=first if first in (torch.bfloat16, torch.float16) else torch.float32)
+    traits = Traits(
+        input_type=first if first in (torch.bfloat16, torch.float16) else torch.float32,
+        scales_bytes=bool(task.traits and task.traits.scales_bytes),
+    )
     step = Step(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
-    batch = on_device(task.example(samples), device_of(module))
-    example = task.example(samples)  # the step may change its batch
+    example = task.example(samples)  # a step may change its own batch
     with taking(task, example), _largest_output(module) as sizes:
-        outcome = step(module.train(), batch)
+        outcome = step(module.train(), on_device(task.example(samples), device_of(module)))
     if not outcome.loss.requires_grad and any(parameter.requires_grad for parameter in module.parameters()):
         raise UserError(
             f"the loss of {task.name} has no gradient: compute it with torch from the outputs of the model, without "
@@ -137,12 +164,16 @@ def _check(task: Task, module: nn.Module, samples: int) -> Task:
             f"the model of {task.name} returns {outcome.outputs.shape[-1]} numbers for an observation, but it must "
             f"return {needed}: one for each action, then the value of the state"
         )
+    trained = outcome
+    if not is_ordinary(module) or task.step:  # metrics see what it does in evaluation mode
+        with taking(task, example), evaluation_mode(module):
+            outcome = step(module, on_device(task.example(samples), device_of(module)))
     classes, classifies = _classes(task, outcome, samples)
     direct = (
         is_flat(example)
         and not outcome.own
         and traits.input_type == torch.float32
-        and (isinstance(outcome.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
+        and (isinstance(trained.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
     )
     if direct and is_ordinary(module) and (task.loss is None or is_known(task.loss) or task.acting):
         traits = traits_of_layers(module)
@@ -154,7 +185,10 @@ def _check(task: Task, module: nn.Module, samples: int) -> Task:
         per_sample=outcome.each is not None,
         evaluation_batch=max(1, min(traits.evaluation_batch, EVALUATED_BYTES * samples // max(sizes))),
     )
-    return replace(task, classes=classes, metrics=_metrics(task, outcome, classifies), traits=traits)
+    notes = task.notes
+    if dropped := step.dropped(module, example):
+        notes += (f"the model does not get {', '.join(map(repr, dropped))}, because its forward has no such argument",)
+    return replace(task, classes=classes, metrics=_metrics(task, outcome, classifies), traits=traits, notes=notes)
 
 
 @contextmanager
@@ -228,7 +262,7 @@ def _classes(task: Task, outcome: Outcome, samples: int) -> tuple[tuple[str, ...
     count = logits.shape[1]
     if chosen and len(task.classes) != count:
         return task.classes, False
-    over_classes = outcome.own or task.loss is None or outcome.weight is not None or outcome.summed
+    over_classes = outcome.own or task.loss is None or outcome.over_classes
     if not (chosen or ACCURACY in task.metrics or over_classes) or (count == 1 and (task.loss or outcome.own)):
         return Guess(), False
     return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
@@ -285,15 +319,11 @@ def _checked_metric(task: Task, metric: Metric, outcome: Outcome) -> Metric:
         if outcome.loss.is_meta:
             return metric
         if metric.whole:
-            # Two samples may have a single class, and then a function such as the AUC has no value.
-            with (
-                _failing(task, what, outputs, outcome.targets),
-                suppress(*() if accumulates(metric.of) else (ValueError,)),
-            ):
-                (tally := Tally(metric, outcome.loss.device)).add(outputs, outcome.targets)
-                if not accumulates(metric.of):
-                    with warnings.catch_warnings(action="ignore"):
-                        tally.value()
+            tally = Tally(metric, outcome.loss.device)
+            with _failing(task, what, outputs, outcome.targets), warnings.catch_warnings(action="ignore"):
+                tally.add(outputs, outcome.targets)
+                with suppress(ValueError):  # two samples may have a single class, and then an AUC has no value
+                    tally.value()
             return metric
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # `_values` says what is wrong
             if not torch.as_tensor(metric.of(outputs, outcome.targets)).dim():

@@ -52,7 +52,26 @@ def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
     copies = {id(one): one.detach().clone() for one in computed if one.grad_fn}  # deepcopy refuses these
     if change:
         copies |= {id(tensor): change(tensor) for tensor in (*module.parameters(), *module.buffers())}
-    return deepcopy(module, copies)
+    twin = deepcopy(module, copies)
+    for original, parameter in zip(module.parameters(), twin.parameters(), strict=True):
+        with_hooks(parameter, hooks_on(original))
+    return twin
+
+
+def hooks_on(parameter: Tensor) -> tuple[list[Any], list[Any]]:
+    """The functions that change a parameter's gradient, before and after it is added up. Copies do not have them."""
+    hooks = parameter._backward_hooks, parameter._post_accumulate_grad_hooks
+    return list((hooks[0] or {}).values()), list((hooks[1] or {}).values())
+
+
+def with_hooks(parameter: Tensor, hooks: tuple[list[Any], list[Any]]) -> Tensor:
+    """The parameter, after it has got these `hooks_on` another one."""
+    if parameter.requires_grad:
+        for hook in hooks[0]:
+            parameter.register_hook(hook)  # type: ignore[no-untyped-call]
+        for hook in hooks[1]:
+            parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+    return parameter
 
 
 def blocks_of(model: nn.Module) -> list[nn.Module]:
