@@ -99,14 +99,12 @@ def test_tables_go_by_factor_and_controls_stand_apart() -> None:
     assert [row["error_then"] for row in controls.rows] == pytest.approx([0.55 / 0.4 - 1])
 
 
-def test_sentences_say_what_is_met_and_what_is_missed() -> None:
-    time, aims, sent, drift, alone = made().sentences
+def test_sentences_state_what_was_measured() -> None:
+    time, sent, drift, alone = made().sentences
     assert "MAPE 5.0%" in time
     assert "worst 10.0%" in time
-    assert "MAPE ≤ 5% met" in aims or "MAPE ≤ 5% missed" in aims
-    assert "P90 ≤ 10% met" in aims
     assert "ledger differ by at most 0.0%" in sent
-    assert "counters differ by at most 1.0%" in sent
+    assert sent.endswith("counters differ by at most 1.0%.")
     assert "1.10 to 1.10 times as long" in drift
     assert "+25.0%" in alone
 

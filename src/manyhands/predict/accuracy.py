@@ -17,8 +17,6 @@ from manyhands.predict.validate import Outcome
 from manyhands.units import format_seconds
 
 RESAMPLES = 10_000
-AIMS = {"mape": 0.05, "p90": 0.10, "worst": 0.15, "tau": 0.9, "bytes": 0.05}
-"""largest errors, and the smallest τ"""
 BEGIN, END = "<!-- written by hand: begin -->", "<!-- written by hand: end -->"
 PLACEHOLDER = "Explain here where the model fails, and why."
 
@@ -156,9 +154,6 @@ def report(result: Result, outcomes: Sequence[Outcome]) -> Accuracy:
         f"Step time: MAPE {whole.mape:.1%} (95 % interval {low:.1%} to {high:.1%}), bias {whole.bias:+.1%}, P90 "
         f"{whole.p90:.1%}, worst {whole.worst:.1%}, Kendall's τ {whole.tau:.3f}, for {whole.configurations} "
         f"configurations with {whole.repeats} repeats each. Noise floor {whole.noise:.1%}.",
-        f"Aims: MAPE ≤ {AIMS['mape']:.0%} {_met(whole.mape <= AIMS['mape'])}, P90 ≤ {AIMS['p90']:.0%} "
-        f"{_met(whole.p90 <= AIMS['p90'])}, worst ≤ {AIMS['worst']:.0%} {_met(whole.worst <= AIMS['worst'])}, "
-        f"τ ≥ {AIMS['tau']} {_met(whole.tau >= AIMS['tau'])}.",
         _bytes_sentence(compared),
         f"The speed of the machine changed: right before each run, computing took {fastest:.2f} to {slowest:.2f} times "
         "as long as during calibration (5 % and 95 % quantiles). If predictions are corrected for this: MAPE "
@@ -169,17 +164,13 @@ def report(result: Result, outcomes: Sequence[Outcome]) -> Accuracy:
     return whole
 
 
-def _met(met: bool) -> str:
-    return "met" if met else "missed"
-
-
 def _bytes_sentence(outcomes: Sequence[Outcome]) -> str:
     runs = [(one.prediction, run) for one in outcomes for run in one.measurements]
     ledger = max(abs(prediction.bytes / run.bytes - 1) for prediction, run in runs)
     kernel = max([abs(run.wire_bytes / run.kernel_bytes - 1) for _, run in runs if run.kernel_bytes], default=0.0)
     return (
         f"Bytes: predictions and ledger differ by at most {ledger:.1%}. On the wire, predictions and the kernel's "
-        f"counters differ by at most {kernel:.1%} (aim {AIMS['bytes']:.0%})."
+        f"counters differ by at most {kernel:.1%}."
     )
 
 
