@@ -21,7 +21,9 @@ PUBLISHED = replace(
     note="Each number is the accuracy of FedNova minus that of FedAvg, with the same local optimizer. The paper trains "
     "VGG-11 on all of CIFAR-10. We train the small network of NIID-Bench on a fifth of it, and reach only "
     "42 to 48 % accuracy. So this miss does not refute the paper. A rerun with VGG-11, in the baselines of Flower, got "
-    "gains of 4.7, 2.2 and 4.7 points. Our update rule agrees with the authors' code: see benchmarks/fednova.py.",
+    "gains of 4.7, 2.2 and 4.7 points. With all of CIFAR-10 (--samples 50000), our gain with plain SGD is "
+    "1.0 ± 3.4 points. After two rounds, our weights are within 0.6 % of those from the authors' code, relative to the "
+    "distance moved (benchmarks/fednova.py).",
 )
 
 

@@ -17,6 +17,7 @@ PUBLISHED = Published(
     url="https://github.com/karpathy/nanoGPT",
     numbers={"validation loss": 1.88},
     takes="6 min",
+    note="Our cosine schedule ends at 0 instead of a tenth of the learning rate, which costs about 0.02 of loss.",
 )
 SEEDS = (0, 1, 2)
 

@@ -60,7 +60,7 @@ def imports_are_paid_once() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def power_stays_on() -> Iterator[None]:
-    """Do not wait until files are on the disk: that took longer than many tests."""
+    """Do not wait until files are on the disk: that takes longer than many tests."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda file: None)
         yield

@@ -1,4 +1,4 @@
-"""What a few small runs gave when they were last believed: a refactoring may not change it.
+"""The results of a few small runs, which a refactoring may not change.
 
 If a change is meant to change these, say why in the commit, and write down the new ones.
 """

@@ -28,7 +28,7 @@ from manyhands.training.precision import Precision
 MOST_WEIGHTS = 500_000
 """``auto`` leaves larger models to PyTorch, which computes them about as fast"""
 MOST_THREADS = 4
-"""and also those of processes with more threads than this, because the kernels use only one"""
+"""and also those of processes with more threads than this, because the kernels use only one (assumed, not measured)"""
 TOGETHER = 32
 """samples that the kernels compute at once; more would not fit into the processor's caches"""
 

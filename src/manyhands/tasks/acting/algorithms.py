@@ -218,7 +218,7 @@ class VTrace(Algorithm):
     # A large step with old experience ruins the policy.
     optimizer = AdamW(weight_decay=0.0, epsilon=1e-5, clip_norm=0.5)
 
-    length: Few = 16
+    length: Few = 16  # with 8, more estimated values replace rewards, and IMPALA is unstable
     """successive steps in a sample"""
     scale: Positive = 0.1
     """what rewards are multiplied by: these advantages are not normalised, and large ones outweigh the entropy"""
