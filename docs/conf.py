@@ -15,7 +15,7 @@ project = "manyhands"
 release = __version__
 copyright = "the manyhands authors"
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton", "sphinx_design"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton"]
 if tags.has("without_pictures"):  # noqa: F821 - given by Sphinx
     suppress_warnings = ["image.not_readable"]
 else:

@@ -1,8 +1,10 @@
-"""Draws the pictures of the strategies' pages: each from the command that stands before it on its page.
+"""Runs the examples of the strategies' pages, draws their pictures and writes their tables of results.
 
-A picture ``pictures/STRATEGY-KEY.svg`` is the figure KEY of a report on the command's runs, such as
-``accuracy-by-epoch``, or ``topology``, who sent how much to whom. Pictures that are there already are kept. As an
-extension of Sphinx, it draws those that are missing before the site is built.
+A picture ``pictures/STRATEGY-KEY.svg`` is the figure KEY of a report on the runs of the command before it, such as
+``accuracy-by-epoch``. ``topology``, who sends to whom, comes from a short run with the strategy's defaults. Pictures
+that are there already are kept. As an extension of Sphinx, it draws those that are missing before the site is built.
+
+As a script, it also writes the results of each example between ``<!-- result -->`` and ``<!-- end -->``.
 
 usage: python docs/draw.py [STRATEGY …]       default: all
 """
@@ -22,15 +24,19 @@ from manyhands import lab
 from manyhands.cli import compare
 from manyhands.cli.flags import parse
 from manyhands.cli.train import parse_specification
+from manyhands.report import numbers
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.paper import write_charts
 from manyhands.report.tables import summary_rows
 from manyhands.runs.reading import RunView
 from manyhands.runs.specification import AXES, Specification
+from manyhands.strategies import STRATEGIES
+from manyhands.strategies.base import DividedModel
 
 PAGES = Path(__file__).parent / "strategies"
 PICTURES = PAGES / "pictures"
+RESULT = re.compile(r"<!-- result -->\n(.*?)<!-- end -->", flags=re.DOTALL)
 PADDING = {"left": 14, "top": 6, "right": 40, "bottom": 2}
 """pixels; at the sides, as a browser’s font may be wider than the one in which names were measured"""
 
@@ -43,15 +49,29 @@ class Picture(NamedTuple):
     commands: tuple[str, ...]
 
 
+def example(page: Path) -> tuple[str, ...]:
+    """The commands of a page."""
+    blocks = re.findall(r"^```bash\n(.*?)^```", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
+    return tuple("".join(blocks).replace("\\\n", " ").splitlines())
+
+
 def pictures(page: Path) -> Iterator[Picture]:
-    """Those of a page, each with the commands of the last block before it."""
-    commands: tuple[str, ...] = ()
-    parts = re.compile(r"^```bash\n(.*?)^```|^!\[[^\]]*\]\(pictures/([\w-]+)\.svg\)", flags=re.MULTILINE | re.DOTALL)
-    for block, name in parts.findall(page.read_text(encoding="utf-8")):
-        if name:
-            yield Picture(name, name.removeprefix(f"{page.stem}-"), commands)
-        else:
-            commands = tuple(line for line in block.replace("\\\n", " ").splitlines() if line.startswith("manyhands "))
+    """Those of a page, each with the commands that it comes from."""
+    for name in re.findall(r"^!\[.*\]\(pictures/([\w-]+)\.svg\)", page.read_text(encoding="utf-8"), re.MULTILINE):
+        key = name.removeprefix(f"{page.stem}-")
+        yield Picture(name, key, (short_run(page.stem),) if key == "topology" else example(page))
+
+
+def short_run(name: str) -> str:
+    """A command in which a strategy uses all its connections."""
+    strategy = STRATEGIES[name]()
+    if isinstance(strategy, DividedModel):
+        setting = "addition/gpt --samples 256 --workers 4 --epochs 1"
+    elif strategy.algorithm:
+        setting = "gridworld/mlp:steps=4000 --workers 8 --epochs 1"
+    else:
+        setting = "mnist-mini/mlp --samples 1024 --workers 8 --epochs 2"
+    return f"manyhands train --strategy {name} --task {setting}"
 
 
 def specifications(command: str) -> list[Specification]:
@@ -86,16 +106,38 @@ def figure(picture: Picture, runs: Runs) -> Figure:
     return {figure.key: figure for figure in figures}[picture.key.replace("-", "_")]
 
 
-def draw(pages: Sequence[Path], folder: Path = PICTURES) -> list[Path]:
+def results(page: Path, runs: Runs) -> str:
+    """A table of how the runs of a page's example end. The baseline has a row only on its own page."""
+    rows = summary_rows([runs(each) for command in example(page) for each in specifications(command)])
+    rows = [row for row in rows if page.stem == "single" or not row.series.is_baseline]
+    headline = rows[0].series.headline
+    lines = [f"| run | final {headline.name} | time | a worker sends |", "| --- | --- | --- | --- |"]
+    for row in rows:
+        score, seconds = numbers.measured(headline, row.score), numbers.duration(row.seconds)
+        lines.append(f"| {row.series.variant} | {score} | {seconds} | {numbers.size(row.bytes_per_worker)} |")
+    return "\n".join(lines)
+
+
+def write_results(page: Path, runs: Runs) -> None:
+    """Put today's results into the page, if it has a place for them."""
+    text = page.read_text(encoding="utf-8")
+    if found := RESULT.search(text):
+        page.write_text(f"{text[: found.start(1)]}{results(page, runs)}\n{text[found.end(1) :]}", encoding="utf-8")
+
+
+def draw(pages: Sequence[Path], folder: Path = PICTURES, *, with_results: bool = False) -> list[Path]:
     """Draw what is missing on the pages, into ``folder``; returns the new files."""
     drawn = []
     with TemporaryDirectory() as scratch:
         runs = Runs(Path(scratch))
-        for picture in (picture for page in pages for picture in pictures(page)):
-            if not (folder / f"{picture.name}.svg").exists():
-                found = figure(picture, runs)
-                chart = replace(found.chart, spec=found.chart.spec | {"padding": PADDING})
-                drawn += write_charts([replace(found, key=picture.name, chart=chart)], folder, ["svg"], "6in")
+        for page in pages:
+            for picture in pictures(page):
+                if not (folder / f"{picture.name}.svg").exists():
+                    found = figure(picture, runs)
+                    chart = replace(found.chart, spec=found.chart.spec | {"padding": PADDING})
+                    drawn += write_charts([replace(found, key=picture.name, chart=chart)], folder, ["svg"], "6in")
+            if with_results:
+                write_results(page, runs)
     return drawn
 
 
@@ -107,5 +149,5 @@ def setup(app: Any) -> dict[str, bool]:
 
 if __name__ == "__main__":
     names = sys.argv[1:] or [page.stem for page in sorted(PAGES.glob("*.md"))]
-    for file in draw([PAGES / f"{name}.md" for name in names]):
+    for file in draw([PAGES / f"{name}.md" for name in names], with_results=True):
         print(file)

@@ -8,12 +8,13 @@ usage: python docs/tables.py
 import ast
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields
 from functools import lru_cache
 from math import ceil
 from pathlib import Path
-from textwrap import wrap
+from textwrap import fill
 from typing import get_type_hints
 
 import torch
@@ -25,7 +26,7 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.options import field_help
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import duration, size
-from manyhands.report.reproduction import HEADER, OVERVIEW, overview, rows
+from manyhands.report.reproduction import HEADER, rows
 from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Single, Strategy, formula, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.studies import reproduction
@@ -38,7 +39,7 @@ from manyhands.updates.compression import COMPRESSIONS as FAMILY
 DOCS = Path(__file__).parent
 PAGES = [
     *sorted((DOCS / "strategies").glob("*.md")),
-    *(DOCS / f"{name}.md" for name in ("command-line", "kinds", "references", "reproductions")),
+    *(DOCS / f"{name}.md" for name in ("compression", "correctness", "large-models", "reproductions")),
 ]
 REFERENCES = DOCS.parent / "references"
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
@@ -48,12 +49,12 @@ MODELS = {
     "ResNet-18 on CIFAR-10": ("resnet18", (3, 32, 32), 50_000),
 }
 """for each task: the model, the shape of an image, and the number of images"""
-ACTING = {"MLP on CartPole": "cartpole/mlp", "MLP on the grid world": "gridworld/mlp"}
+ACTING = {"MLP on CartPole": "cartpole/mlp"}
 """the same for strategies whose workers must act: names of tasks"""
 SHARING = 4
 """workers that divide a model"""
-DIVIDED = {"GPT on sums": "addition/gpt", "GPT on Shakespeare": "shakespeare/gpt"}
-"""for each task, the name of one whose model can be divided"""
+DIVIDED = "addition/gpt"
+"""a task whose model can be divided"""
 LARGE = "addition/gpt:width=512,heads=8"
 HELD = {
     "all-reduce": "the samples",
@@ -67,45 +68,39 @@ HELD = {
 COMPRESSIONS = ("none", "bf16", "int8", "qsgd:7", "sign", "top-k:0.01", "random-k:0.01", "powersgd:2")
 SHARED = {option.name: option.default for option in fields(FedAvg)}
 """options of all federated methods with their defaults, which the page of `fedavg` explains"""
+EXPLAINED = {"aggregation", "cohort", "compression", "privacy"}
+"""options whose values have a page of their own, so that a strategy's page does not list them"""
 
 
 def facts(strategy: Strategy) -> str:
     """The paper and the source file."""
     source = Path("src", *type(strategy).__module__.split(".")).with_suffix(".py")
-    return f"- Paper: [{strategy.paper}]({strategy.url})\n- Source: [`{source.name}`](../../{source})"
+    return f"[{strategy.paper}]({strategy.url}) · [source](../../{source})"
 
 
 def cost(strategy: Strategy) -> str:
-    """The formula of what is sent, the meaning of its symbols, and its value for two models."""
+    """The formula of what is sent, and its value for one model."""
     roles = formula.read(strategy.sends)
     if not roles["worker"]:
-        return "The worker sends **nothing**."
+        return "The worker sends nothing."
     worker, *others = strategy.sends.split("; ")
-    sent = ", ".join([f"A worker sends **`{worker}`**", *("the {} `{}`".format(*part.split(": ")) for part in others)])
-    used = [symbol for symbol in formula.SYMBOLS if re.search(rf"\b{symbol}\b", strategy.sends)]
-    legend = "; ".join(f"{symbol} = {formula.SYMBOLS[symbol]}" for symbol in used)
-    heads = ["a worker", *(f"the {role}" for role in roles if role != "worker")]
+    sent = ", ".join([f"A worker sends `{worker}`", *("the {} `{}`".format(*part.split(": ")) for part in others)])
     if isinstance(strategy, DividedModel):
-        heads = [f"{SHARING} workers, batch size {BATCH}", *heads]
-        rows = [[model, f"{size(_sent(_divided(str(strategy), task)))} per step"] for model, task in DIVIDED.items()]
+        setting = f"`{DIVIDED}`, {SHARING} workers and batch size {BATCH}"
+        amount = f"{size(_sent(_divided(str(strategy), DIVIDED)))} per step"
     else:
-        heads, rows = [f"{WORKERS} workers, batch size {BATCH}", *heads], []
-        for model in ACTING if strategy.algorithm else MODELS:
-            values = symbol_values(strategy, model)
-            cells = [_amounts(amounts, values, formula.is_bound(strategy.sends)) for amounts in roles.values()]
-            rows.append([f"{model}, P = {size(values['P'])}", *cells])
+        model = next(iter(ACTING if strategy.algorithm else MODELS))
+        setting = f"{model} and {WORKERS} workers"
+        amount = _amounts(roles["worker"], symbol_values(strategy, model), formula.is_bound(strategy.sends))
         if not strategy.compression.lossless:
-            sent += " without compression"
-            heads[1:] = ["without compression", "with the default compression"]
-            for row, model in zip(rows, MODELS, strict=True):
-                row.append(f"{size(_step(str(strategy.compression), model).bytes_sent)} {roles['worker'][0].unit}")
-    table = [_row(heads), _row(["---"] * len(heads)), *map(_row, rows)]
-    return "\n".join([f"{sent}.", *wrap(f"{legend}.", 120), "", *table])
+            sent += " before compression"
+            amount += f", or {size(_step(str(strategy.compression), model).bytes_sent)} with the default compression"
+    return _wrapped(f"{sent} ([symbols](index.md#symbols)). For {setting}, a worker sends {amount}.")
 
 
 def held(_: Strategy) -> str:
     """What a worker holds and sends, depending on what is divided."""
-    lines = [_row(["strategy", "divides", *PURPOSES, "a worker sends"]), _row(["---"] * (3 + len(PURPOSES)))]
+    lines = [_row(["strategy", "splits", *PURPOSES, "a worker sends"]), _row(["---"] * (3 + len(PURPOSES)))]
     for name, what in HELD.items():
         ledgers = _divided(name, LARGE, "adamw", BATCH // SHARING)
         memory = max((ledger.memory for ledger in ledgers), key=lambda memory: sum(memory.values()))
@@ -135,53 +130,43 @@ def _sent(ledgers: Sequence[Ledger]) -> float:
 
 
 def options(strategy: Strategy) -> str:
-    """The options with their defaults."""
+    """The strategy's own options with their defaults, under a heading; nothing if it has none."""
     kinds = get_type_hints(type(strategy))
     federated = strategy.unit == "round" and strategy.name != "fedavg"
-    own = [option for option in fields(strategy) if not (federated and SHARED.get(option.name) == option.default)]
-    if not own and not federated:
-        return "This strategy has no options."
-    lines = [_row(["option", "default", "meaning"]), _row(["---"] * 3)] if own else []
-    for option in sorted(own, key=lambda option: option.name == "compression"):
-        flag = f"--strategy.{option.name.replace('_', '-')}"
+    lines = []
+    for option in fields(strategy):
+        shared = federated and SHARED.get(option.name) == option.default
+        if shared or (option.name == "compression" and strategy.compression.lossless):
+            continue
         about = field_help(type(strategy), option.name, kinds[option.name])
+        about = about.rpartition(": ")[0] if option.name in EXPLAINED else about
+        flag = f"--strategy.{option.name.replace('_', '-')}"
         lines.append(_row([f"`{flag}`", f"`{option.default}`" if str(option.default) else "", about]))
+    parts = ["\n".join([_row(["option", "default", "meaning"]), _row(["---"] * 3), *lines])] if lines else []
     if federated:
-        lines += ["", "The options of all federated methods also work here: see [`fedavg`](fedavg.md#options)."]
-    return "\n".join(lines).strip()
+        parts.append("The [options of `fedavg`](fedavg.md#options) also apply.")
+    elif strategy.name == "fedavg":
+        parts.append("[Federated learning](../federated.md) and [privacy](../privacy.md) explain their values.")
+    return "\n\n".join(["## Options", *parts]) if parts else ""
 
 
 def reference(strategy: Strategy) -> str:
-    """The paper's algorithm as a plain loop, and how exactly the simulation agrees with it."""
-    file, measured = _reference(strategy.name), _differences()[strategy.name]
-    words = (
-        f"The same as a plain loop, written from the paper: [`{file.name}`](../../references/{file.name}). The "
-        f"simulation ends with the same weights: in {measured['settings']} settings, the largest relative difference "
-        f"is {_power(measured['difference'])} ([all methods](../references.md))."
-    )
-    lines = wrap(words, 120, break_long_words=False, break_on_hyphens=False)
+    """The paper's algorithm as a plain loop, and where it differs from the paper."""
+    file = _reference(strategy.name)
+    words = f"Tests compare the strategy with this [plain loop](../../references/{file.name})."
     if differs := _deviation(file):
-        lines += ["", *wrap(f"Not as in the paper: {differs}", 120)]
-    return "\n".join([*lines, "", f"```{{literalinclude}} ../../references/{file.name}", ":language: python", "```"])
+        words += f" Not as in the paper: {differs}"
+    return f"{_wrapped(words)}\n\n```{{literalinclude}} ../../references/{file.name}\n```"
 
 
 def references(_: Strategy) -> str:
-    """All methods with their papers, and how far their results are from the references."""
-    lines = [_row(["method", "paper", "settings", "largest difference", "not as in the paper"]), _row(["---"] * 5)]
-    for name, strategy in sorted(STRATEGIES.items()):
-        measured = _differences()[name]
-        lines.append(
-            _row(
-                [
-                    f"[`{name}`](strategies/{name}.md)",
-                    f"[{strategy.paper}]({strategy.url})",
-                    str(measured["settings"]),
-                    _power(measured["difference"]),
-                    _deviation(_reference(name)),
-                ]
-            )
-        )
-    return "\n".join(lines)
+    """How far the strategies' results are from those of their references."""
+    measured = [_differences()[name] for name in STRATEGIES]
+    settings, largest = sum(one["settings"] for one in measured), max(one["difference"] for one in measured)
+    return _wrapped(
+        f"Over {len(measured)} strategies and {settings} settings, the largest relative difference of the final "
+        f"weights is **{_power(largest)}**."
+    )
 
 
 def _reference(name: str) -> Path:
@@ -211,21 +196,31 @@ def _power(number: float) -> str:
     return f"{rounded} · 10{str(power).translate(SUPERSCRIPTS)}"
 
 
+def verdicts(_: Strategy) -> str:
+    """How many published numbers have each verdict."""
+    results, counts = reproduction.last_results(), Counter[str]()
+    for name, one in reproduction.reproductions().items():
+        counts.update(reproduction.tally(one.published, results.get(name)))
+    reproduced, close, missed = (counts[each] for each in ("reproduced", "close", "missed"))
+    total = reproduced + close + missed
+    return (
+        f"Of {total} published numbers, manyhands reproduces {reproduced}, comes close to {close} and misses {missed}."
+    )
+
+
 def reproductions(_: Strategy) -> str:
-    """The rule of the verdicts, an overview, and the last result of each reproduction."""
-    known, results = reproduction.reproductions(), reproduction.last_results()
-    lines = [*wrap(reproduction.RULE, 120), "", _row(OVERVIEW), _row(["---"] * len(OVERVIEW))]
-    for title, name, *cells in overview(known, results):
-        anchor = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
-        lines.append(_row([f"[{title}](#{anchor})", f"`{name}`", *cells]))
-    for name, one in known.items():
+    """The rule of the verdicts, and the last result of each reproduction."""
+    results = reproduction.last_results()
+    lines = [_wrapped(reproduction.RULE)]
+    for name, one in reproduction.reproductions().items():
         published, last = one.published, results.get(name)
-        lines += ["", f"## {one.title}", "", "```shell", last.command if last else f"manyhands reproduce {name}", "```"]
-        lines += ["", _row(HEADER), _row(["---"] * len(HEADER)), *map(_row, rows(published, last)), ""]
         seeds = max((value.n for value in last.numbers.values()), default=1) if last else 1
-        when = f"Ours: {last.date}, {last.machine}{f', {seeds} seeds' if seeds > 1 else ''}. " if last else ""
-        words = f"{when}Published: [{published.source}]({published.url}). {published.note}"
-        lines += wrap(words, 120, break_long_words=False, break_on_hyphens=False)
+        how = [f"takes {published.takes}", *([last.machine] if last else []), *[f"{seeds} seeds"] * (seeds > 1)]
+        command = last.command if last else f"manyhands reproduce {name}"
+        lines += ["", f"## {one.title}", "", f"`{command}` ({'; '.join(how)})", ""]
+        if last:
+            lines += [_row(HEADER), _row(["---"] * len(HEADER)), *map(_row, rows(published, last)), ""]
+        lines.append(_wrapped(f"{'' if last else 'Not run. '}[{published.source}]({published.url}). {published.note}"))
     return "\n".join(lines)
 
 
@@ -258,7 +253,7 @@ def _step(text: str, model: str) -> Ledger:
 
 BLOCKS: dict[str, Callable[[Strategy], str]] = {
     each.__name__: each
-    for each in (facts, reference, references, reproductions, cost, held, options, symbols, compression)
+    for each in (facts, reference, references, verdicts, reproductions, cost, held, options, symbols, compression)
 }
 
 
@@ -267,7 +262,7 @@ def updated(page: Path) -> str:
     text, strategy = page.read_text(encoding="utf-8"), STRATEGIES.get(page.stem, Single)()
 
     def block(found: re.Match[str]) -> str:
-        return f"<!-- {found[1]} -->\n{BLOCKS[found[1]](strategy)}\n<!-- end -->"
+        return "\n".join(filter(None, [f"<!-- {found[1]} -->", BLOCKS[found[1]](strategy), "<!-- end -->"]))
 
     return re.sub(rf"<!-- ({'|'.join(BLOCKS)}) -->\n.*?<!-- end -->", block, text, flags=re.DOTALL)
 
@@ -297,6 +292,10 @@ def _amounts(amounts: Sequence[formula.Amount], values: dict[str, float], at_mos
     """The amounts as text, without zeros."""
     sent = [(amount.bytes(values), amount.unit) for amount in amounts]
     return "at most " * at_most + ", and ".join(f"{size(number)} {unit}" for number, unit in sent if number)
+
+
+def _wrapped(words: str) -> str:
+    return fill(words, 120, break_long_words=False, break_on_hyphens=False)
 
 
 def _row(cells: Iterable[str]) -> str:

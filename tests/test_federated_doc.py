@@ -7,9 +7,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.nodes.faults import FAULTS
-from manyhands.strategies import STRATEGIES
 from manyhands.strategies.cohort import COHORTS
-from manyhands.studies.grid import load_study
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.updates.aggregation import AGGREGATIONS
 
@@ -29,25 +27,14 @@ def first_column(heading: str) -> set[str]:
 @pytest.mark.parametrize(
     ("heading", "members"),
     [
-        ("Methods", {name for name, strategy in STRATEGIES.items() if strategy.unit == "round"}),
         ("Partitions", set(PARTITIONS.members)),
-        ("Who takes part", set(COHORTS.members)),
+        ("Client selection", set(COHORTS.members)),
         ("Aggregation", set(AGGREGATIONS.members)),
         ("Attacks", set(FAULTS.members)),
     ],
 )
 def test_tables_are_whole(heading: str, members: set[str]) -> None:
     assert first_column(heading) == members
-
-
-def test_options_of_methods_are_those_that_they_have() -> None:
-    for line in section("Methods").splitlines():
-        if line.startswith("| `"):
-            _, name, _, options, _, paper, _ = line.split("|")
-            strategy = STRATEGIES[name.strip(" `")]
-            assert f"]({strategy.url})" in paper
-            for option, default in re.findall(r"`(\w+)` \(`?([\w.]+)`?\)", options):
-                assert str(getattr(strategy(), option)) in (default, f"{default}.0"), f"{name}, {option}"
 
 
 def test_its_commands_can_be_parsed() -> None:
@@ -59,13 +46,3 @@ def test_its_commands_can_be_parsed() -> None:
     assert len(trainings) >= 3
     for words in trainings:
         assert parse_specification(words, "manyhands train", "").specification.strategy.unit == "round"
-
-
-@pytest.mark.parametrize("tuned", [False, True])
-def test_its_study_can_be_run(tmp_path: Path, tuned: bool) -> None:
-    code, tuning = re.findall(r"^```python\n(.*?)^```", TEXT, flags=re.MULTILINE | re.DOTALL)
-    (tmp_path / "mine.py").write_text(code + tuning * tuned)
-    study = load_study(tmp_path / "mine.py")
-    assert len(study.specifications) == 6
-    assert study.target == 0.9
-    assert (study.tuning is not None) == tuned

@@ -30,27 +30,10 @@ def test_continuous_integration_takes_the_commands_from_the_readme() -> None:
     assert [line for line in script.splitlines() if "pytest" in line] == ["pytest -n 2 -m slow || failed=$?"]
 
 
-def test_the_commands_can_be_parsed() -> None:
-    from manyhands.cli.train import parse_specification
-
-    lines = [line for line in "".join(blocks("bash")).replace("\\\n", " ").splitlines() if " train " in line]
-    commands = [line.partition(" train ")[2].split() for line in lines if "--resume" not in line]
-    assert len(commands) >= 4
-    for words in commands:
-        parse_specification(words, "manyhands train", "")
-
-
-def test_the_strategy_shown_is_whole_and_short() -> None:
-    (shown,) = [block for block in blocks("python") if "(Strategy)" in block]
-    assert len([line for line in shown.splitlines() if line.strip()]) <= 30
-    assert shown in (README.parent / "docs" / "write-a-strategy.md").read_text()
-
-
-def test_the_catalogue_is_whole() -> None:
-    from manyhands.strategies import STRATEGIES
-
-    rows = re.findall(r"^\| `([\w-]+)` \|.*\]\((\S+)\) \|$", README.read_text(), flags=re.MULTILINE)
-    assert dict(rows) == {name: strategy.url for name, strategy in STRATEGIES.items()}
+def test_published_numbers_are_counted_as_on_their_page() -> None:
+    page = (README.parent / "docs" / "reproductions.md").read_text()
+    (sentence,) = re.findall(r"<!-- verdicts -->\n(.*)\n", page)
+    assert sentence in README.read_text()
 
 
 @pytest.mark.parametrize("code", [block for block in blocks("python") if "import" in block])

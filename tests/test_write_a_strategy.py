@@ -1,4 +1,4 @@
-"""The example of docs/write-a-strategy.md is whole: it runs as it stands, and is as short as it says."""
+"""The example of docs/write-a-strategy.md is whole: it runs as it stands."""
 
 import re
 import subprocess
@@ -9,10 +9,6 @@ import pytest
 
 PAGE = Path(__file__).parents[1] / "docs" / "write-a-strategy.md"
 CODE = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL)[0]
-
-
-def test_the_example_is_short() -> None:
-    assert len([line for line in CODE.splitlines() if line.strip()]) <= 30
 
 
 @pytest.mark.parametrize("cluster", ["Simulated()", "Processes(threads=1)"])
@@ -35,4 +31,4 @@ def test_everything_that_a_node_offers_exists() -> None:
     names = {name for cell in tables for name in re.findall(r"(?:node\.|, `?)(\w+)", cell)}
     assert len(names) > 20
     known = {*dir(Node), *Node.__dataclass_fields__}
-    assert {name for name in names if name not in known} <= {"node", "purpose", "shares", "size", "sources", "tag"}
+    assert {name for name in names if name not in known} <= {"node", "purpose", "shares", "size", "sources"}

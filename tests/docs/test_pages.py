@@ -1,6 +1,7 @@
 """The pages of the documentation tell the truth: their commands run, and print what the pages say that they print."""
 
 import copy
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,12 +11,13 @@ from pages import ROOT, agree, blocks, commands, run
 from manyhands.cli.train import parse_specification
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
+from manyhands.studies.grid import load_study
 from manyhands.tasks.partition import PARTITIONS
 
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 RUN = [page for page in PAGES if any(block.language == "output" for block in blocks(page))]
-TUTORIALS = tuple(f"tutorials/{name}" for name in ("student", "researcher", "engineer", "reinforcement"))
-LONG = (*TUTORIALS, "write-a-task", "python", "many-hosts", "crashes", "kinds")
+TUTORIALS = tuple(f"tutorials/{name}" for name in ("student", "researcher", "engineer"))
+LONG = (*TUTORIALS, "reinforcement-learning", "write-a-task", "write-a-strategy", "studies", "large-models")
 
 
 def name(page: Path) -> str:
@@ -50,16 +52,26 @@ def test_commands_that_are_only_shown_can_be_parsed(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    example = next(block for block in blocks(ROOT / "docs/write-a-strategy.md") if block.language == "python")
-    Path("random_pairs.py").write_text(example.content)
+    for block in blocks(page):
+        if file := re.match(r"# (\w+\.py)\n", block.content):
+            Path(file[1]).write_text(block.content)
     shown = [words for block in blocks(page) if block.language in ("bash", "shell") for words in commands(block)]
     for words in shown:
         if words[:2] == ["manyhands", "train"] and not {"--from", "--resume", "--replay"} & {*words}:
             parse_specification(words[2:], "manyhands train", "")
 
 
+def test_the_study_file_can_be_loaded(tmp_path: Path) -> None:
+    example = next(block for block in blocks(ROOT / "docs/studies.md") if block.language == "python")
+    (tmp_path / "mine.py").write_text(example.content)
+    study = load_study(tmp_path / "mine.py")
+    assert len(study.specifications) == 6
+    assert study.target == 0.9
+    assert study.tuning is not None
+
+
 def test_the_pages_that_are_run_are_those_that_shall_be() -> None:
-    assert {*map(name, RUN)} >= {*LONG, "write-a-task", "write-a-partition", "python", "many-hosts"}
+    assert {*map(name, RUN)} >= {*LONG, "write-a-partition", "correctness", "crashes", "many-hosts", "pipelines"}
 
 
 def test_what_is_not_so_would_be_seen() -> None:

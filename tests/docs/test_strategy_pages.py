@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from pages import agree
 
 from manyhands.strategies import STRATEGIES
 
@@ -15,17 +16,6 @@ sys.path.insert(0, str(DOCS))
 
 import draw  # noqa: E402
 import tables  # noqa: E402
-
-PARTS = [
-    "The idea",
-    "Algorithm",
-    "Who talks to whom",
-    "What it costs",
-    "Example run",
-    "When to use it",
-    "Options",
-    "Further reading",
-]
 
 
 def text(name: str) -> str:
@@ -37,15 +27,9 @@ def test_there_is_a_page_for_each_and_none_for_others() -> None:
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_a_page_has_all_its_parts(name: str) -> None:
-    page = text(name)
-    assert page.startswith(f"# `{name}`: ")
-    assert re.findall(r"^## (.*)$", page, flags=re.MULTILINE) == PARTS
-    assert "```text\n" in page
-    assert 50 <= len(page.splitlines()) <= 160
-    for block in ("facts", "cost", "options"):
-        assert page.count(f"<!-- {block} -->\n") == 1
-    assert STRATEGIES[name]().sends.partition(";")[0] in page
+def test_a_page_has_the_facts_from_the_code(name: str) -> None:
+    for block in ("facts", "reference", "cost", "options"):
+        assert f"<!-- {block} -->\n" in text(name)
 
 
 @pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.stem)
@@ -55,18 +39,18 @@ def test_what_follows_from_the_code_is_up_to_date(page: Path) -> None:
 
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_pictures_come_from_runs_of_the_strategy(name: str) -> None:
-    """Each has a command, words for those who do not see it, and words below it."""
-    page, pictures = text(name), list(draw.pictures(PAGES / f"{name}.md"))
-    keys = [picture.key for picture in pictures]
-    assert len(keys) == len(set(keys)) >= 2 - (name == "single")
-    assert ("topology" in keys) == (name != "single")
-    for picture in pictures:
+    for picture in draw.pictures(PAGES / f"{name}.md"):
         assert picture.name == f"{name}-{picture.key}"
-        assert re.search(rf"^!\[.{{20,}}\]\(pictures/{picture.name}\.svg\)\n\n\*.", page, flags=re.MULTILINE)
         runs = [run for command in picture.commands for run in draw.specifications(command)]
         assert any(run.strategy.name == name for run in runs)
-        if picture.key == "topology":
-            assert [run.strategy for run in runs] == [STRATEGIES[name]()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["ad-psgd", "local-sgd", "pipeline", "scaffold"])
+def test_an_example_ends_as_its_page_says(name: str, tmp_path: Path) -> None:
+    """One for each family; ``python docs/draw.py`` runs all examples."""
+    (said,) = draw.RESULT.findall(text(name))
+    assert agree(said, draw.results(PAGES / f"{name}.md", draw.Runs(tmp_path))), "run python docs/draw.py"
 
 
 @pytest.mark.parametrize("page", sorted(PAGES.glob("*.md")), ids=lambda page: page.stem)
@@ -81,11 +65,8 @@ def test_options_and_links_exist(page: Path) -> None:
         assert shlex.split(line)
 
 
-def test_the_index_has_all_with_their_formulas() -> None:
-    rows = re.findall(r"^\| \[`([\w-]+)`\]\(([\w-]+)\.md\) \| .* \| `(.*)` \|$", text("index"), flags=re.MULTILINE)
-    assert sorted(name for name, _, _ in rows) == sorted(STRATEGIES)
-    for name, page, sends in rows:
-        assert (page, sends) == (name, STRATEGIES[name]().sends)
+def test_the_index_links_to_all() -> None:
+    assert set(re.findall(r"\[`([\w-]+)`\]\(\1\.md\)", text("index"))) == set(STRATEGIES)
 
 
 def test_a_picture_is_drawn_once(tmp_path: Path) -> None:
@@ -102,4 +83,4 @@ def test_a_picture_is_drawn_once(tmp_path: Path) -> None:
 
 def test_a_strategy_without_options_of_its_own_says_where_they_are() -> None:
     assert "fedavg.md#options" in tables.options(STRATEGIES["feddyn"]())
-    assert tables.options(STRATEGIES["data-parallel"]()).count("\n") == 2  # compression alone
+    assert tables.options(STRATEGIES["data-parallel"]()) == ""

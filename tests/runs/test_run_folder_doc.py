@@ -13,7 +13,8 @@ from manyhands.tasks.acting.environments import CartPole
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.partition import Dirichlet
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "run-folder.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+DOCUMENT = (DOCS / "run-folder.md").read_text()
 OF_SOME_RUNS = {"order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"}
 """of which the runs below have none"""
 
@@ -78,7 +79,8 @@ def test_the_documented_line_reads_a_history(package: str, runs: list[Path], mon
 
 
 def test_strategies_that_do_not_resume_exactly_are_named() -> None:
-    named = re.search(r"Asynchronous servers are the exception: (.*?)\.", DOCUMENT, re.DOTALL)
+    page = (DOCS / "checkpoints.md").read_text()
+    named = re.search(r"Asynchronous servers are the exception:\s(.*?)\.", page, re.DOTALL)
     assert named
     exceptions = {name for name in STRATEGIES if parse_strategy(name).asynchronous} | {"parameter-server"}
     assert exceptions == set(re.findall("`([^`]+)`", named[1])) - {"async", "ssp"}
