@@ -1,4 +1,4 @@
-"""Compiles `src/manyhands/training/kernels.cpp` when the package is built; see docs/decisions/0033-native-kernels.md.
+"""Compiles `src/manyhands/training/kernels.cpp` when the package is built; see docs/design.md.
 
     python hatch_build.py          compile the kernels for this machine into the source tree
     python hatch_build.py wheels   build the wheels of a release for all platforms, in dist/
@@ -24,7 +24,7 @@ except ModuleNotFoundError:  # it is not needed to compile for this machine
     BuildHookInterface = object
 
 SOURCE = Path(__file__).parent / "src" / "manyhands" / "training" / "kernels.cpp"
-FLAGS = (
+FLAGS = (  # never -ffast-math: it may lose the NaN by which a run notices that it has diverged
     *("-std=c++17", "-O2", "-shared", "-fPIC", "-ffreestanding", "-fno-exceptions", "-fno-rtti"),
     "-ffp-contract=off",  # the code says where products and sums are fused, so that every compiler gives the same bits
 )

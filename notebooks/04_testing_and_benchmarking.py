@@ -263,14 +263,14 @@ def _(alt, predicted):
 def _(mo):
     mo.md("""
     **Can you trust this?** `manyhands validate` checked such predictions against 600 real runs on emulated hosts. The
-    page on validity in the documentation shows the errors, and where the model fails.
+    page *Prediction accuracy* in the documentation shows the errors, and where the model fails.
 
     ## Questions and experiments
 
     1. Choose the pair *gossip, complete graph* and change the number of workers in `trained` to 8. Is the distance
        still only a rounding error?
-    2. Add your own pair. Which method equals `FedAvg` with all clients and one full-batch step? (See the table in
-       *Federated learning* in the documentation.)
+    2. Add your own pair. Which method equals `FedAvg` with all clients and one full-batch step? (See the
+       strategies' pages in the documentation.)
     3. Measure the steps above with `repeats=3` and without warm-up. How wrong are a and b?
     4. On which network do all three strategies reach 80 % efficiency with 32 workers? What limits them then?
     5. A colleague reports: "My method is 12 % faster, median of five runs." What do you ask?

@@ -217,8 +217,8 @@ def _(mo):
     3. With a share of 0.2, two clients take part in each round. Compare the curves for 0.2 and 1.0. Is the difference
        noise or bias?
     4. Which aggregation loses the most accuracy without an attack, and why?
-    5. `Specification(…, strategy=FedAvg(privacy=…))` hides who took part. What does it not hide? (See *Federated
-       learning* in the documentation.)
+    5. `Specification(…, strategy=FedAvg(privacy=…))` hides who took part. What does it not hide? (See *Privacy*
+       in the documentation.)
 
     Next, write your own method. *Write a strategy* in the documentation shows how to do it in thirty lines.
     """)

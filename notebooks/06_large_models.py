@@ -200,7 +200,7 @@ def _(mo):
     4. Change `width=64` to `width=256`. Which ways now send more, and which do not depend on the number of weights?
     5. Train the mesh with `local-sgd` instead of `all-reduce`. Are the weights still the same? Why not?
 
-    *Pipelines* and *The kinds of distributed learning* in the documentation explain more.
+    *Large models* and *Pipeline schedules* in the documentation explain more.
     """)
 
 

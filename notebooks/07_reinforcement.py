@@ -45,7 +45,7 @@ def _(mo):
 
     In reinforcement learning, there is no dataset. Each worker acts in its own copies of an environment, and learns
     from the rewards. Here the environment is a grid in which a walker looks for a flag. If this is new to you, read the
-    tutorial *Reinforcement learning* in the documentation first.
+    page *Reinforcement learning* in the documentation first.
     """)
 
 
