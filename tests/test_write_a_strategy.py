@@ -31,4 +31,4 @@ def test_everything_that_a_node_offers_exists() -> None:
     names = {name for cell in tables for name in re.findall(r"(?:node\.|, `?)(\w+)", cell)}
     assert len(names) > 20
     known = {*dir(Node), *Node.__dataclass_fields__}
-    assert {name for name in names if name not in known} <= {"node", "purpose", "shares", "size", "sources"}
+    assert {name for name in names if name not in known} <= {"initial", "node", "size"}

@@ -81,6 +81,14 @@ def test_a_picture_is_drawn_once(tmp_path: Path) -> None:
     assert draw.draw([page], tmp_path) == []
 
 
+def test_writing_results_leaves_the_rest_of_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    page, rest = tmp_path / "gossip.md", "<!-- end -->\nWords.\n<!-- options -->\n<!-- end -->\n"
+    page.write_text(f"<!-- result -->\n{rest}")
+    monkeypatch.setattr(draw, "results", lambda *_: "table")
+    draw.write_results(page, draw.Runs(tmp_path))
+    assert page.read_text() == f"<!-- result -->\ntable\n{rest}"
+
+
 def test_a_strategy_without_options_of_its_own_says_where_they_are() -> None:
     assert "fedavg.md#options" in tables.options(STRATEGIES["feddyn"]())
     assert tables.options(STRATEGIES["data-parallel"]()) == ""
