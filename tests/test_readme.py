@@ -33,7 +33,7 @@ def test_continuous_integration_takes_the_commands_from_the_readme() -> None:
 def test_published_numbers_are_counted_as_on_their_page() -> None:
     page = (README.parent / "docs" / "reproductions.md").read_text()
     (sentence,) = re.findall(r"<!-- verdicts -->\n(.*)\n", page)
-    assert sentence in README.read_text()
+    assert sentence in " ".join(README.read_text().split())
 
 
 @pytest.mark.parametrize("code", [block for block in blocks("python") if "import" in block])
