@@ -1,4 +1,4 @@
-"""What a few small runs gave when they were last believed: a refactoring may not change it.
+"""The results of a few small runs, which a refactoring may not change.
 
 Never edit a number here. If a fix is meant to change results, append a revision to `manyhands.runs.revisions`, and put
 the new results into ``REVISED`` under its number. They only count for the runs that the revision says it concerns.
