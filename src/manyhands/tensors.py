@@ -51,7 +51,7 @@ def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor
     for layer in module.modules():
         marks = vars(layer).get(MARKS, {})
         frozen = {name: one for name, one in layer._parameters.items() if marks.get(name)}
-        for name, tensor in (layer._buffers | frozen).items():
+        for name, tensor in (*layer._buffers.items(), *frozen.items()):
             if tensor is not None and id(tensor) not in seen and marks.get(name, tensor.is_floating_point()):
                 seen.add(id(tensor))
                 yield layer, name, tensor

@@ -131,7 +131,7 @@ def untrained(module: nn.Module) -> dict[str, tuple[nn.Module, str]]:
     found = {}
     for path, layer in module.named_modules():
         frozen = {name: one for name, one in layer._parameters.items() if one is not None and not one.requires_grad}
-        for name, tensor in (layer._buffers | frozen).items():
+        for name, tensor in (*layer._buffers.items(), *frozen.items()):
             if tensor is not None and not counts_batches(layer, name):
                 found[f"{path}.{name}".lstrip(".")] = layer, name
     return found
