@@ -76,7 +76,7 @@ def measure(_: object) -> Mapping[str, Sequence[float]]:
     def outline(strategy: str) -> Outline:
         chosen = parse_strategy(strategy)
         run = Specification(strategy=chosen, workers=WORKERS, batch_size=1, epochs=3, optimizer=SGD())
-        return lab.outline(run, task)
+        return replace(lab.outline(run, task), numbers=torch.bfloat16)  # as in the paper; a run sends float32
 
     model = ModelInfo.of(outline("all-reduce"))
     return {name: [bandwidth(outline(strategy), model)] for name, strategy in STRATEGIES.items()}

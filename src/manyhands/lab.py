@@ -297,7 +297,7 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     if 1 < specification.size < len(task.clients):
         yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
     if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
-        yield f"reports take more of '{first.name}' as better; if it is not, write Metric(…, higher_is_better=False)"
+        yield f"reports assume that a higher '{first.name}' is better; if not, write Metric(…, higher_is_better=False)"
     flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
     if isinstance(task.train, Items) and (specification.partition.skews or flips):
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"

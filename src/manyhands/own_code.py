@@ -17,7 +17,7 @@ from sysconfig import get_path
 from types import ModuleType
 from typing import Any, TypeVar
 
-from manyhands.errors import UserError
+from manyhands.errors import RunError, UserError
 
 _CHANGED = "__manyhands_changed__"
 """attribute of the modules made here: when their file last changed; such a module may be replaced by another one"""
@@ -172,6 +172,17 @@ def _at(path: Path, error: BaseException) -> UserError:
     where = f"{ours[-1].filename}, line {ours[-1].lineno}" if ours else str(path)
     kind = "" if isinstance(error, UserError) else f"{type(error).__name__}: "
     return UserError(f"{where}: {kind}{str(error) or 'no reason given'}")
+
+
+@contextmanager
+def blaming(what: str, kind: type[Exception] = UserError, advice: str = "") -> Iterator[None]:
+    """Turn an error of your code into one line: ``what`` fails, why, and where."""
+    try:
+        yield
+    except (UserError, RunError):
+        raise
+    except Exception as error:
+        raise kind(f"{what}: {in_one_line(error)}{advice}") from error
 
 
 def is_own_fault(error: BaseException) -> bool:

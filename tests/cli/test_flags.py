@@ -208,9 +208,10 @@ def test_a_learning_rate_of_one_optimizer_is_none_for_another() -> None:
     [
         (
             "--optimizer adam",
-            "unknown --optimizer 'adam': choose from sgd, adamw, lars, lamb, muon, sign; perhaps you meant adamw",
+            "unknown --optimizer 'adam': choose from sgd, adamw, lars, lamb, muon, sign, torch; "
+            "perhaps you meant adamw",
         ),
-        ("--optimizer x", "unknown --optimizer 'x': choose from sgd, adamw, lars, lamb, muon, sign"),
+        ("--optimizer x", "unknown --optimizer 'x': choose from sgd, adamw, lars, lamb, muon, sign, torch"),
         ("--optimizer", "--optimizer needs a value"),
         ("--optimizer.trust 1", "unknown option '--optimizer.trust': choose from --optimizer.clip-norm"),
         ("--optimizer lars --optimizer.trust 0", "--optimizer.trust must be above 0, not 0.0"),

@@ -67,6 +67,7 @@ FORMS = {
     "concatenation": lambda rows: loading.ConcatDataset([Rows(rows[:5]), Rows(rows[5:])]),
     "loader": lambda rows: loading.DataLoader(Rows(rows), batch_size=8, shuffle=True),
     "sampler": lambda rows: loading.DataLoader(Rows(range(64)), 8, sampler=loading.SubsetRandomSampler(rows)),
+    "batches": lambda rows: loading.DataLoader(Rows(range(64)), batch_sampler=[rows[:3], rows[3:]]),
     "stream": Streamed,
     "hub": of_the_hub,
 }
@@ -268,6 +269,11 @@ def test_one_dataset_for_each_client(form, named, tmp_path):
     with pytest.raises(UserError, match="has 2 clients, not 3: use --workers 2"):
         lab.prepare(specify("fedavg", workers=3), task)
     assert lab.prepare(specify("fedavg", workers=None), task).specification.workers == 2
+
+
+def test_fewer_samples_are_a_share_of_each_client():
+    task = Task(model=mlp, train={name: Rows(rows) for name, rows in SITES.items()}, test=DATA["test"])
+    assert StartingPoint(specify("fedavg", samples=12), task).samples == [4, 8]
 
 
 def open_site(name, log):

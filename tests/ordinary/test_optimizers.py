@@ -12,6 +12,7 @@ from torch.optim import lr_scheduler
 from manyhands import Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.errors import UserError
 from manyhands.strategies import STRATEGIES
+from manyhands.training.lora import Lora
 from manyhands.training.optimizer import SGD, FromTask
 
 
@@ -147,6 +148,17 @@ def test_a_plateau_and_the_best_weights_on_real_processes(way, tmp_path):
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
 
 
+def test_an_optimizer_without_the_adapters_is_refused():
+    with pytest.raises(UserError, match=r"lacks the parameters that the run trains, such as '0.adapter"):
+        lab.prepare(specify(lora=Lora(rank=2)), Task(model=(net := mlp()), optimizer=sgd(net), **DATA))
+
+
+class Counting(optim.SGD):
+    def step(self):
+        self.param_groups[0]["k"] = self.param_groups[0].get("k", 0) + 1
+        super().step()
+
+
 def test_a_prediction_has_the_time_of_the_run(tmp_path):
     task = Task(model=mlp, optimizer=grouped, **DATA)
     run = RunView.read(train(specify("all-reduce"), task=task, out=tmp_path / "run"))
@@ -159,6 +171,7 @@ def test_a_prediction_has_the_time_of_the_run(tmp_path):
         ("single", {"optimizer": lambda model: optim.LBFGS(model.parameters())}, "LBFGS cannot take a step.*closure"),
         ("single", {"optimizer": lambda model: sgd(mlp())}, "must use the parameters of the model that it is given"),
         ("single", {"optimizer": sgd(mlp())}, "the optimizer has parameters of another model"),
+        ("single", {"optimizer": lambda model: Counting(model.parameters(), 0.1)}, "keeps 'k' in its param_groups"),
         ("single", {"optimizer": optim.Adam}, "optimizer= must be a function such as"),
         ("single", {"scheduler": plateau}, "scheduler= needs optimizer="),
         ("single", {"optimizer": sgd, "scheduler": plateau}, "ReduceLROnPlateau needs validation data"),

@@ -175,6 +175,15 @@ def test_what_cannot_be_kept_is_refused(model, message, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
+def test_a_plain_counter_that_has_no_effect_yet_is_named():
+    def counting(self, x):
+        self.calls += 1
+        return x * (1 + (self.calls > 1000))
+
+    (note,) = lab.prepare(specify(), Task(model=partial(With, counting), **DATA)).task.notes
+    assert "the model counts in 'calls'" in note
+
+
 def test_notes_and_caches_of_a_model_are_no_state():
     def noting(self, x):
         self.mean, self.unsaved = x.mean(0), torch.arange(len(x))

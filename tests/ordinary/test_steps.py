@@ -125,6 +125,12 @@ def test_accumulation_on_real_processes(tmp_path):
     assert_same(found, own_loop(specify("all-reduce", batch_size=12), task, task.model, tag_named))
 
 
+def test_a_sum_is_reported_per_sample_in_training_too(tmp_path):
+    task = Task(model=mlp, train=DATA["train"], test=DATA["train"], loss=nn.CrossEntropyLoss(reduction="sum"))
+    row = RunView.read(train(specify(lr=1e-9), task=task, out=tmp_path / "run")).history[-1]
+    assert row["train_loss"] == pytest.approx(row["test_loss"], rel=1e-5)
+
+
 def test_a_mean_of_ones_own_counts_its_tokens(tmp_path):
     task = Task(model=tagger, step=own_mean, **ROWS)
     found = trained(specify(batch_size=3, accumulate=4), task, tmp_path / "run")
@@ -188,7 +194,7 @@ def test_which_values_of_a_metric_are_better():
     }
     task = Task(model=mlp, metrics=metrics, **DATA)
     assert [metric.higher_is_better for metric in task.metrics] == [False, False, True, True]
-    with pytest.raises(UserError, match="nothing says whether more of the metric 'odd' is better"):
+    with pytest.raises(UserError, match="cannot tell whether a higher 'odd' is better"):
         lab.prepare(specify(validation=0.2, keep="best"), replace(task, metrics=task.metrics[3:]))
 
 
@@ -343,6 +349,7 @@ OTHER = mlp()
         ({"step": lambda model, batch: model(batch[0]).sum(), "metrics": (auc,)}, "'auc' needs outputs and targets"),
         ({"model": OTHER, "loss": lambda outputs, _: outputs.sum() + OTHER[0].weight.norm()}, "workers train copies"),
         ({"metrics": (lambda outputs, targets: outputs,)}, "'metric' must give one number"),
+        ({"metrics": {"accuracy": lambda outputs, targets: 72.0}}, "must be from 0 to 1, not 72"),
         ({"statistics": "nope"}, "no buffer or frozen parameter 'nope'"),
         ({"step": classify, "loss": F.cross_entropy}, "give step= or loss=, not both"),
         ({"loss": nn.CrossEntropyLoss}, "loss= must be a function of .* not <class"),

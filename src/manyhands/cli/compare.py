@@ -99,7 +99,8 @@ class Compare(Training, Compared):
     give --epochs or --rounds"""
     lr: Positive | None = None
     """learning rate for a worker's batch; default on mnist-mini/lenet5: chosen for each strategy by a search;
-    otherwise the optimizer's default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001"""
+    otherwise the optimizer's default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
+    torch: its own"""
     target: Finite | None = None
     """accuracy to which time and bytes are measured, e.g. 0.95; default: --until, or the highest that half of the
     strategies reached"""

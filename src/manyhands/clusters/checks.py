@@ -156,7 +156,7 @@ def _check_validation(experiment: Experiment) -> None:
     first, decides = task.metrics[0], spec.may_stop_early or spec.keep == "best" or experiment.follows == "max"
     if decides and isinstance(first, Metric) and not first.has_direction:
         raise UserError(
-            f"nothing says whether more of the metric '{first.name}' is better: write Metric(name=…, of=…, "
+            f"manyhands cannot tell whether a higher '{first.name}' is better: write Metric(name=…, of=…, "
             "higher_is_better=…)"
         )
     if spec.keep == "best" and spec.strategy.personal(Layout.of(experiment.meta_module())) is not None:

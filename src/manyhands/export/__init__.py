@@ -79,7 +79,7 @@ class Content:
         return cls(
             parameters={
                 name: " ".join(map(str, value)) if isinstance(value, list) else value
-                for name, value in flatten(run.specification).items()
+                for name, value in flatten(run.record["specification"]).items()
                 if value not in (None, [])
             },
             points=tuple(points),

@@ -49,7 +49,8 @@ class Weighing:
         if self.whole is None:
             self.whole = (len(self.weights) == self.parts and sum(self.weights.values())) or self.samples
         share = 1.0 if outcome.summed else self.weights[part.part] / self.whole
-        self.losses.append(outcome.loss.detach() * share if share else outcome.loss.new_zeros(()))
+        reported = 1 / self.samples if outcome.summed else share  # a mean, also of a loss that is a sum
+        self.losses.append(outcome.loss.detach() * reported if share else outcome.loss.new_zeros(()))
         return share
 
     @property

@@ -51,8 +51,7 @@ def check_classes(targets: Any, classes: int, kind: str, places: np.ndarray) -> 
         first = int(wrong[0])
         raise UserError(
             f"{kind} sample {places[first]} has the target {int(targets[first])}, but the classes of the model are 0 "
-            "to "
-            f"{classes - 1}"
+            f"to {classes - 1}"
         )
 
 

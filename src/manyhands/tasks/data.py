@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any
 
 import numpy as np
@@ -25,7 +25,7 @@ from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as
 
 
 @dataclass(frozen=True)
-class Split:
+class DataPart:
     """One part of a task's data, and what else has come with it."""
 
     source: Source
@@ -34,6 +34,8 @@ class Split:
     classes: tuple[str, ...] = ()
     """their names, if the data have them"""
     loader: "Loader | None" = None
+    notes: tuple[str, ...] = ()
+    """for `Task.notes`"""
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,7 @@ class Loader:
             self.batch_size not in (None, batch_size)
         )
         differences += [f"its own random order, not the {self.sampler}"] * bool(self.sampler)
-        differences += ["a smaller last batch too"] * self.drops_last
+        differences += ["the last, smaller batch too"] * self.drops_last
         return f"the run differs from the DataLoader: it uses {', and '.join(differences)}" if differences else ""
 
 
@@ -60,12 +62,12 @@ class Conversion:
     """How the data of one task are read."""
 
     collate: Collate | None = None
-    as_they_are: bool = False
+    has_step: bool = False
     """whether the user's own step takes the batches, so that nothing may be converted"""
     words: tuple[str, ...] = ()
     """the classes, if the targets of tables are words"""
 
-    def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, Split]:
+    def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, DataPart]:
         """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
         ranks = {
             np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")
@@ -86,13 +88,15 @@ class Conversion:
 
     # ---- one dataset
 
-    def _one(self, data: Any, name: str) -> Split:
+    def _one(self, data: Any, name: str) -> DataPart:
         if isinstance(data, Source):
-            return Split(replace(data, collate=self.collate) if isinstance(data, Items) and self.collate else data)
+            if isinstance(data, Items) and self.collate not in (None, data.collate):
+                data = replace(data, collate=self.collate)
+            return DataPart(data)
         if isinstance(data, torch_data.DataLoader):
             return self._of_loader(data, name)
         if _is_stream(data):
-            return Split(ItemStream(data, self, name), classes=_class_names(data))
+            return DataPart(ItemStream(data, self, name), classes=_class_names(data))
         dataset, places = self.dataset(data, name), None
         while type(dataset) is torch_data.Subset:
             indices = np.asarray(dataset.indices, np.int64)
@@ -100,11 +104,13 @@ class Conversion:
         if not len(dataset if places is None else places):
             raise UserError(f"{name}= is empty: it must have at least one sample")
         source = self._in_memory(dataset) or Items(dataset, np.arange(len(dataset)), self.collate, f"{name}=")
-        return Split(source if places is None else source.select(places), classes=self.words or _class_names(dataset))
+        return DataPart(
+            source if places is None else source.select(places), classes=self.words or _class_names(dataset)
+        )
 
     def _in_memory(self, dataset: Any) -> Samples | None:
         """Inputs and targets that are in memory anyway, as tensors."""
-        if self.collate or self.as_they_are:
+        if self.collate or self.has_step:
             return None
         if isinstance(dataset, Columns):
             return Samples.of(tuple(dataset.tensors)) if is_flat(dataset.tensors) else None
@@ -112,22 +118,24 @@ class Conversion:
             return Samples.of(dataset) if isinstance(dataset, list) else None
         return None
 
-    def _of_loader(self, loader: "torch_data.DataLoader[Any]", name: str) -> Split:
+    def _of_loader(self, loader: "torch_data.DataLoader[Any]", name: str) -> DataPart:
         if loader.batch_sampler is None:
             raise UserError(f"the DataLoader of {name}= has no batch_size: give one whose items are single samples")
         own: Collate | None = loader.collate_fn
         if own is torch_data.default_collate and (
-            not self.as_they_are or type(loader.dataset) is torch_data.TensorDataset
+            not self.has_step or type(loader.dataset) is torch_data.TensorDataset
         ):
             own = None  # a step of the user's own must get lists as torch collates them
         dataset, sampler = loader.dataset, getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+        if listed := isinstance(loader.batch_sampler, Sequence):
+            sampler = list(chain.from_iterable(loader.batch_sampler))
         if isinstance(sampler, torch_data.SubsetRandomSampler | Sequence):  # these choose the samples
             dataset = torch_data.Subset(dataset, list(getattr(sampler, "indices", sampler)))
         usual = (torch_data.SequentialSampler, torch_data.SubsetRandomSampler, Sequence)
         shuffles = type(sampler) is torch_data.RandomSampler and not (sampler.replacement or sampler._num_samples)
         named = "" if shuffles or isinstance(sampler, usual) or _is_stream(dataset) else type(sampler).__name__
         data = replace(self, collate=self.collate or own)._one(dataset, name)
-        return replace(data, loader=Loader(loader.batch_size, named, loader.drop_last))
+        return replace(data, loader=Loader(loader.batch_size, "list of batches" if listed else named, loader.drop_last))
 
     def dataset(self, data: Any, name: str) -> Any:
         """Anything with a length and items."""
@@ -141,7 +149,7 @@ class Conversion:
             return _checked(Columns((*map(self._column, data[:-1]), self._column(data[-1], targets=True))), name)
         if isinstance(data, Mapping) and data:
             return _checked(Columns(self._column(data)), name)
-        if isinstance(data, Tensor | np.ndarray) and self.as_they_are:
+        if isinstance(data, Tensor | np.ndarray) and self.has_step:
             return Columns(as_tensor(data))
         if not (hasattr(data, "__getitem__") and hasattr(data, "__len__")) or isinstance(
             data, str | Tensor | np.ndarray
@@ -153,7 +161,7 @@ class Conversion:
         return data
 
     def _of_table(self, table: Any, name: str) -> Any:
-        if self.as_they_are:
+        if self.has_step:
             return {column: table[column] for column in table.columns}
         if not (key := target_key(table.columns)):
             raise UserError(
@@ -213,10 +221,14 @@ class Conversion:
             return _is_table(first) or first.ndim in ranks
         return len(lengths) > 1 and first.ndim > 1 and not self.collate
 
-    def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> Split:
+    def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> DataPart:
         parts = {client: self._one(data, f"{name}[{client!r}]") for client, data in opened.items()}
         sources = {client: part.source.first(len(part.source)) for client, part in parts.items()}
         first, sizes = next(iter(parts.values())), {client: len(source) for client, source in sources.items()}
+        if any(isinstance(part.source, ItemStream) for part in parts.values()):
+            first = replace(
+                first, notes=(f"the IterableDatasets of the clients in {name}= were read once, to their end",)
+            )
         if any(part.classes != first.classes for part in parts.values()):
             raise UserError(f"the datasets of {name}= have different classes: number them in the same way")
         tensors = [source for source in sources.values() if isinstance(source, Samples)]
@@ -226,7 +238,12 @@ class Conversion:
             ClientDataset(source, self, client, given[client] if callable(given[client]) else None)
             for client, source in sources.items()
         ]
-        collate = next((source.collate for source in sources.values() if isinstance(source, Items)), None)
+        collates = [source.collate for source in sources.values() if isinstance(source, Items)]
+        if len({getattr(one, "__qualname__", type(one)) for one in collates}) > 1:
+            raise UserError(
+                f"the DataLoaders of {name}= differ in their collate_fn: give the task one collate= for all"
+            )
+        collate = next(iter(collates), None)
         joined = ClientDatasets(clients)
         return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}="), clients=sizes)
 
@@ -385,7 +402,7 @@ class ItemStream(Source):
             raise UserError(f"item {place} of {self._name}= cannot be read: {in_one_line(error)}") from error
         if place % 1024 == 1023:  # it may never end
             each = 1000 + sum(tensor.nbytes for tensor in tensors_in(self._items[-1]))
-            flag = "--samples" if self._name == "train" else "--test-samples"
+            flag = {"train": "--samples", "test": "--test-samples"}.get(self._name, "stream")
             check_memory(3 * place * each, f"{place + 1:,} items of the stream {self._name}= need", flag)
         return True
 

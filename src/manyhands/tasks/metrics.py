@@ -92,7 +92,7 @@ class Tally:
     """Computes a metric that needs all samples, from one batch after another."""
 
     def __init__(self, metric: Metric, device: torch.device) -> None:
-        self._name, self._of = metric.name, metric.of
+        self._metric, self._of = metric, metric.of
         self._batches: list[Any] = []
         if accumulates(metric.of):
             self._of = deepcopy(metric.of)
@@ -116,8 +116,17 @@ class Tally:
         if accumulates(self._of):
             found = self._of.compute()
         else:
-            joined = map(torch.cat, zip(*map(tensors_in, self._batches), strict=True))
+            columns = list(zip(*map(tensors_in, self._batches), strict=True))
+            if any(len({part.shape[1:] for part in column}) > 1 for column in columns):
+                raise UserError(
+                    f"the metric '{self._metric.name}' needs all outputs at once, but their shapes differ between "
+                    "batches: use one of torchmetrics, or a Metric with one number per sample"
+                )
+            joined = map(torch.cat, columns)
             found = self._of(*map_tensors(lambda _: next(joined), self._batches[0]))
         if isinstance(found, tuple | Mapping) or getattr(found, "ndim", 0) > 1:
-            raise UserError(f"the metric '{self._name}' must give one number, or one for each class")
-        return float(torch.as_tensor(found, dtype=torch.float64).mean())
+            raise UserError(f"the metric '{self._metric.name}' must give one number, or one for each class")
+        value = float(torch.as_tensor(found, dtype=torch.float64).mean())
+        if self._metric.share and (value < 0 or value > 1):
+            raise UserError(f"the metric '{self._metric.name}' is a share, so it must be from 0 to 1, not {value:g}")
+        return value

@@ -17,7 +17,17 @@ from torch import Tensor
 from manyhands import seeds, terminal
 from manyhands.errors import UserError
 from manyhands.own_code import in_one_line
-from manyhands.tasks.batches import Collate, are_classes, is_flat, leaves, map_tensors, stack, target_key, targets_of
+from manyhands.tasks.batches import (
+    Collate,
+    are_classes,
+    is_flat,
+    leaves,
+    map_leaves,
+    map_tensors,
+    stack,
+    target_key,
+    targets_of,
+)
 from manyhands.tensors import bytes_of, to_device
 
 Indices = NDArray[np.int64]
@@ -268,7 +278,7 @@ class Items(Source):
                 raise UserError(f"in {self.name}, {error}") from None
         try:
             # A function that pads or pops in place must not change the items of a list for good.
-            return self.collate(deepcopy(items) if isinstance(self.dataset, list) else items)
+            return self.collate(map_leaves(_copied, items) if isinstance(self.dataset, list) else items)
         except Exception as error:
             some = ", ".join(map(str, rows[:8])) + ", …" * (len(rows) > 8)
             raise UserError(f"collate fails for the items {some} of {self.name}: {in_one_line(error)}") from error
@@ -356,6 +366,10 @@ class Items(Source):
         if name in ("inputs", "targets", "extra", "all_inputs", "each"):
             return getattr(self.in_memory, name)
         raise AttributeError(name)
+
+
+def _copied(value: Any) -> Any:
+    return value.clone() if isinstance(value, Tensor) else deepcopy(value)  # deepcopy copies all that a view is part of
 
 
 def listed_labels(dataset: Any) -> Indices | None:

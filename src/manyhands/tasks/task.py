@@ -16,7 +16,7 @@ from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
-from manyhands.tasks.data import Conversion, ItemStream, Loader, Split
+from manyhands.tasks.data import Conversion, DataPart, ItemStream, Loader
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
@@ -192,6 +192,7 @@ class Task:
         given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
         data = Conversion(self.collate, self.step is not None).all({"train": None, "test": None} | given, classes)
         self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
+        self._set(notes=(*self.notes, *(note for part in data.values() for note in part.notes)))
         self._take_groups(data)
         if self.traits is None:
             self._guess(classes, data["train"].classes)
@@ -238,8 +239,7 @@ class Task:
         if isinstance(self.loss, nn.Module) and any(one.requires_grad for one in self.loss.parameters()):
             raise UserError(
                 "the loss has trainable parameters, which workers would not share: make it a part of the model and "
-                "call "
-                "it in step=, or freeze it with requires_grad_(False)"
+                "call it in step=, or freeze it with requires_grad_(False)"
             )
 
     def _take_values(self) -> None:
@@ -250,7 +250,7 @@ class Task:
         self._set(**{name: (given[name],) for name in ("mean", "std") if isinstance(given[name], int | float)})
         self._set(name=str(self.name), statistics=(one,) if isinstance(one := given["statistics"], str) else tuple(one))
 
-    def _take_groups(self, data: Mapping[str, Split]) -> None:
+    def _take_groups(self, data: Mapping[str, DataPart]) -> None:
         """Number the groups of the samples. If each client has its own dataset, the clients are the groups."""
         if clients := data["train"].clients:
             if self.groups is not None and not self.clients:
@@ -353,7 +353,15 @@ class Task:
     # ---- other tasks from this one
 
     def first(self, count: int) -> "Task":
-        """The same task with the first ``count`` of its training samples, or all if there are fewer."""
+        """The same task with the first ``count`` of its training samples, or all if there are fewer.
+
+        If each client has its own dataset, each keeps the same share of it.
+        """
+        if self.clients:
+            sizes = np.bincount(self.groups)
+            progress = (np.arange(len(self.groups)) - (sizes.cumsum() - sizes)[self.groups]) / sizes[self.groups]
+            places = np.sort(np.argsort(progress, kind="stable")[:count])
+            return replace(self, train=self.train.select(places), groups=self.groups[places])
         groups = None if self.groups is None else self.groups[:count]
         return replace(self, train=self.train.first(count), groups=groups)
 
@@ -378,8 +386,8 @@ class Task:
         stuck = {name: part for name, part in self._parts.items() if isinstance(part, Items) and holds(part)}
         read: dict[str, Any] = {name: part.listed() for name, part in stuck.items()}
         notes = [
-            f"the Dataset of {name}= cannot be sent to other processes, so it was read once and is kept in memory; to "
-            "keep it lazy, leave its open files out in __getstate__"
+            f"the Dataset of {name}= cannot be sent to other processes, so it was read once, with any random "
+            "transforms, and is kept in memory; to keep it lazy, leave its open files out in __getstate__"
             for name in read
         ]
         return replace(self, **read, notes=(*self.notes, *notes)) if read else self
@@ -401,6 +409,11 @@ class Task:
         split: dict[str, Any] = (
             {} if self.groups is None else {"groups": groups[kept], "validation_groups": groups[held]}
         )
+        if isinstance(self.train, Items) and self.train.is_random:
+            split["notes"] = (
+                *self.notes,
+                "the validation data have the random transforms of train=; validation= avoids this",
+            )
         return replace(self, train=self.train.select(kept), validation=self.train.select(held), **split)
 
     def with_model(self, change: Callable[[nn.Module], nn.Module]) -> "Task":

@@ -3,7 +3,7 @@
 import io
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -15,7 +15,7 @@ from torch.nn.parameter import is_lazy
 
 from manyhands import seeds
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.own_code import blaming
 from manyhands.tasks.batches import describe
 from manyhands.tasks.models.shapes import copy_of, emptied, on_meta
 from manyhands.tasks.task import Task
@@ -90,13 +90,8 @@ def quietly() -> Iterator[None]:
 
 def build(task: Task) -> nn.Module:
     """A model of the task; raises UserError if that fails."""
-    try:
-        with seeds.seeded(0):
-            module = task.model()
-    except UserError:
-        raise
-    except Exception as error:
-        raise UserError(f"the model of {task.name} cannot be made: {in_one_line(error)}") from error
+    with blaming(f"the model of {task.name} cannot be made"), seeds.seeded(0):
+        module = task.model()
     if not isinstance(module, nn.Module):
         raise UserError(f"model= of {task.name} must return an nn.Module, not {type(module).__name__}")
     return module
@@ -107,6 +102,8 @@ def _tensors(module: nn.Module) -> Iterator[Tensor]:
 
 
 def _training(module: nn.Module) -> nn.Module:
+    if any(tensor.is_cuda or tensor.is_mps for tensor in _tensors(module)):
+        module.cpu()  # the run chooses the device
     before = [layer.training for layer in module.modules()]
     module.train()  # an override may return nothing
     if before != [layer.training for layer in module.modules()]:
@@ -124,17 +121,9 @@ def _initialise(module: nn.Module, task: Task) -> nn.Module:
     return module
 
 
-@contextmanager
-def taking(task: Task, batch: Any) -> Iterator[None]:
+def taking(task: Task, batch: Any) -> AbstractContextManager[None]:
     """Turn the failure of a step into a UserError that describes its batch."""
-    try:
-        yield
-    except UserError:
-        raise
-    except Exception as error:
-        who, given = "step" if task.step else "model", task.given_model
-        hooked = given is not None and any(map(hooks_of, given.modules()))
-        hint = "; the hooks of a copy may use the original, so give the task a function that makes the model" * hooked
-        raise UserError(
-            f"the {who} of {task.name} does not take a batch of {describe(batch)}: {in_one_line(error)}{hint}"
-        ) from error
+    who, given = "step" if task.step else "model", task.given_model
+    hooked = given is not None and any(map(hooks_of, given.modules()))
+    advice = "; the hooks of a copy may use the original, so give the task a function that makes the model" * hooked
+    return blaming(f"the {who} of {task.name} does not take a batch of {describe(batch)}", advice=advice)

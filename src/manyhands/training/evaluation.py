@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.errors import RunError, UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
-from manyhands.own_code import in_one_line, is_own_fault
+from manyhands.own_code import blaming
 from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of
 from manyhands.tasks.metrics import Metric, Tally, accumulates
 from manyhands.tasks.sources import Samples, Source
@@ -279,11 +279,11 @@ def evaluate(
                 check_classes(targets_of(data), len(task.classes), "test or validation", (first or 0) + places)
             if is_flat(data) and not task.step:
                 data = *map(precision.layout, data[:-1]), data[-1]
-            with _naming(f"the evaluation of {task.name} fails"):
+            with blaming(f"the evaluation of {task.name} fails", RunError):
                 with precision.autocast(device):
                     outcome = step(module, data, look=per_batch)
                 sums.add(map_tensors(Tensor.detach, outcome) if outcome.loss.requires_grad else outcome, len(places))
-    with _naming(f"a metric of {task.name} fails"):
+    with blaming(f"a metric of {task.name} fails", RunError):
         return sums.evaluation(np.concatenate(batches), owners, clients, first)
 
 
@@ -299,18 +299,6 @@ def _cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
     if targets.dim() > 1:
         return CrossEntropy()(logits, targets)
     return F.cross_entropy(logits.float(), targets, reduction="none")
-
-
-@contextmanager
-def _naming(what: str) -> Iterator[None]:
-    try:
-        yield
-    except (UserError, RunError, torch.OutOfMemoryError):
-        raise
-    except Exception as error:
-        if not is_own_fault(error):
-            raise
-        raise RunError(f"{what}: {in_one_line(error)}") from error
 
 
 def given_to(metric: Metric, outputs: Any) -> Any:

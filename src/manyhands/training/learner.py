@@ -229,10 +229,10 @@ class Learner:
     ) -> Tensor:
         """Compute the gradient of a batch in the collected one, which is zero (`collect`, `clear`); return the loss.
 
-        The loss is a scalar on the device, because reading it would wait for the device. Micro-batches are computed one
-        after another, and batch norm sees each by itself. Each counts with what its loss is a mean over, such as its
-        tokens. If a ``module`` wraps ``stepping``, it synchronises in the last one. A ``contrast`` adds to the
-        gradient, but not to the loss that is returned.
+        The loss is a mean, also if the task's is a sum. It is a scalar on the device, because reading it would wait for
+        the device. Micro-batches are computed one after another, and batch norm sees each by itself. Each counts with
+        what its loss is a mean over, such as its tokens. If a ``module`` wraps ``stepping``, it synchronises in the
+        last one. A ``contrast`` adds to the gradient, but not to the loss that is returned.
         """
         if self.native and module is None and contrast is None:
             assert self.state.weights is not None
@@ -269,7 +269,7 @@ class Learner:
                 self.state.gather()
                 self.state.store()
                 self._constants.check()
-        return _total(losses)
+        return _total(losses) / len(batch) if self.traits.sums else _total(losses)
 
     def _forward(
         self, module: nn.Module | None, data: Any, look: bool, contrast: Contrast | None

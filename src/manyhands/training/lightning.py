@@ -1,7 +1,6 @@
 """Trains a LightningModule with its own ``training_step`` and ``configure_optimizers``, without a Trainer."""
 
 import inspect
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -34,7 +33,7 @@ def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
     """The task with the step, optimizer and scheduler of its model, unless it has its own; and that model, set up."""
     name = type(module).__name__
     if not getattr(module, "automatic_optimization", True):
-        raise UserError(f"{name} optimises manually, but strategies need one loss for each batch: remove that setting")
+        raise UserError(f"{name} sets automatic_optimization=False, but strategies need one loss for each batch")
     try:
         module = _set_up(module)
     except Exception as error:
@@ -55,6 +54,9 @@ def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
         changes["optimizer"] = configure_optimizers
         if scheduler:
             changes |= {"scheduler": configured_scheduler, "scheduler_interval": interval}
+        if isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
+            followed = "loss" if scheduler.mode == "min" else "first metric"
+            changes["notes"] += (f"ReduceLROnPlateau follows the validation's {followed}, whatever {name} monitors",)
     if hooks := [hook for hook in dir(type(module)) if hook.startswith(_HOOKS) and _is_own(module, hook)]:
         changes["notes"] += (f"the run has no Trainer, so it does not call {', '.join(hooks)} of {name}",)
     if frozen := [path for path, layer in module.named_modules() if path and not layer.training and module.training]:
@@ -135,7 +137,7 @@ def step(module: Any, batch: Any) -> Any:
             trainer.logged.clear()
             returned = _call(getattr(module, name), batch, trainer.batch_idx)
             named = trainer.logged | (dict(returned) if isinstance(returned, Mapping) else {})
-            losses = [one for key, one in named.items() if re.fullmatch(r"((val\w*|test)[_/])?loss", key.lower())]
+            losses = [named[key] for key in sorted(named, key=len) if "loss" in key.lower()]
             if scalars := [one for one in (*losses, returned) if isinstance(one, Tensor) and one.numel() == 1]:
                 return scalars[0]
     return _call(module.training_step, batch, trainer.batch_idx)

@@ -70,7 +70,7 @@ class Reader:
 
 
 def _ended() -> RunError:
-    return RunError("a process that reads the Dataset was ended, perhaps for lack of memory")
+    return RunError("a process that reads the Dataset has died, perhaps because memory ran out")
 
 
 def _begin(source: Source) -> None:

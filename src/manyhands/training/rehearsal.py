@@ -32,7 +32,7 @@ from manyhands.training.traits import changes_in_code, codes_of, may_branch
 
 STEPS, FEW_STEPS = 32, 2
 """of a small model, which may change a buffer only now and then, and of a large one"""
-SMALL = 200_000
+FEW_PARAMETERS = 200_000
 """parameters of such a small model"""
 NUDGE = 0.003
 """by which a step moves each parameter: enough for an average of the weights to follow"""
@@ -61,7 +61,7 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
     with seeds.seeded(0):
         fresh = task.model()
     _check_savable(task, fresh)
-    small = sum(map(Tensor.numel, module.parameters())) <= SMALL and task.traits.evaluation_batch >= 500
+    small = sum(map(Tensor.numel, module.parameters())) <= FEW_PARAMETERS and task.traits.evaluation_batch >= 500
     seen, step = _Seen(), Step(task, loss_of(task))
     before = {path: checksum(getattr(*place)) for path, place in untrained(fresh).items()}
     changed: set[str] = set()
@@ -88,7 +88,7 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
         overlaps=exact and not (seen.irregular or touches),
         touches_gradients=touches,
         differentiates=differentiates,
-        sums=sums,
+        sums=sums or task.traits.sums,
         known=False,
     )
     marked = partial(_mark, marks=marks, called=seen.dense)
@@ -101,8 +101,7 @@ def _check_savable(task: Task, module: nn.Module) -> None:
             kind = "sparse" if isinstance(value, Tensor) else f"a {type(value).__name__}"
             raise UserError(
                 f"'{name}' in the state_dict of {task.name} is {kind}, but a run saves only dense tensors: make it "
-                "one, "
-                "or a buffer with persistent=False"
+                "one, or a buffer with persistent=False"
             )
 
 
@@ -260,6 +259,12 @@ def _check_promise(step: Step, trained: nn.Module, fresh: nn.Module, saved_as: T
     name = step.task.name
     if own := [path for path, value in _attributes(trained).items() if isinstance(value, _GENERATORS)]:
         return [f"the model has a random generator of its own, '{own[0]}', so the same seed does not give the same run"]
+    start = _attributes(fresh)
+    counted = [
+        path
+        for path, now in _attributes(trained).items()
+        if type(now) is type(start.get(path)) is int and start[path] != now
+    ]
     ModelState(fresh).bind(ModelState(trained).read())
     with seeds.seeded(1), quietly():
         loaded = saved_as.model()
@@ -277,7 +282,10 @@ def _check_promise(step: Step, trained: nn.Module, fresh: nn.Module, saved_as: T
             )
     if not _agree(step, trained, fresh, 1e-5):
         raise UserError(f"workers could not exchange all that the model of {name} learns: {_culprit(trained, fresh)}")
-    return []
+    return [
+        f"the model counts in '{path}', which is neither saved nor kept for each worker: make it a buffer"
+        for path in counted[:1]
+    ]
 
 
 def _agree(step: Step, one: nn.Module, other: nn.Module, tolerance: float) -> bool:

@@ -205,7 +205,7 @@ class Storages:
     def of(self, tensor: Tensor) -> int:
         if (number := storage_of(tensor)) not in self._reserved:
             dense = tensor.layout == torch.strided
-            self._reserved[number] = StorageWeakRef(tensor.untyped_storage()) if dense else tensor
+            self._reserved[number] = StorageWeakRef(tensor.untyped_storage()) if dense else tensor  # type: ignore[no-untyped-call]
         return number
 
     def among(self, values: Any) -> set[int]:

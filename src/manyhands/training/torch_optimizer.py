@@ -3,8 +3,7 @@
 import inspect
 import threading
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
@@ -14,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from manyhands.errors import RunError, UserError
-from manyhands.own_code import in_one_line
+from manyhands.own_code import blaming
 from manyhands.tasks.task import Task
 from manyhands.tensors import cut, trainable, without_gradient
 from manyhands.training.optimizer import SGD, FromTask, Mask, Shapes, State
@@ -30,13 +29,20 @@ _NUMBERS = {" (int)": int, " (float)": float, " (bool)": bool}
 def optimizer_for(task: Task, module: nn.Module) -> torch.optim.Optimizer:
     """The task's optimizer for this model; raises UserError if there is none."""
     assert callable(task.optimizer)
-    with _blaming(f"optimizer= of {task.name} fails"):
+    with blaming(f"optimizer= of {task.name} fails"):
         optimizer = task.optimizer(module)
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise UserError(f"optimizer= must return one optimizer of torch.optim, not {type(optimizer).__name__}")
     own = set(module.parameters())
     if not all(one in own for group in optimizer.param_groups for one in group["params"]):
         raise UserError("optimizer= must use the parameters of the model that it is given: lambda model: …")
+    stepped = {one for group in optimizer.param_groups for one in group["params"]}
+    left_out = {name for name, one in module.named_parameters() if one.requires_grad and one not in stepped}
+    if not any(one.requires_grad for one in stepped) or any(".adapter." in name for name in left_out):
+        raise UserError(
+            f"the optimizer of {task.name} lacks the parameters that the run trains, such as '{min(left_out)}': make "
+            "it from model.parameters(), in optimizer=lambda model: …"
+        )
     return optimizer
 
 
@@ -45,17 +51,7 @@ def base_lr(optimizer: torch.optim.Optimizer) -> float:
     return max(float(group.get("initial_lr", group.get("lr")) or 0) for group in optimizer.param_groups) or 1.0
 
 
-@contextmanager
-def _blaming(what: str, kind: type[Exception] = UserError) -> Iterator[None]:
-    try:
-        yield
-    except (UserError, RunError):
-        raise
-    except Exception as error:
-        raise kind(f"{what}: {in_one_line(error)}") from error
-
-
-class Timetable:
+class SchedulerValues:
     """The settings that a scheduler gives an optimizer, by the number of its steps.
 
     So that number is all the state that a worker needs, also a client that joins late. ``total``: how often it steps.
@@ -68,7 +64,7 @@ class Timetable:
         if make := task.scheduler:
             required = [one for one in inspect.signature(make).parameters.values() if one.default is one.empty]
             counts = len([one for one in required if one.kind == one.POSITIONAL_OR_KEYWORD]) > 1
-            with _blaming(f"scheduler= of {task.name} fails"):
+            with blaming(f"scheduler= of {task.name} fails"):
                 self._scheduler = make(optimizer, total) if counts else make(optimizer)
             if (
                 not hasattr(self._scheduler, "step")
@@ -90,21 +86,21 @@ class Timetable:
             return self._settings[0]
         position = len(self.scores) if self.follows else position
         while (done := len(self._settings) - 1) < position:
-            with _blaming(f"the scheduler fails in its step {done + 1}", RunError), warnings.catch_warnings():
+            with blaming(f"the scheduler fails in its step {done + 1}", RunError), warnings.catch_warnings():
                 warnings.simplefilter("ignore", UserWarning)  # that the optimizer has not stepped
                 self._scheduler.step(*self.scores[done : done + 1])
             self._settings.append(self._read())
         return self._settings[position]
 
 
-class Bridge:
+class FlatOptimizer:
     """One optimizer of torch. For each step it gets the parameters and the state of some node."""
 
     def __init__(self, task: Task, module: nn.Module, total: int) -> None:
         self.torch, self._parameters = optimizer_for(task, module), trainable(module)
         self.base = base_lr(self.torch)
         self._initial = self._read_state()
-        self.timetable = Timetable(task, optimizer_for(task, module), total)
+        self.scheduled = SchedulerValues(task, optimizer_for(task, module), total)
         self._lock = threading.Lock()
         weights = torch.cat([one.detach().flatten().float() for one in self._parameters])
         for frozen in (one for one in module.parameters() if not one.requires_grad):
@@ -114,6 +110,12 @@ class Bridge:
             self.step(weights, torch.ones_like(weights), state, self.base)
         except RunError as error:
             raise UserError(f"{error}; use another optimizer, such as the built-in --optimizer adamw") from error
+        for group, settings in zip(self.torch.param_groups, self.scheduled.at(0), strict=True):
+            if keys := [key for key in group if key != "params" and repr(group[key]) != repr(settings.get(key))]:
+                raise UserError(
+                    f"{type(self.torch).__name__} keeps '{keys[0]}' in its param_groups, which workers would share: "
+                    "use another optimizer, such as the built-in --optimizer adamw"
+                )
         self.full = {name: torch.empty_like(value, device="meta") for name, value in state.items()}
         """the state after a step, without values"""
 
@@ -131,12 +133,12 @@ class Bridge:
             for (parameter, values), (_, part), skipped in pairs:
                 parameter.data = values
                 parameter.grad = None if skipped else part.to_sparse(1) if self._wants_sparse else part
-            for group, settings in zip(self.torch.param_groups, self.timetable.at(int(state[POSITION])), strict=True):
+            for group, settings in zip(self.torch.param_groups, self.scheduled.at(int(state[POSITION])), strict=True):
                 group.update(settings)
                 if lr != self.base and settings.get("lr") is not None:
                     group["lr"] = settings["lr"] * lr / self.base
             self._write_state(state)
-            with _blaming(f"{type(self.torch).__name__} cannot take a step", RunError):
+            with blaming(f"{type(self.torch).__name__} cannot take a step", RunError):
                 self.torch.step()
             state.update(self._read_state())
             for parameter, values in cut(parameters, self._parameters):
@@ -180,7 +182,7 @@ class TorchOptimizer(FromTask):
 
     name = FromTask.name
 
-    bridge: Bridge
+    flat: FlatOptimizer
     by_epoch: bool
     """whether the scheduler steps after each epoch or round, instead of after each step"""
 
@@ -188,10 +190,10 @@ class TorchOptimizer(FromTask):
         pass  # `FromTask` has checked the options
 
     def init(self, parameters: Tensor) -> State:
-        return dict(self.bridge.full) if parameters.is_meta else self.bridge.init(parameters)
+        return dict(self.flat.full) if parameters.is_meta else self.flat.init(parameters)
 
     def state_like(self, parameters: Tensor) -> State:
-        return self.bridge.full
+        return self.flat.full
 
     def position(self, epoch: int, step: int | None) -> int | None:
         return epoch if self.by_epoch else step
@@ -203,20 +205,20 @@ class TorchOptimizer(FromTask):
     def _step(
         self, parameters: Tensor, gradient: Tensor, scale: float, state: State, lr: float, mask: Mask, shapes: Shapes
     ) -> None:
-        self.bridge.step(parameters, gradient if scale == 1.0 else gradient * scale, state, lr)
+        self.flat.step(parameters, gradient if scale == 1.0 else gradient * scale, state, lr)
 
     @property
     def skips_unused(self) -> bool:
         return True
 
     def reach(self, steps: int, shrink: float = 0.0) -> float:
-        group = self.bridge.torch.param_groups[0]
-        if not isinstance(self.bridge.torch, torch.optim.SGD):
+        group = self.flat.torch.param_groups[0]
+        if not isinstance(self.flat.torch, torch.optim.SGD):
             return float(steps)
         return SGD(momentum=group["momentum"], nesterov=group["nesterov"]).reach(steps, shrink)
 
     @property
     def has_one_rate(self) -> bool:
         """Whether all parameters move at the learning rate of the run, and with the same momentum."""
-        groups = self.bridge.timetable.at(0)
+        groups = self.flat.scheduled.at(0)
         return len({(group.get("lr"), group.get("momentum"), group.get("nesterov")) for group in groups}) == 1

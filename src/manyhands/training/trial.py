@@ -6,7 +6,7 @@
 import timeit
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import isnan
@@ -18,8 +18,9 @@ from torch import Tensor, nn
 
 from manyhands import seeds
 from manyhands.errors import UserError
+from manyhands.machine_memory import check_memory
 from manyhands.measures import ACCURACY, LOSS, Measure
-from manyhands.own_code import in_one_line
+from manyhands.own_code import blaming, in_one_line
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric, Tally
 from manyhands.tasks.models.shapes import without_weights
@@ -80,7 +81,7 @@ def examine(task: Task, saved_as: Task, *, predicts: bool = False) -> Task:
     if not any(parameter.requires_grad for parameter in module.parameters()):
         raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
     if device_of(module).type == "meta" and not (task.traits.known or predicts):
-        module = build(task)
+        module = _built(task, module)
     traits, notes = task.traits, task.notes
     if callable(task.optimizer):
         traits = replace(traits, lr=base_lr(optimizer_for(task, module)))
@@ -95,6 +96,13 @@ def examine(task: Task, saved_as: Task, *, predicts: bool = False) -> Task:
         if (traits.known and not task.statistics) or device_of(module).type == "meta"
         else rehearse(task, module, saved_as)
     )
+
+
+def _built(task: Task, without_values: nn.Module) -> nn.Module:
+    """A large model, if there is room for the three of a trial, and a gradient."""
+    size = sum(one.nbytes * (3 + one.requires_grad) for one in without_values.parameters())
+    check_memory(size, f"{task.name} has {_size(without_values):,} weights. Its trial needs", "model")
+    return build(task)
 
 
 def _with_bytes(task: Task) -> Task:
@@ -137,7 +145,7 @@ def _tried(task: Task, samples: int) -> tuple[Task, nn.Module]:
     if device_of(module).type == "meta":
         with suppress(UserError, RuntimeError), seeds.seeded(0):
             return _check(task, module, samples), module
-        module = build(task)
+        module = _built(task, module)
     with seeds.seeded(0):
         checked = _check(task, module, samples)
         _check_numbers(checked, module)
@@ -183,6 +191,7 @@ def _check(task: Task, module: nn.Module, samples: int) -> Task:
         own_loss=outcome.own,
         classifies=classifies,
         per_sample=outcome.each is not None,
+        sums=outcome.summed,
         evaluation_batch=max(1, min(traits.evaluation_batch, EVALUATED_BYTES * samples // max(sizes))),
     )
     notes = task.notes
@@ -338,18 +347,11 @@ def _checked_metric(task: Task, metric: Metric, outcome: Outcome) -> Metric:
     return metric
 
 
-@contextmanager
-def _failing(task: Task, what: str, outputs: Any, targets: Any) -> Iterator[None]:
-    try:
-        yield
-    except UserError:
-        raise
-    except Exception as error:
-        kind = f" ({str(targets.dtype).removeprefix('torch.')})" if isinstance(targets, Tensor) else ""
-        raise UserError(
-            f"the {what} of {task.name} fails with outputs {_shape(outputs)} and targets {_shape(targets)}{kind}: "
-            f"{in_one_line(error)}"
-        ) from error
+def _failing(task: Task, what: str, outputs: Any, targets: Any) -> AbstractContextManager[None]:
+    kind = f" ({str(targets.dtype).removeprefix('torch.')})" if isinstance(targets, Tensor) else ""
+    return blaming(
+        f"the {what} of {task.name} fails with outputs {_shape(outputs)} and targets {_shape(targets)}{kind}"
+    )
 
 
 def _shape(value: Any) -> object:
@@ -364,8 +366,8 @@ def _values(task: Task, what: str, of: Callable[[Any, Any], Tensor], outputs: An
     if mixed:
         raise UserError(
             f"the {what} of {task.name} compares each sample with all others, because the outputs are "
-            f"{_shape(outputs)} "
-            f"and the targets {_shape(targets)}: give both the same shape, for example with outputs.view_as(targets)"
+            f"{_shape(outputs)} and the targets {_shape(targets)}: give both the same shape, for example with "
+            "outputs.view_as(targets)"
         )
     return values
 

@@ -81,7 +81,7 @@ def node(clock: Clock) -> ProcessNode:
         experiment=experiment,
         watch=watch,
         account=Account(node, watch),
-        learner=takes_time(gradient=(torch.ones(2), 1.0), inputs=(), train=[1.0]),
+        learner=takes_time(gradient=(torch.ones(2), 1.0), tensors=(), train=[1.0]),
         notices=takes_time(halt=None, announced=1, next_number=0, until_halted=[]),
         wire=takes_time(send=8, receive_header=header, receive_tensors=(), ask=None, arriving=None),
         # These two book their own time.
