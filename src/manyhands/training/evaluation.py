@@ -268,10 +268,12 @@ def evaluate(
     batches = list(_batches(len(samples), batch, owners if per_batch else None))
     with torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)), evaluation_mode(module):
         for number, places in enumerate(batches):
-            data = samples.read(places, seeds.entropy("test", first or 0, number) % 2**63)
-            data = task.unpack(
-                data if isinstance(samples, Samples) and samples.targets.device == device else on_device(data, device)
-            )
+            if isinstance(samples, Samples) and samples.targets.device == device and not task.step:
+                inputs, *others = samples.read(places, 0)
+                data: Any = task.prepare(inputs), *others  # they have the right types already
+            else:
+                data = samples.read(places, seeds.entropy("test", first or 0, number) % 2**63)
+                data = task.unpack(on_device(data, device))
             if task.acting:
                 sums.add_metrics(Outcome(torch.empty(0), task.acting.play(module, data[0]), data[-1]))
                 continue
@@ -291,7 +293,7 @@ def _batches(samples: int, size: int, owners: np.ndarray | None) -> Iterator[np.
     """The positions of the samples of each batch; with ``owners``, a batch has those of a single client."""
     groups = [np.arange(samples)] if owners is None else [np.flatnonzero(owners == one) for one in np.unique(owners)]
     for group in groups:
-        yield from np.split(group, range(size, len(group), size))
+        yield from (group[start : start + size] for start in range(0, len(group), size))
 
 
 def _cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:

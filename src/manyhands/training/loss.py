@@ -96,7 +96,9 @@ def per_sample(of: PerSample, outputs: Any, targets: Any, *, or_one: bool = Fals
         return tensor.float() if tensor.dtype == torch.bfloat16 else tensor
 
     outputs = exact(outputs) if isinstance(outputs, Tensor) else tree_map_only(Tensor, exact, outputs)
-    first = next((one for one in tree_leaves([targets, outputs]) if isinstance(one, Tensor)), torch.empty(0))
+    first = targets
+    if not isinstance(first, Tensor):
+        first = next((one for one in tree_leaves([targets, outputs]) if isinstance(one, Tensor)), torch.empty(0))
     device = first.device.type
     mixed = device != "meta" and torch.is_autocast_enabled(device)
     with torch.autocast(device, enabled=False) if mixed else nullcontext():

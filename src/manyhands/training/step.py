@@ -45,6 +45,7 @@ class Step:
         self.task, self.loss = task, loss
         self._input_type = task.traits.input_type if task.traits else torch.float32
         self._sums = bool(task.traits and task.traits.sums)
+        self._known = bool(task.traits and task.traits.known and task.traits.direct)
         self._takes_logits = task.loss is None or is_of_torch(task.loss)
 
     def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> Outcome:
@@ -54,6 +55,8 @@ class Step:
             with calls or nullcontext(), _outputs_of(model, look) as outputs:
                 returned = self.task.step(model, batch)
             return self._of_step(returned, calls, outputs)
+        if self._known:
+            return self.compare(model(*batch[:-1]), batch[-1], look=look)
         arguments, options, targets = self.arguments(model, batch)
         # A scalar among the outputs of a model that has not seen the targets is only a term of a loss.
         informed = (
