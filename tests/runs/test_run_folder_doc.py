@@ -15,7 +15,10 @@ from manyhands.tasks.partition import Dirichlet
 
 DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "run-folder.md").read_text()
-OF_SOME_RUNS = {"order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"}
+OF_SOME_RUNS = {
+    *("order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"),
+    *("config.json", "adapter_config.json"),
+}
 """of which the runs below have none"""
 
 
@@ -34,7 +37,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     for name in ("parameter-server:consistency=async", "fedavg:fraction=0.5,deadline=1s"):
         specification = Specification(
             task="mnist-mini/logistic", strategy=parse_strategy(name), workers=4, epochs=1, samples=200,
-            partition=Dirichlet(1.0),
+            partition=Dirichlet(1.0), validation=0.1,
         )  # fmt: skip
         made.append(lab.train(specification, out=folder / str(len(made))))
     task = acting_task(CartPole(), steps=200)
@@ -48,7 +51,8 @@ def test_every_file_is_documented(runs: list[Path]) -> None:
 
 def test_rows_of_the_history_are_flat_and_have_the_documented_fields(runs: list[Path]) -> None:
     rows = [json.loads(line) for run in runs for line in (run / "history.jsonl").read_text().splitlines()]
-    assert {name for row in rows for name in row} == first_column("## `history.jsonl`")
+    of_own_metrics = {"test_NAME", "validation_NAME"}
+    assert {name for row in rows for name in row} == first_column("## `history.jsonl`") - of_own_metrics
     for row in rows:
         figures = row.pop("figures", {})
         assert all(value is None or type(value) in (int, float) for value in (*row.values(), *figures.values()))

@@ -1,6 +1,5 @@
 """Tasks whose model takes several inputs: here an image, and a vector that says which of its rows counts."""
 
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,6 @@ from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, DataParallel, FedAvg, Moon, Single, Strategy
 from manyhands.tasks.partition import Iid, Noise
-from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Augmentation, Samples
 from manyhands.training.cost import measure_cost
 
@@ -139,12 +137,24 @@ def test_what_is_no_task(options: dict[str, Any], message: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_the_example_in_the_documentation_learns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "write-a-task.md").read_text(encoding="utf-8")
-    (tmp_path / "texts.py").write_text(page.partition("```python\n# texts.py\n")[2].partition("```")[0])
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", sys.path.copy())
-    run = train(specify(AllReduce()), task=load_task("texts.py:texts"), out=tmp_path / "run")
+class MeanOfWords(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words, self.output = nn.Embedding(20, 8), nn.Linear(8, 2)
+
+    def forward(self, words, mask):
+        vectors = self.words(words) * mask[..., None]
+        return self.output(vectors.sum(1) / mask.sum(1, keepdim=True))
+
+
+def test_a_model_with_a_padding_mask_learns(tmp_path: Path) -> None:
+    generator = torch.Generator().manual_seed(0)
+    words = torch.randint(20, (2000, 12), generator=generator)
+    lengths = torch.randint(3, 13, (2000,), generator=generator)
+    mask = torch.arange(12) < lengths[:, None]
+    data = words, mask, (mask & (words < 10)).sum(1) > lengths / 2
+    texts = Task(model=MeanOfWords, train=tuple(one[:1500] for one in data), test=tuple(one[1500:] for one in data))
+    run = train(specify(AllReduce()), task=texts, out=tmp_path / "run")
     assert RunView.read(run).history[-1]["test_accuracy"] > 0.9
 
 

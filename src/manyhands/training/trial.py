@@ -339,7 +339,7 @@ def _checked_metric(task: Task, metric: Metric, outcome: Outcome) -> Metric:
                 return replace(metric, whole=True)
         values = _values(task, what, metric.of, outputs, outcome.targets)
     try:
-        value = metric.of_mean(float(values.mean()))
+        value = metric.of_mean(float(values.detach().mean()))
     except Exception as error:
         raise UserError(f"finish of the metric '{metric.name}' must return a number: {in_one_line(error)}") from error
     if metric.share and not (isnan(value) or 0 <= value <= 1):
