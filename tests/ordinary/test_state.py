@@ -184,6 +184,13 @@ def test_a_plain_counter_that_has_no_effect_yet_is_named():
     assert "the model counts in 'calls'" in note
 
 
+def test_a_number_that_differs_between_new_models_is_no_counter():
+    def model():
+        return torch.compile(mlp(), backend="eager")
+
+    assert not lab.prepare(specify(), Task(model=model, **DATA)).task.notes
+
+
 def test_notes_and_caches_of_a_model_are_no_state():
     def noting(self, x):
         self.mean, self.unsaved = x.mean(0), torch.arange(len(x))

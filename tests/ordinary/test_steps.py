@@ -376,3 +376,24 @@ def test_a_later_failure_names_the_samples_and_the_line(tmp_path):
         RunError, match=r"worker 0 fails .*samples .*29.*AssertionError: no label .*test_steps.py, line"
     ):
         train(specify(), task=Task(model=mlp, step=step, **ROWS), out=tmp_path / "run")
+
+
+class Constant(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.level = nn.Parameter(torch.zeros(1))
+
+    def forward(self, x):
+        return self.level.expand(len(x))
+
+
+def test_outputs_that_are_a_view_of_a_parameter_are_evaluated(tmp_path):
+    def mean_error(outputs, targets):
+        return outputs.numpy().mean()
+
+    data = X, torch.zeros(len(X))
+    task = Task(model=Constant, train=data, test=data, loss=lambda outputs, _: outputs, metrics=(mean_error,))
+    run = train(specify("fedavg"), task=task, out=tmp_path / "run")
+    last = RunView.read(run).history[-1]
+    assert last["test_loss"] < 0
+    assert last["test_mean_error"] == pytest.approx(last["test_loss"])

@@ -17,7 +17,7 @@ from manyhands import seeds
 from manyhands.errors import RunError, UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.own_code import blaming
-from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of
+from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric, Tally, accumulates
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tensors import to_float64
@@ -264,6 +264,7 @@ def evaluate(
     device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
     step = Step(task, OwnLoss(task.loss if task.loss is not None else _cross_entropy))
     per_batch = bool(task.traits and not task.traits.per_sample)
+    known = bool(task.traits and task.traits.known)
     sums = _Sums(task, device, measured)
     batches = list(_batches(len(samples), batch, owners if per_batch else None))
     with torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)), evaluation_mode(module):
@@ -284,7 +285,9 @@ def evaluate(
             with blaming(f"the evaluation of {task.name} fails", RunError):
                 with precision.autocast(device):
                     outcome = step(module, data, look=per_batch)
-                sums.add(map_tensors(Tensor.detach, outcome) if outcome.loss.requires_grad else outcome, len(places))
+                if not known and any(one.requires_grad for one in tensors_in(outcome)):  # views of parameters do
+                    outcome = map_tensors(Tensor.detach, outcome)
+                sums.add(outcome, len(places))
     with blaming(f"a metric of {task.name} fails", RunError):
         return sums.evaluation(np.concatenate(batches), owners, clients, first)
 

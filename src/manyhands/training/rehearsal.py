@@ -259,15 +259,16 @@ def _check_promise(step: Step, trained: nn.Module, fresh: nn.Module, saved_as: T
     name = step.task.name
     if own := [path for path, value in _attributes(trained).items() if isinstance(value, _GENERATORS)]:
         return [f"the model has a random generator of its own, '{own[0]}', so the same seed does not give the same run"]
-    start = _attributes(fresh)
-    counted = [
-        path
-        for path, now in _attributes(trained).items()
-        if type(now) is type(start.get(path)) is int and start[path] != now
-    ]
     ModelState(fresh).bind(ModelState(trained).read())
     with seeds.seeded(1), quietly():
         loaded = saved_as.model()
+    start, second = _attributes(fresh), _attributes(loaded)
+    counted = [
+        path
+        for path, now in _attributes(trained).items()
+        if type(now) is type(start.get(path)) is int
+        and now != start[path] == second.get(path, start[path])  # what differs between new models is an identifier
+    ]
     try:
         loaded.load_state_dict(fresh.state_dict())
     except RuntimeError as error:
