@@ -18,6 +18,7 @@ import pytest
 from hypothesis import settings
 
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
+from manyhands.training import rehearsal
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # two test processes would wait for each other's threads
 sys.path.insert(0, str(Path(__file__).parent))
@@ -74,6 +75,13 @@ def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pyt
     """
     if "operations" not in request.fixturenames:
         monkeypatch.setattr("manyhands.clusters.simulated.simulation.write_operations", lambda *_: None)
+
+
+@pytest.fixture(autouse=True)
+def trials_are_short(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The trial of a small model takes as few steps as that of a large one, except in the tests of users' models."""
+    if not request.node.nodeid.startswith(("tests/ordinary/", "tests/tasks/", "tests/docs/")):
+        monkeypatch.setattr(rehearsal, "STEPS", rehearsal.FEW_STEPS)
 
 
 @pytest.fixture(scope="session")

@@ -184,11 +184,11 @@ def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, tm
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["all-reduce", "parameter-server", "fedavg", "local-sgd:period=3"])
 def test_resumed_processes_end_with_the_weights_of_an_uninterrupted_run(
-    name: str, run_processes: RunProcesses, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Interrupted in the middle of the second epoch, of ten batches, where they wait for it."""
-    task, whole = toy(Halting), run_processes(name)
-    specification = replace(shared(name), cluster=CLUSTER)
+    task, specification = toy(Halting), replace(shared(name), cluster=CLUSTER)
+    whole = train(specification, task, tmp_path / "whole")
     monkeypatch.setenv(HALT, "1")
     with pytest.raises(KeyboardInterrupt):
         train(specification, task, tmp_path / "run", observer=Interrupt(1))

@@ -48,7 +48,7 @@ def test_an_interrupt_while_processes_start_gives_one_line(tmp_path: Path) -> No
 def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: int, tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "run")
     argv = ["train", "--task", "mnist-mini/lenet5", "--kernels", "torch", "--strategy", "single", "--epochs", "1000"]
-    argv += ["--batch-size", "1", "--samples", "2000"]  # an epoch takes a few seconds
+    argv += ["--batch-size", "1", "--samples", "2000", "--lr", "0.001"]  # an epoch takes a few seconds
     command = subprocess.Popen(
         [sys.executable, "-m", "manyhands", *argv, "--out", run.path, "--grace", str(grace)],
         stderr=subprocess.DEVNULL,
