@@ -17,12 +17,12 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import SGD
 from manyhands.training.precision import has_bf16
 from resnet18 import LR, STEPS, data, resnet18
 from side_by_side import compare

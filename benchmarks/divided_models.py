@@ -25,18 +25,18 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import Place
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.models.text import gpt, next_character
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.division import modules_of
 from manyhands.training.memory import keep_freed_memory
-from manyhands.training.optimizer import SGD
-from manyhands.training.sampler import Batch
 
 PROCESSES, LR, CONTEXT, CHARACTERS, MICRO_BATCHES, WARM_UP = 2, 0.1, 64, 65, 8, 3
 

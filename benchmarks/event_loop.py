@@ -20,9 +20,9 @@ from statistics import median
 import torch
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.runs.environment import hardware, versions
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.models import build
 from manyhands.tasks.task import Task

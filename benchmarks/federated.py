@@ -27,8 +27,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands import lab
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import FedAvg
 from manyhands.tasks.models import build
 from manyhands.tasks.partition import Groups

@@ -26,7 +26,7 @@ import gpu_checks
 import gpu_speed
 from gpu_checks import Check
 from manyhands.errors import UserError
-from manyhands.training.device import read_device
+from manyhands.system.device import read_device
 
 START = 45.0
 """seconds for a new process to import torch and to find the GPU"""

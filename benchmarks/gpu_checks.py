@@ -15,17 +15,17 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.wire import nccl_group
 from manyhands.clusters.processes.worker_process import Place
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.runs.environment import hardware, versions
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import STRATEGIES, Single, parse_strategy
+from manyhands.system.device import repeatable
 from manyhands.tasks.task import Augmentation, Samples, Task
-from manyhands.training.device import repeatable
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "conformance"))
 from scenarios import SCENARIOS, prepare

@@ -14,17 +14,17 @@ import torch
 from gpu_checks import WEIGHTS, Check, Failed, Found, Skipped
 from manyhands import lab
 from manyhands.bench.step_time import Steps
-from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.clusters.hardware import choose_hardware
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
+from manyhands.optim.schedule import OneCycle
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import Single, parse_strategy
+from manyhands.system.device import repeatable
 from manyhands.tasks.models import build
 from manyhands.tasks.task import Samples, Task
-from manyhands.training.device import repeatable
-from manyhands.training.optimizer import SGD
-from manyhands.training.schedule import OneCycle
 
 AUTO = 1.3
 """how many times slower than the other device the choice of ``auto`` may be, as measurements vary"""

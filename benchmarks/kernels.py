@@ -17,12 +17,12 @@ import numpy as np
 import torch
 
 from manyhands.tasks.models import SIMPLE, build
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.memory import keep_freed_memory
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 SHAPES = {"niid-cnn": (3, 32, 32), "pfl-cnn": (3, 32, 32)}
 """CIFAR-10's for these models, MNIST's for the others"""

@@ -15,8 +15,8 @@ from typing import Any
 
 from manyhands import train
 from manyhands.errors import RunError
+from manyhands.experiment.specification import Specification
 from manyhands.runs.reading import RunView, seconds_to_target
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import FIRST, RATES
 

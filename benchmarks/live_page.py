@@ -19,7 +19,7 @@ from typing import Any
 from playwright.sync_api import sync_playwright
 
 from manyhands.cli.ui import forms
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.ui.index import Index
 from manyhands.ui.server import Application, Server, bind
 

@@ -24,13 +24,13 @@ from manyhands import lab
 from manyhands.cli import compare
 from manyhands.cli.flags import parse
 from manyhands.cli.train import parse_specification
+from manyhands.experiment.specification import AXES, Specification
 from manyhands.report import numbers
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.paper import write_charts
 from manyhands.report.tables import summary_rows
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import AXES, Specification
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.base import DividedModel
 

@@ -20,10 +20,11 @@ from typing import get_type_hints
 import torch
 
 from manyhands import Specification, Task, load_task
+from manyhands.config.options import field_help
 from manyhands.lab import dry_run
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import Ledger
-from manyhands.options import field_help
+from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import duration, size
 from manyhands.report.reproduction import HEADER, rows
@@ -33,7 +34,6 @@ from manyhands.studies import reproduction
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.models import build
 from manyhands.tasks.registry import outline_task
-from manyhands.training.layerwise import OPTIMIZERS
 from manyhands.updates.compression import COMPRESSIONS as FAMILY
 
 DOCS = Path(__file__).parent

@@ -18,11 +18,11 @@ def _():
 
     from manyhands import RunView, Simulated, Specification, load_task, train
     from manyhands.lab import dry_run
-    from manyhands.nodes.mesh import Mesh
     from manyhands.report.charts.figure import THEME
     from manyhands.report.charts.time import PURPOSES
     from manyhands.report.charts.timeline import timeline_figures
     from manyhands.strategies import parse_strategy
+    from manyhands.training.mesh import Mesh
 
     scratch = Path(tempfile.mkdtemp())
     return (

@@ -21,9 +21,9 @@ from torch import Tensor, nn
 from manyhands import Simulated, Specification, Task, lab
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.profile import SIZES, DeviceProfile
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
-from manyhands.training.optimizer import SGD
 
 NAME = "DiLoCo: bandwidth for computing 80 % of the time"
 PUBLISHED = Published(

@@ -16,12 +16,12 @@ from dataclasses import replace
 from torch import nn
 
 from manyhands import RunView, Specification, Task, load_task
+from manyhands.optim.optimizers import SGD
+from manyhands.optim.schedule import Step
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.partition import Dirichlet
-from manyhands.training.optimizer import SGD
-from manyhands.training.schedule import Step
 
 NAME = "FedNova, table 1: VGG-11 on CIFAR-10"
 PUBLISHED = Published(

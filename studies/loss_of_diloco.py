@@ -10,10 +10,10 @@ and 15.02 for DiLoCo.
 from collections.abc import Mapping, Sequence
 
 from manyhands import RunView, Specification
+from manyhands.optim.optimizers import AdamW
+from manyhands.optim.schedule import Cosine
 from manyhands.strategies import AllReduce, DiLoCo, Single, Strategy
 from manyhands.studies.reproduction import Published
-from manyhands.training.optimizer import AdamW
-from manyhands.training.schedule import Cosine
 
 NAME = "DiLoCo: loss with eight workers"
 PUBLISHED = Published(

@@ -15,11 +15,10 @@ large model, it matters less. To see its effect, add ``--network home-dsl wan``.
 from dataclasses import replace
 
 from manyhands import Specification, Task, load_task
+from manyhands.optim.optimizers import AdamW, Muon, Optimizer, SignSGD
+from manyhands.optim.schedule import Cosine
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import Tuning
-from manyhands.training.layerwise import Muon
-from manyhands.training.optimizer import AdamW, Optimizer, SignSGD
-from manyhands.training.schedule import Cosine
 
 NAME = "Training a language model over slow networks"
 ABOUT = (

@@ -6,10 +6,10 @@ manyhands reproduce nanogpt
 from collections.abc import Mapping, Sequence
 
 from manyhands import RunView, Simulated, Specification
+from manyhands.optim.optimizers import AdamW
+from manyhands.optim.schedule import Cosine
 from manyhands.strategies import Single
 from manyhands.studies.reproduction import Published
-from manyhands.training.optimizer import AdamW
-from manyhands.training.schedule import Cosine
 
 NAME = "nanoGPT: loss of the small setting"
 PUBLISHED = Published(

@@ -21,9 +21,9 @@ paper's three trials.
 from collections.abc import Mapping, Sequence
 
 from manyhands import RunView, Simulated, Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.training.optimizer import SGD
 
 SEEDS = (0, 1, 2)
 MODEL = "niid-cnn:normalise=false"

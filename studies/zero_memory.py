@@ -9,10 +9,10 @@ the paper, activations do not count. `manyhands layouts` compares more ways to d
 from collections.abc import Mapping, Sequence
 
 from manyhands import Simulated, Specification
-from manyhands.nodes.mesh import Mesh
+from manyhands.optim.optimizers import AdamW
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
-from manyhands.training.optimizer import AdamW
+from manyhands.training.mesh import Mesh
 
 NAME = "ZeRO: memory of each worker"
 PUBLISHED = Published(

@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import SGD
 
 REPETITIONS = 4
 FILES = ("model.safetensors", "history.jsonl", "ledger.json")

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from manyhands import terminal
 from manyhands.errors import RunError
+from manyhands.experiment.recorder import Follower, Row, RunProgress, Starter
+from manyhands.experiment.specification import Specification
 from manyhands.progress import Saying, Watcher, counting
-from manyhands.runs.recorder import Follower, Row, RunProgress, Starter
-from manyhands.runs.specification import Specification
-from manyhands.terminal import Bar
+from manyhands.system import terminal
+from manyhands.system.terminal import Bar
 
 SPECIFICATION = Specification(workers=2, epochs=4)
 ROW: Row = {"test_accuracy": 0.5, "seconds": 1.0, "completed": 3}

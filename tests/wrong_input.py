@@ -30,7 +30,7 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from unittest import mock
 
 from manyhands.cli import bench, flags, main
-from manyhands.options import alternatives, is_value
+from manyhands.config.options import alternatives, is_value
 from manyhands.strategies import STRATEGIES
 
 SMALL = ["--task", "mnist-mini/logistic", "--samples", "60", "--batch-size", "10", "--epochs", "1"]

@@ -3,12 +3,16 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from manyhands import _deprecated
+
 __version__ = "0.1.0"
+_deprecated.install()
 
 if TYPE_CHECKING:
-    from manyhands.clusters.cluster import Processes as Processes
-    from manyhands.clusters.cluster import Simulated as Simulated
     from manyhands.comparison import compare as compare
+    from manyhands.experiment.cluster import Processes as Processes
+    from manyhands.experiment.cluster import Simulated as Simulated
+    from manyhands.experiment.specification import Specification as Specification
     from manyhands.lab import replay as replay
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
@@ -16,7 +20,6 @@ if TYPE_CHECKING:
     from manyhands.report.page import write_report as write_report
     from manyhands.report.paper import write_figure as write_figure
     from manyhands.runs.reading import RunView as RunView
-    from manyhands.runs.specification import Specification as Specification
     from manyhands.starting_point import StartingPoint as StartingPoint
     from manyhands.strategies.base import Strategy as Strategy
     from manyhands.strategies.base import register as register
@@ -30,10 +33,10 @@ _HOMES = {
     "Environment": "manyhands.tasks.acting.environments",
     "Metric": "manyhands.tasks.task",
     "Node": "manyhands.nodes.node",
-    "Processes": "manyhands.clusters.cluster",
+    "Processes": "manyhands.experiment.cluster",
     "RunView": "manyhands.runs.reading",
-    "Simulated": "manyhands.clusters.cluster",
-    "Specification": "manyhands.runs.specification",
+    "Simulated": "manyhands.experiment.cluster",
+    "Specification": "manyhands.experiment.specification",
     "StartingPoint": "manyhands.starting_point",
     "Strategy": "manyhands.strategies.base",
     "Task": "manyhands.tasks.task",

@@ -6,16 +6,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands import terminal
+from manyhands.config.json_files import Json, flatten
 from manyhands.errors import UserError
-from manyhands.json_files import Json, flatten
+from manyhands.experiment.specification import Specification
 from manyhands.report.contents import Contents
 from manyhands.report.page import write_page
 from manyhands.report.paper import WIDTH, write_figure
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import Specification
 from manyhands.studies.grid import StudyPlan, title, with_seeds
+from manyhands.system import terminal
 
 if TYPE_CHECKING:
     import pandas

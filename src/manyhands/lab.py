@@ -11,23 +11,25 @@ from typing import TYPE_CHECKING, TypeVar
 from torch import Size, Tensor
 from torch.nn import Module
 
-from manyhands.clusters import checks
-from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.clusters.evaluator import part_size
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.hardware import choose_hardware
-from manyhands.clusters.members import as_happened
 from manyhands.clusters.run import as_chosen, carry_out, check_same, check_source, command_for
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
-from manyhands.machine_memory import check_memory
+from manyhands.experiment import checks
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.evaluator import part_size
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.members import as_happened
+from manyhands.experiment.recorder import Observer
+from manyhands.experiment.specification import QUICKLY_TESTED, Specification, read_specification
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.nodes.layout import Layout
+from manyhands.optim.optimizers import FromTask
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
-from manyhands.runs.recorder import Observer
-from manyhands.runs.specification import QUICKLY_TESTED, Specification, read_specification
 from manyhands.strategies.base import DividedModel
+from manyhands.system.device import repeatable
+from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.partition import Groups, Iid
@@ -35,9 +37,7 @@ from manyhands.tasks.registry import load_task
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Metric, Task
 from manyhands.training.adoption import adopt, made_once
-from manyhands.training.device import repeatable
 from manyhands.training.evaluation import Evaluation
-from manyhands.training.optimizer import FromTask
 from manyhands.training.precision import Precision
 from manyhands.training.reader import holds_open_files
 from manyhands.training.trial import examine

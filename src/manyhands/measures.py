@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.json_files import Json
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,16 +5,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
-from manyhands import terminal
 from manyhands.bench.results import Progress
+from manyhands.config.json_files import Json
 from manyhands.errors import BusyError, RunError
-from manyhands.json_files import Json
+from manyhands.experiment.recorder import Observer, Row, RunProgress
+from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, headline_of
 from manyhands.report.clients import counted
 from manyhands.report.numbers import count, duration, measured
-from manyhands.runs.recorder import Observer, Row, RunProgress
-from manyhands.runs.specification import Specification
-from manyhands.terminal import Bar
+from manyhands.system import terminal
+from manyhands.system.terminal import Bar
 
 
 class Watcher:

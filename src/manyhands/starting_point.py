@@ -7,11 +7,11 @@ from typing import Any
 from torch import Tensor, nn
 
 from manyhands import lab
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
-from manyhands.runs.specification import Specification
 from manyhands.tasks.models.shapes import copy_of
+from manyhands.tasks.sampler import Batch, TurnSampler
 from manyhands.tasks.task import Task
-from manyhands.training.sampler import Batch, TurnSampler
 
 
 class StartingPoint:

@@ -9,9 +9,9 @@ from toys import toy
 
 from manyhands.bench import batch_size
 from manyhands.bench.results import Result, Spread, bench_folder
-from manyhands.clusters.cluster import Processes
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from noting import Noting
 
 BASE = Specification(cluster=Processes(threads=1))

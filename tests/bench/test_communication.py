@@ -16,9 +16,9 @@ from manyhands.bench.communication import (
     time_operation,
 )
 from manyhands.bench.results import Spread
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
 
 
 def test_sizes_are_read_and_written() -> None:

@@ -9,8 +9,8 @@ from toys import toy
 from manyhands.bench import large_batch
 from manyhands.bench.results import Result, Spread, bench_folder
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
-from manyhands.training.optimizer import SGD
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 
 BASE = Specification(epochs=2, batch_size=8)
 RULES = ("none", "linear", "sqrt")

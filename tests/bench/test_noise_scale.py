@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from manyhands import lab
 from manyhands.bench.noise_scale import GradientNoise, Reference, even_steps, noise_of, smooth_scales, train_reference
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import Single
 from manyhands.tasks.models import build
 from manyhands.tasks.task import Task

@@ -15,9 +15,9 @@ from manyhands.bench.results import Result, ResultTable, Spread, bench_folder
 from manyhands.bench.runner import RunCost, plain
 from manyhands.bench.scaling import PARTS, ScalingPlan, measure_scaling, usual_workers, with_equal_shares, with_strategy
 from manyhands.bench.step_time import Overlap
-from manyhands.clusters.cluster import Cluster, Processes, Simulated
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import AllReduce, ParameterServer, Single
 from noting import Noting
 

@@ -6,10 +6,10 @@ from toys import toy
 
 from manyhands import lab
 from manyhands.bench.step_time import Overlap, Steps, time_alone, time_overlap
-from manyhands.clusters.cluster import Processes
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.specification import Specification
 
 
 def test_exposed_and_overlap_are_the_formulas() -> None:

@@ -11,8 +11,8 @@ import pytest
 from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.flags import parse
 from manyhands.cli.main import main
-from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.runs.specification import AXES, Specification, Training
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.specification import AXES, Specification, Training
 from manyhands.strategies import STRATEGIES
 
 TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--cluster", "simulated"]
@@ -215,7 +215,7 @@ def test_flags_change_a_file(study_file: Path, capsys: pytest.CaptureFixture[str
 def test_a_stopped_study_goes_on(
     study_file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from manyhands.runs.recorder import Recorder
+    from manyhands.experiment.recorder import Recorder
 
     whole, rows = Recorder.record, []
 

@@ -11,11 +11,11 @@ import pytest
 
 from manyhands import progress
 from manyhands.cli.main import main
+from manyhands.experiment.recorder import Observer, Row
+from manyhands.experiment.specification import Specification, read_specification
 from manyhands.lab import train
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Observer, Row
-from manyhands.runs.specification import Specification, read_specification
-from manyhands.terminal import Bar
+from manyhands.system.terminal import Bar
 
 TINY = ["train", "--task", "mnist-mini/logistic", "--batch-size", "100", "--workers", "2"]
 

@@ -11,9 +11,9 @@ import torch
 from jobs import Slow, SlowToTrain
 
 from manyhands import lab
-from manyhands.clusters.cluster import Cluster, Processes, Simulated
-from manyhands.runs.recorder import Row, RunProgress
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.recorder import Row, RunProgress
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import LocalSGD, ParameterServer, Strategy
 from manyhands.tasks.task import Task
 

@@ -11,9 +11,9 @@ from table import Run, specify, task_of
 from toys import Dropped
 
 from manyhands import lab
-from manyhands.forks import fork
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
+from manyhands.system.forks import fork
 from manyhands.tasks.task import Task
 
 OPERATIONS = ("open", "os.mkdir", "os.rename", "os.remove", "os.rmdir")

@@ -8,9 +8,9 @@ from pathlib import Path
 from table import Run
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes import pool
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.tasks.task import Task
 
 CLUSTER = Processes(threads=1, timeout=60)

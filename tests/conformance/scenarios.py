@@ -10,9 +10,11 @@ import torch
 from table import ON_DATA, specify
 from torch import nn
 
+from manyhands.config.values import Family
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES
 from manyhands.nodes.faults import FAULTS
-from manyhands.runs.specification import Specification
+from manyhands.optim.optimizers import BUILT_IN
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.fedopt import SERVER_OPTIMIZERS
 from manyhands.strategies.parameter_server import CONSISTENCIES
@@ -20,11 +22,9 @@ from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.partition.features import FeatureSkew
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training.layerwise import BUILT_IN
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.privacy import PRIVACIES
-from manyhands.values import Family
 
 VALUES = {
     "block-top-k": "0.1",

@@ -16,13 +16,13 @@ from torch.nn.utils import clip_grad_norm_
 from toys import Deep, DeepDropped, Dropped, Plain, toy
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES
-from manyhands.runs.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import STRATEGIES, Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import SGD
 
 EXTRA = {
     "ad-psgd": ["topology=star", "compression=int8"],

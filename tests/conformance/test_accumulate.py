@@ -8,9 +8,8 @@ from pool import ProcessPool
 from table import distance, specify, task_of, train
 from toys import Normed, toy
 
+from manyhands.optim.optimizers import LARS, SGD
 from manyhands.strategies import STRATEGIES, parse_strategy
-from manyhands.training.layerwise import LARS
-from manyhands.training.optimizer import SGD
 
 OPTIMIZER = SGD(momentum=0.9, weight_decay=1e-2)
 

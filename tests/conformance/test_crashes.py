@@ -17,14 +17,14 @@ from torch import Tensor, nn
 from toys import toy
 
 from manyhands import lab
+from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Checkpoint
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import SGD
 
 
 class Linear(nn.Linear):

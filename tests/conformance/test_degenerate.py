@@ -13,9 +13,9 @@ from toys import Normed, toy
 
 from manyhands import lab
 from manyhands.nodes.collectives import COLLECTIVES
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.training.optimizer import SGD
 
 MOMENTUM = {"optimizer": SGD(momentum=0.9)}
 FULL_BATCH = {"batch_size": 240, "epochs": 20, "partition": PARTITIONS.parse("dirichlet:1")}

@@ -12,16 +12,16 @@ from torch import Tensor, nn
 from toys import Deep, DeepDropped, toy
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.errors import UserError
-from manyhands.nodes.mesh import Mesh
+from manyhands.experiment.cluster import Simulated
+from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.tasks.models.shares import columns, rows
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import SGD, AdamW
+from manyhands.training.mesh import Mesh
 
 EVERYWHERE = Mesh(data=2, pipeline=2, tensor=2)
 CASES: dict[str, tuple[str, Mesh]] = {

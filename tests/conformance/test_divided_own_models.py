@@ -18,12 +18,12 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands import Specification, StartingPoint, Task, lab
-from manyhands.clusters.experiment import Experiment
 from manyhands.errors import RunError, UserError
-from manyhands.nodes.mesh import Mesh
-from manyhands.runs.revisions import IN_BLOCKS, REVISIONS
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
+from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.training import trial
-from manyhands.training.optimizer import SGD, AdamW
+from manyhands.training.mesh import Mesh
 
 SAMPLES = 24
 _random = torch.Generator().manual_seed(0)

@@ -8,9 +8,9 @@ from table import VARIANTS, craft, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.tasks.partition import PARTITIONS
 
 

@@ -11,8 +11,8 @@ from table import Interrupt, Run, distance, train
 
 from emulated_gpu import Kind, emulated_gpu
 from manyhands import lab
+from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.runs.folder import RunFolder
-from manyhands.training.layerwise import OPTIMIZERS
 
 ON_MPS = [
     *("fedavg", "push-sum", "adasum", "secure aggregation", "clients with a proximal term", "optimizer lamb"),

@@ -6,7 +6,7 @@ import pytest
 from table import VARIANTS, specify, task_of, train
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
 from manyhands.strategies import parse_strategy
 
 SAMPLES, WORKERS, EPOCHS = 397, 4, 2

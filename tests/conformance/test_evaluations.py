@@ -8,7 +8,7 @@ from pool import ProcessPool
 from table import specify, train
 from toys import Dawdling, toy
 
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
 
 NOBODY_WAITS = [
     "fedasync",

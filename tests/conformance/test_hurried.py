@@ -13,17 +13,17 @@ from table import Interrupt, Run, distance, specify, train
 from toys import AllDawdling, Dawdling, Dropped, Normed, toy
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.clusters.heterogeneity import LogNormal
 from manyhands.errors import RunError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.heterogeneity import LogNormal
+from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.nodes.layout import Layout
+from manyhands.optim.optimizers import SGD
+from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Checkpoint
-from manyhands.runs.specification import Specification
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.training.optimizer import SGD
-from manyhands.training.schedule import Cosine
 
 HARSH = Simulated(
     jitter=0.3, slow=("0:3",), threads=2, bandwidth="10Mbit/s", speeds=LogNormal(0.7), links=LogNormal(0.5)

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from killed import differences, small, train
 
-from manyhands.forks import why_no_fork
 from manyhands.runs.folder import RunFolder
+from manyhands.system.forks import why_no_fork
 
 pytestmark = pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")
 

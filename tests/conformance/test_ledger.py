@@ -12,10 +12,10 @@ from table import ON_DATA, SYNCHRONOUS, VARIANTS, Run, craft, specify, task_of, 
 from toys import Normed, toy
 
 from manyhands import lab, seeds
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.updates.compression import Use
 

@@ -13,8 +13,8 @@ from toys import Plain, toy
 
 from manyhands import StartingPoint, lab
 from manyhands.errors import UserError
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.training.lora import Lora
 

@@ -24,14 +24,14 @@ from torch import Tensor, nn
 from toys import Normed, Plain, toy
 
 from manyhands import lab
+from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.layout import Layout
+from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Checkpoint
-from manyhands.runs.specification import Specification
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.tasks.task import Task
-from manyhands.training.schedule import Cosine
 
 
 def test_every_variant_is_of_a_registered_strategy() -> None:

@@ -10,15 +10,15 @@ from table import SYNCHRONOUS, craft, specify, task_of
 from toys import Normed
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
 from manyhands.clusters.simulated.operations import record_operations
-from manyhands.runs.specification import Specification
+from manyhands.config.units import bytes_per_second, nanoseconds
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.acting.environments import CartPole
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.task import Task
-from manyhands.units import bytes_per_second, nanoseconds
 
 CONDITIONS = [
     ("1Gbit/s", "50us", ()),

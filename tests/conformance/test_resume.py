@@ -8,12 +8,12 @@ from table import VARIANTS, Interrupt, Run, craft, specify, task_of, train
 from toys import Dropped, toy
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
+from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS, Iid
-from manyhands.training.schedule import Cosine
 
 
 def harsh(variant: str) -> Specification:

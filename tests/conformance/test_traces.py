@@ -11,7 +11,7 @@ import pytest
 from table import specify, train
 from toys import Normed, toy
 
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
 from manyhands.nodes import trace
 
 if TYPE_CHECKING:

@@ -11,9 +11,9 @@ from table import SYNCHRONOUS, VARIANTS, Interrupt, Run, distance, specify, task
 from toys import Dawdling, Normed, toy
 
 from manyhands import lab
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
-from manyhands.training.optimizer import SGD
 
 GetPool = Callable[[int], ProcessPool]
 CHOSEN = [variant for variant in VARIANTS if ":" not in variant or variant.startswith("parameter-server")]

@@ -8,8 +8,8 @@ import pytest
 from pages import ROOT
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 
 SAMPLES = 128

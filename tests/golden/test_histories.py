@@ -1,7 +1,8 @@
 """The results of a few small runs, which a refactoring may not change.
 
-Never edit a number here. If a fix is meant to change results, append a revision to `manyhands.runs.revisions`, and put
-the new results into ``REVISED`` under its number. They only count for the runs that the revision says it concerns.
+Never edit a number here. If a fix is meant to change results, append a revision to `manyhands.experiment.revisions`,
+and put the new results into ``REVISED`` under its number. They only count for the runs that the revision says it
+concerns.
 """
 
 from pathlib import Path
@@ -11,14 +12,14 @@ import pytest
 import torch
 
 from manyhands import Specification, Task, train
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.acting.environments import CartPole
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.models import build
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.training.optimizer import SGD
 
 Result = tuple[float, float, int]
 

@@ -15,9 +15,10 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import (
     FAULTS,
     Crash,
@@ -30,12 +31,11 @@ from manyhands.nodes.faults import (
     by_rank,
 )
 from manyhands.nodes.node import Node as Faulty
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import factors, label
 from manyhands.tasks.partition import PARTITIONS
+from manyhands.tasks.sampler import Sampler
 from manyhands.tasks.task import Task
-from manyhands.training.sampler import Sampler
 
 repeatable = settings(derandomize=True, deadline=None, max_examples=50)
 

@@ -21,9 +21,9 @@ from manyhands.nodes.message import NOTHING, Message
 from manyhands.nodes.node import Node
 from manyhands.nodes.state import note_loss, restore, saved_numbers, saved_tensors
 from manyhands.nodes.talking import TalkingNode
-from manyhands.training.optimizer import SGD
-from manyhands.training.sampler import Sampler
-from manyhands.training.schedule import Cosine, Plan
+from manyhands.optim.optimizers import SGD
+from manyhands.optim.schedule import Cosine, Plan
+from manyhands.tasks.sampler import Sampler
 
 
 @dataclass(eq=False, kw_only=True)

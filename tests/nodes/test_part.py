@@ -8,10 +8,10 @@ from torch import Tensor, nn
 
 from manyhands import Specification, lab
 from manyhands.nodes.node import Node
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import SGD
-from manyhands.training.sampler import Batch
 
 
 class Short(nn.Sequential):

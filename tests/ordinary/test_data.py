@@ -17,9 +17,9 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils import data as loading
 
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
-from manyhands.clusters import experiment
 from manyhands.clusters.shipment import Shipment
 from manyhands.errors import UserError
+from manyhands.experiment import experiment
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
 

@@ -11,9 +11,9 @@ from torch.optim import lr_scheduler
 
 from manyhands import Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.errors import UserError
+from manyhands.optim.optimizers import SGD, FromTask
 from manyhands.strategies import STRATEGIES
 from manyhands.training.lora import Lora
-from manyhands.training.optimizer import SGD, FromTask
 
 
 def grouped(model):

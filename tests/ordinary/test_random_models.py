@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands import Processes, RunView, Task
-from manyhands.training.optimizer import SGD, AdamW
+from manyhands.optim.optimizers import SGD, AdamW
 
 WIDTH = 6
 

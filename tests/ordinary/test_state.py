@@ -13,7 +13,7 @@ from manyhands import RunView, Simulated, Task, lab, train
 from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError, UserError
 from manyhands.nodes.layout import Layout
-from manyhands.training.optimizer import AdamW
+from manyhands.optim.optimizers import AdamW
 
 
 class With(nn.Module):

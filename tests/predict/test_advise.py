@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 
 from manyhands.bench.noise_scale import GradientNoise, Reference
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.predict.advise import Advice, averages_gradients, rank
 from manyhands.predict.configurations import grid, parse_network
 from manyhands.predict.predictor import Predictions, Predictor, predict
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.registry import outline_task
 

@@ -10,14 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.predict import calibrate, probes
 from manyhands.predict.calibrate import MESSAGES
 from manyhands.predict.probes import LinkSpeed, fit_limits, fit_line, fit_speeds
-from manyhands.runs.specification import Specification
 from manyhands.training.cost import measure_cost
 
 LINK = LinkSpeed(nominal=1.25e8, payload=1.2e8, latency=2e-5)

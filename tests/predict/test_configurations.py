@@ -2,9 +2,9 @@
 
 import pytest
 
+from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import UserError
 from manyhands.predict.configurations import NETWORKS, parse_network
-from manyhands.units import bytes_per_second, nanoseconds
 
 
 def test_networks_by_name() -> None:

@@ -6,15 +6,15 @@ from dataclasses import replace
 import pytest
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
-from manyhands.nodes.mesh import Mesh
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import AdamW
 from manyhands.predict.layouts import LayoutPredictor, layouts, rank_layouts
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.registry import outline_task
-from manyhands.training.optimizer import AdamW
+from manyhands.training.mesh import Mesh
 
 SMALL = "addition/gpt:layers=4,width=32,heads=4"
 

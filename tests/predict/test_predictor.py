@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.predict.configurations import Configuration, grid, parse_network
 from manyhands.predict.predictor import Prediction, Predictor, check_profile, mismatches, predict
-from manyhands.runs.specification import Specification
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.strategies.base import register
 from manyhands.tasks.acting.environments import CartPole

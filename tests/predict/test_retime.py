@@ -8,14 +8,14 @@ import pytest
 import torch
 
 from manyhands import Specification, train
-from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.specification import read_specification
 from manyhands.predict.configurations import NetworkKind, parse_network
 from manyhands.predict.retime import retime
 from manyhands.report.tables import summary_rows
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import read_specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 

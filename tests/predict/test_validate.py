@@ -3,8 +3,8 @@
 from dataclasses import replace
 from pathlib import Path
 
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.experiment.cluster import Processes
 from manyhands.predict.calibrate import quick_task, write_profile
 from manyhands.predict.validate import Design, ProfiledTask
 

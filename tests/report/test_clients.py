@@ -18,7 +18,7 @@ from manyhands.report.page import write_report
 from manyhands.report.summary import sentences
 from manyhands.report.tables import Row, summary_rows
 from manyhands.runs.reading import RunView
-from manyhands.statistics import worst_decile_by_chance
+from manyhands.runs.statistics import worst_decile_by_chance
 
 RowsOf = Callable[[Path], list[Row]]
 Draw = Callable[[Figure], str]

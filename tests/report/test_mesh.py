@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
-from manyhands.json_files import read_json
+from manyhands.config.json_files import read_json
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.run_section import ledger_tables

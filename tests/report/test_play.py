@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.report.page import write_report
 from manyhands.report.play import NOT_RECORDED, playable
 from manyhands.report.tables import Row
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 
 EPOCHS = 2

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from manyhands import lab
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.acting.environments import CartPole
 from manyhands.tasks.acting.task import acting_task

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from manyhands import lab
-from manyhands.clusters.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.runs.files import accounts_so_far, last_row
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import Specification
 from manyhands.strategies import Gossip
 
 

@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from torch import nn
 
 from manyhands import lab
+from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Checkpoint
-from manyhands.runs.specification import Specification
 from manyhands.strategies import Strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task

@@ -4,7 +4,7 @@ import pytest
 
 import manyhands.strategies
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import (
     STRATEGIES,
     FedAvg,

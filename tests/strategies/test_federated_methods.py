@@ -9,8 +9,9 @@ import pytest
 from reference import CLASSES, FEATURES, LR, World, specify, state, trained
 
 from manyhands import seeds
-from manyhands.clusters.cluster import Simulated
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import (
     FedAsync,
@@ -34,7 +35,6 @@ from manyhands.strategies.asynchronous import (
 )
 from manyhands.strategies.fedopt import ServerAdagrad, ServerAdam, ServerSGD
 from manyhands.tasks.partition import Iid
-from manyhands.training.optimizer import SGD
 from manyhands.updates.aggregation import Median
 
 HALF = 2

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import FedAvg, Gossip, LocalSGD, ParameterServer, Single, Strategy, parse_strategy
 from manyhands.strategies.parameter_server import Async
 from manyhands.tasks.task import Task

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from manyhands.errors import RunError
-from manyhands.forks import why_no_fork
 from manyhands.studies.jobs import _Helper, side_by_side
+from manyhands.system.forks import why_no_fork
 
 pytestmark = pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")
 

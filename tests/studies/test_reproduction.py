@@ -2,7 +2,7 @@
 
 import pytest
 
-from manyhands.statistics import Estimate
+from manyhands.runs.statistics import Estimate
 from manyhands.studies.reproduction import Verdict, last_results, reproductions, verdict
 
 KNOWN = reproductions()

@@ -17,11 +17,12 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.recorder import Observer
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Observer
-from manyhands.runs.specification import Specification
 from manyhands.strategies import (
     STRATEGIES,
     AllReduce,
@@ -54,7 +55,6 @@ from manyhands.studies.grid import (
 from manyhands.studies.study import run_study
 from manyhands.tasks.partition import Dirichlet, Iid
 from manyhands.tasks.task import Samples, Task
-from manyhands.training.optimizer import SGD
 
 BASE = Specification(epochs=2)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import AllReduce, FedAvg, Gossip, LocalSGD, Single
 from manyhands.studies.grid import StudyPlan, distinct, load_study, title, with_rounds, with_seeds
 

@@ -12,13 +12,13 @@ from manyhands import RunView, Specification, load_task, train
 from manyhands.cli.main import main
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS
+from manyhands.optim.optimizers import AdamW
 from manyhands.strategies import AllReduce
 from manyhands.tasks.datasets.catalogue import TEXTS
 from manyhands.tasks.datasets.registry import data_folder
 from manyhands.tasks.models import TEXT, build
 from manyhands.tasks.models.text import all_right, continue_text, next_character
 from manyhands.tasks.registry import outline_task
-from manyhands.training.optimizer import AdamW
 
 SMALL = "addition/gpt:layers=1,width=16"
 

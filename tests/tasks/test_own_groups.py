@@ -8,7 +8,7 @@ import torch
 
 from manyhands import Task, lab
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies.fedavg import FedAvg
 from manyhands.tasks.partition import Groups
 

@@ -8,12 +8,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands.optim.optimizers import SGD
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, CrossEntropy
-from manyhands.training.optimizer import SGD
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 FEATURES, HIDDEN, CLASSES, SAMPLES = 4, 5, 3, 12
 MU, TEMPERATURE = 0.7, 0.5

@@ -12,15 +12,15 @@ from torch import Tensor, nn
 
 from emulated_gpu import emulated_gpu
 from manyhands.errors import UserError
+from manyhands.optim.optimizers import SGD
 from manyhands.tasks.models import build
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
 from manyhands.training.cuda_graph import MOST, WARM_UP, CudaGraph
 from manyhands.training.kernels import choose_kernels
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy, OwnLoss
-from manyhands.training.optimizer import SGD
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
 FP32 = Precision(name="fp32", why="")

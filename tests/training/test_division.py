@@ -3,9 +3,9 @@ import torch
 from torch import nn
 
 from manyhands.errors import UserError
-from manyhands.nodes.mesh import Mesh
 from manyhands.tasks.models.text import gpt
 from manyhands.training.division import Division, divide
+from manyhands.training.mesh import Mesh
 
 PARAMETERS, STATISTICS = 105, 12
 

@@ -12,17 +12,16 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrizations import weight_norm
 
 from manyhands.errors import UserError
+from manyhands.optim.optimizers import LARS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.tasks.models import build
 from manyhands.tasks.models.simple import Dropout, MaxPool2x2
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
 from manyhands.training import kernels
 from manyhands.training.adapters import adapt
-from manyhands.training.layerwise import LARS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
-from manyhands.training.optimizer import SGD, AdamW, Optimizer, decay_mask
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 CPU, FP32 = torch.device("cpu"), Precision(name="fp32", why="")
 CLASSES = 7

@@ -10,14 +10,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands.optim.optimizers import LARS, SGD
 from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training.layerwise import LARS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy, Objective
-from manyhands.training.optimizer import SGD
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 FP32 = Precision(name="fp32", why="")
 

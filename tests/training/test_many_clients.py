@@ -10,15 +10,15 @@ import torch
 from torch import Tensor, nn
 
 from emulated_gpu import emulated_gpu
+from manyhands.optim.optimizers import SGD, AdamW, Optimizer
 from manyhands.tasks.models import build
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import adapt
 from manyhands.training.learner import Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
 from manyhands.training.many_clients import ClientSteps, ManyClients
-from manyhands.training.optimizer import SGD, AdamW, Optimizer
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 CUDA = torch.device("cuda")
 SHAPES = {"logistic": (1, 6, 6), "lenet5": (1, 28, 28), "pfl-cnn": (1, 12, 12), "resnet18": (3, 16, 16)}

@@ -6,11 +6,11 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from manyhands.system.device import CPU
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task, Traits
-from manyhands.training.device import CPU
 from manyhands.training.division import Layer
 from manyhands.training.passes import FP32
-from manyhands.training.sampler import Batch
 from manyhands.training.stage import Stage
 from manyhands.training.step import Step
 

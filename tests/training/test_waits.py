@@ -10,17 +10,16 @@ import torch
 from emulated_gpu import emulated_gpu
 from manyhands import lab
 from manyhands.errors import RunError
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.state import READ_TOGETHER, note_loss, read_losses
-from manyhands.runs.specification import Specification
+from manyhands.optim.optimizers import BUILT_IN, LAMB, LARS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.strategies import Single
 from manyhands.tasks.models import build
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training.layerwise import BUILT_IN, LAMB, LARS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, CrossEntropy, Objective
-from manyhands.training.optimizer import SGD, AdamW, Optimizer, decay_mask
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 
 CUDA = torch.device("cuda")
 MODELS = {

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from manyhands.cli.compare import Compare
 from manyhands.cli.train import parse_specification
 from manyhands.cli.ui import forms
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import STRATEGIES
 from manyhands.ui.form import Form
 

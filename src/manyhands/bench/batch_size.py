@@ -12,18 +12,18 @@ import torch
 from manyhands import lab
 from manyhands.bench.results import BenchFolder, Progress, ResultColumn, ResultTable, Row, Spread, number, percent
 from manyhands.bench.step_time import Steps
-from manyhands.clusters.cluster import Processes
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.hardware import choose_hardware
-from manyhands.cores import available_cores
+from manyhands.config.units import format_seconds
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import Single
+from manyhands.system.cores import available_cores
+from manyhands.system.device import repeatable, synchronize
 from manyhands.tasks.task import Task
-from manyhands.training.device import repeatable, synchronize
 from manyhands.training.memory import keep_freed_memory
 from manyhands.training.specimen import cost_of
-from manyhands.units import format_seconds
 
 BATCH_SIZES = (8, 32, 128, 512, 2048)
 REPEAT_SECONDS = 0.2

@@ -17,12 +17,12 @@ import torch.distributed as dist
 
 from manyhands.bench.results import BenchFolder, Progress, ResultColumn, ResultTable, Spread, Value, number, percent
 from manyhands.bench.step_time import time_in_turns
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import Place
+from manyhands.config.units import bytes_per_second, format_seconds
 from manyhands.errors import UserError
-from manyhands.training.device import CPU
-from manyhands.units import bytes_per_second, format_seconds
+from manyhands.experiment.cluster import Processes
+from manyhands.system.device import CPU
 
 KIB = 1024
 UNITS = {"B": 1, "KiB": KIB, "MiB": KIB**2, "GiB": KIB**3}

@@ -27,12 +27,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands import lab
+from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, Measure
 from manyhands.nodes.state import note_loss
-from manyhands.runs.specification import Specification
 from manyhands.strategies import Single
+from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.tasks.task import Task
-from manyhands.training.sampler import Batch, Sampler
 
 Floats = NDArray[np.float64]
 

@@ -19,7 +19,7 @@ from manyhands.errors import UserError
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.format import FORMAT
-from manyhands.statistics import estimate
+from manyhands.runs.statistics import estimate
 
 RESULT = "result.json"
 TABLES = "tables"

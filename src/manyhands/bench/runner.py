@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Self
 from manyhands import lab
 from manyhands.bench.results import BenchFolder, Progress
 from manyhands.bench.step_time import Overlap, time_alone, time_overlap
-from manyhands.clusters.cluster import Cluster, Processes, Simulated
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.config.json_files import Json
 from manyhands.errors import RunError
-from manyhands.json_files import Json
+from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView, final, seconds
-from manyhands.runs.specification import Specification
 from manyhands.tasks.task import Task
 
 if TYPE_CHECKING:

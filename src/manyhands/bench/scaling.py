@@ -13,9 +13,9 @@ from manyhands.bench import scaling_tables as tables
 from manyhands.bench.results import BenchFolder, Progress
 from manyhands.bench.runner import RunCost, Runner
 from manyhands.bounds import Bounds, Count, check_bounds
-from manyhands.clusters.cluster import Cluster, Processes, Simulated
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import AllReduce, ParameterServer, Single, Strategy
 from manyhands.tasks.task import Task
 

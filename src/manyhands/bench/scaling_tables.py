@@ -6,8 +6,8 @@ from dataclasses import replace
 from manyhands.bench.results import ResultColumn, ResultTable, Row, Spread, number, percent
 from manyhands.bench.runner import RunCost
 from manyhands.bench.step_time import Overlap
-from manyhands.runs.specification import Specification
-from manyhands.statistics import LEVEL, equivalence
+from manyhands.experiment.specification import Specification
+from manyhands.runs.statistics import LEVEL, equivalence
 
 Found = tuple[ResultTable, list[str]]
 """a table, and its findings in sentences"""

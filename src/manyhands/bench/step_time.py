@@ -16,10 +16,10 @@ from torch._C._distributed_c10d import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.bench.results import Spread
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.processes.wire import nccl_group
 from manyhands.clusters.processes.worker_process import Place, agree_on_hardware
-from manyhands.training.device import synchronize
+from manyhands.experiment.experiment import Experiment
+from manyhands.system.device import synchronize
 
 REPEAT_SECONDS = 0.3
 WARM_UP = 3

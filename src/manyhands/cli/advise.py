@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from manyhands import terminal
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.errors import UserError
-from manyhands.runs.specification import AXES
-from manyhands.training.optimizer import Optimizer
+from manyhands.experiment.specification import AXES
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system import terminal
 
 DESCRIPTION = """Rank strategies, numbers of workers and batch sizes by the predicted time to an accuracy.
 
@@ -65,8 +65,9 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Advise, argv, "manyhands advise", DESCRIPTION, axes=AXES)
 
     from manyhands.bench.noise_scale import train_reference
-    from manyhands.clusters.cluster import Simulated
     from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.experiment.cluster import Simulated
+    from manyhands.experiment.specification import Specification
     from manyhands.predict.advise import Advice, rank
     from manyhands.predict.configurations import grid, parse_network
     from manyhands.predict.predictor import Predictor, check_profile, predict
@@ -74,7 +75,6 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.numbers import measured
     from manyhands.report.prediction import terminal_advice
     from manyhands.runs.folder import RunFolder, new_run_path
-    from manyhands.runs.specification import Specification
     from manyhands.strategies import Single
     from manyhands.studies.grid import default_strategies, resolve_strategies
     from manyhands.tasks.registry import load_task

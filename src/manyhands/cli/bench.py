@@ -8,14 +8,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from manyhands import terminal
 from manyhands.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
 from manyhands.cli.flags import FLAT, Output, parse
-from manyhands.clusters.cluster import Cluster, Processes
 from manyhands.errors import UserError
-from manyhands.runs.specification import AXES, Specification
-from manyhands.training.optimizer import Optimizer
-from manyhands.training.schedule import LrScaling
+from manyhands.experiment.cluster import Cluster, Processes
+from manyhands.experiment.specification import AXES, Specification
+from manyhands.optim.optimizers import Optimizer
+from manyhands.optim.schedule import LrScaling
+from manyhands.system import terminal
 
 if TYPE_CHECKING:
     from manyhands.bench.results import BenchFolder, Progress
@@ -254,8 +254,8 @@ def _scaling(argv: Sequence[str]) -> int:
 
     from manyhands import lab
     from manyhands.bench import scaling as measure
-    from manyhands.cores import available_cores
     from manyhands.studies.grid import resolve_strategies
+    from manyhands.system.cores import available_cores
     from manyhands.tasks.registry import load_task
 
     cluster = options.cluster

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands import terminal
 from manyhands.bounds import Count, NotNegative, Threads, Whole
 from manyhands.cli.flags import parse
 from manyhands.errors import UserError
+from manyhands.system import terminal
 from manyhands.tasks.registry import plain_name
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ def run(argv: Sequence[str]) -> int:
     if options.hosts not in (0, 2):
         raise UserError(f"--hosts must be 2 (emulated hosts) or 0 (this machine), not {options.hosts}")
 
-    from manyhands.clusters.cluster import Processes
+    from manyhands.experiment.cluster import Processes
     from manyhands.predict.calibrate import calibrate, stages, write_profile
     from manyhands.progress import counting
 
@@ -84,7 +84,7 @@ def run(argv: Sequence[str]) -> int:
 def _show(profile: "DeviceProfile") -> None:
     from rich.table import Table
 
-    from manyhands.units import format_seconds
+    from manyhands.config.units import format_seconds
 
     console = terminal.console()
     headings = ("batch", "step", "± 95 %", "forward", "backward", "optimizer")

@@ -7,16 +7,13 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands import terminal
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.flags import FLAT, Output, parse
-from manyhands.clusters.cluster import Simulated
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import AXES, Specification, Training
 from manyhands.export import Tool, check_tools
 from manyhands.nodes.faults import Crash
-from manyhands.nodes.mesh import Mesh
-from manyhands.ray_cluster import why_no_ray
-from manyhands.runs.specification import AXES, Specification, Training
 from manyhands.studies.grid import (
     FIRST,
     StudyPlan,
@@ -29,8 +26,11 @@ from manyhands.studies.grid import (
     with_seeds,
 )
 from manyhands.studies.schedulers import Scheduler, job_file
+from manyhands.system import terminal
+from manyhands.system.ray_cluster import why_no_ray
 from manyhands.tasks.partition import Dirichlet, Partition
 from manyhands.training.lora import Lora
+from manyhands.training.mesh import Mesh
 
 if TYPE_CHECKING:
     from manyhands.comparison import Study

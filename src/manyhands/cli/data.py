@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands import terminal
 from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.errors import UserError
+from manyhands.system import terminal
 
 if TYPE_CHECKING:
     from manyhands.tasks.datasets.catalogue import Card

@@ -12,7 +12,7 @@ from shutil import which
 from typing import Any
 
 from manyhands.cli.flags import parse
-from manyhands.terminal import wrapped
+from manyhands.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
 
@@ -128,11 +128,11 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     """The choices for one model, measured on noise; processes are as many as by default."""
     import torch
 
-    from manyhands.clusters.cluster import Processes
-    from manyhands.clusters.experiment import Experiment
-    from manyhands.clusters.hardware import choose_hardware
-    from manyhands.cores import available_cores
-    from manyhands.runs.specification import Specification
+    from manyhands.experiment.cluster import Processes
+    from manyhands.experiment.experiment import Experiment
+    from manyhands.experiment.hardware import choose_hardware
+    from manyhands.experiment.specification import Specification
+    from manyhands.system.cores import available_cores
     from manyhands.tasks.datasets.catalogue import CARDS
     from manyhands.tasks.models import build
     from manyhands.tasks.task import Samples, Task

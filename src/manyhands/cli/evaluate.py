@@ -38,8 +38,9 @@ class Evaluate:
 def run(argv: Sequence[str]) -> int:
     options = parse(Evaluate, argv, "manyhands evaluate", DESCRIPTION)
 
-    from manyhands import lab, terminal
+    from manyhands import lab
     from manyhands.report.numbers import measured
+    from manyhands.system import terminal
 
     with terminal.bar("evaluating", 1.0, "") as line:
         evaluation = lab.evaluate(options.run, data_dir=options.data_dir, progress=line.move, trust=options.trust)

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands import terminal
 from manyhands.cli.flags import parse
 from manyhands.export import Tool
+from manyhands.system import terminal
 
 DESCRIPTION = """Write finished runs for TensorBoard or MLflow, and print how to view them.
 

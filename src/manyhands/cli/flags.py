@@ -12,11 +12,11 @@ from typing import Any, TypeVar, get_origin, get_type_hints
 
 from rich_argparse.contrib import ParagraphRichHelpFormatter
 
-from manyhands import terminal
 from manyhands.bounds import check_bounds
+from manyhands.config.options import alternatives, field_help, first_line, is_value, read_texts, singular, takes
+from manyhands.config.own_code import file_of, find_class, split_name
 from manyhands.errors import UserError
-from manyhands.options import alternatives, field_help, first_line, is_value, read_texts, singular, takes
-from manyhands.own_code import file_of, find_class, split_name
+from manyhands.system import terminal
 
 T = TypeVar("T")
 Axes = Mapping[type[Any], tuple[dict[str, Any], str | None]]

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands import terminal
 from manyhands.bounds import Count, NotNegative, Whole
 from manyhands.cli.flags import parse
 from manyhands.errors import UserError
+from manyhands.system import terminal
 
 DESCRIPTION = """Write text with the language model of a run, one character after another.
 

@@ -9,8 +9,8 @@ from typing import Annotated, Literal
 from manyhands.bounds import Bounds, Count
 from manyhands.cli.flags import parse
 from manyhands.errors import UserError
-from manyhands.runs.specification import AXES
-from manyhands.training.optimizer import AdamW, Optimizer
+from manyhands.experiment.specification import AXES
+from manyhands.optim.optimizers import AdamW, Optimizer
 
 DESCRIPTION = """Rank the ways to divide a large model among workers: which fit into memory, and which is fastest.
 
@@ -52,14 +52,14 @@ class Layouts:
 def run(argv: Sequence[str]) -> int:
     options = parse(Layouts, argv, "manyhands layouts", DESCRIPTION, axes=AXES)
 
-    from manyhands import terminal
-    from manyhands.clusters.cluster import Simulated
+    from manyhands.config.units import bytes_of, bytes_per_second
+    from manyhands.experiment.cluster import Simulated
+    from manyhands.experiment.specification import Specification
     from manyhands.predict.configurations import parse_network
     from manyhands.predict.layouts import LayoutPredictor, rank_layouts
     from manyhands.report.layouts import in_terminal
-    from manyhands.runs.specification import Specification
+    from manyhands.system import terminal
     from manyhands.tasks.registry import outline_task
-    from manyhands.units import bytes_of, bytes_per_second
 
     network, task = parse_network(options.network), outline_task(options.task)
     if task.acting:

@@ -6,8 +6,9 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from manyhands import __version__, terminal
+from manyhands import __version__
 from manyhands.errors import RunError, UserError
+from manyhands.system import terminal
 
 COMMANDS = {
     "train": "train one model with one strategy",

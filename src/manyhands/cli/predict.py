@@ -6,15 +6,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands import terminal
 from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.flags import FLAT, Output, parse
-from manyhands.clusters.heterogeneity import Even, Heterogeneity
-from manyhands.nodes.mesh import Mesh
-from manyhands.runs.specification import AXES
+from manyhands.experiment.heterogeneity import Even, Heterogeneity
+from manyhands.experiment.specification import AXES
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system import terminal
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
-from manyhands.training.optimizer import Optimizer
+from manyhands.training.mesh import Mesh
 
 if TYPE_CHECKING:
     from manyhands.predict.configurations import Configuration
@@ -122,9 +122,9 @@ def _predictor(options: Predict) -> "Predictor":
 
 
 def _configurations(options: Predict) -> "list[Configuration]":
-    from manyhands.clusters.cluster import Simulated
+    from manyhands.experiment.cluster import Simulated
+    from manyhands.experiment.specification import Specification
     from manyhands.predict.configurations import grid, parse_network
-    from manyhands.runs.specification import Specification
     from manyhands.studies.grid import default_strategies, resolve_strategies
 
     base = Specification(

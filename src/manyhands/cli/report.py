@@ -58,7 +58,6 @@ class Report:
 def run(argv: Sequence[str]) -> int:
     options = parse(Report, argv, "manyhands report", DESCRIPTION)
 
-    from manyhands import terminal
     from manyhands.report.bench import is_bench, write_bench
     from manyhands.report.contents import Contents
     from manyhands.report.export import texts_of, write_texts
@@ -66,6 +65,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.paper import captions, choose, read_width, write_charts
     from manyhands.report.pdf import write_pdf
     from manyhands.report.prediction import is_prediction, read_prediction, write_prediction
+    from manyhands.system import terminal
 
     read_width(options.width)
     given = options.format != Report.format or options.width != Report.width

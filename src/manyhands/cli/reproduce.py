@@ -8,11 +8,11 @@ from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands import terminal
 from manyhands.bounds import Count, Whole
 from manyhands.cli.flags import FLAT, POSITIONAL, Output, parse
 from manyhands.errors import RunError, UserError
 from manyhands.studies.grid import with_rounds, with_seeds
+from manyhands.system import terminal
 
 if TYPE_CHECKING:
     from manyhands.comparison import Study

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from manyhands import terminal
 from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.system import terminal
 
 DESCRIPTION = """Compute the times of a finished run on another network or other devices, without training again.
 
@@ -37,13 +37,13 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Retime, argv, "manyhands retime", DESCRIPTION)
 
     from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.experiment.specification import read_specification
     from manyhands.measures import headline_of
     from manyhands.predict.configurations import parse_network
     from manyhands.predict.predictor import check_profile
     from manyhands.predict.retime import retime
     from manyhands.report.numbers import duration, measured
     from manyhands.runs.folder import RunFolder
-    from manyhands.runs.specification import read_specification
 
     network, output = parse_network(options.network) if options.network else None, options.output
     original = RunFolder(options.run)

@@ -6,10 +6,10 @@ from dataclasses import dataclass, fields
 from typing import Any, get_type_hints
 
 from manyhands.cli.flags import parse
-from manyhands.options import field_help, takes
+from manyhands.config.options import field_help, takes
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
-from manyhands.terminal import wrapped
+from manyhands.system.terminal import wrapped
 
 DESCRIPTION = """List the strategies: what the workers do, the paper, and the options with their defaults."""
 

@@ -9,17 +9,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from manyhands import terminal
 from manyhands.bounds import NotNegative
 from manyhands.cli.flags import FLAT, Output, parse, value_of
+from manyhands.config.own_code import find_class
 from manyhands.errors import UserError
+from manyhands.experiment.specification import AXES, Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
-from manyhands.own_code import find_class
+from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
 from manyhands.runs.folder import RunFolder, new_run_path
-from manyhands.runs.specification import AXES, Specification, own_code, read_specification
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.training.layerwise import OPTIMIZERS
-from manyhands.training.optimizer import Optimizer
+from manyhands.system import terminal
 
 PROG = "manyhands train"
 DESCRIPTION = """Train one model with one strategy, on simulated workers or on real processes.

@@ -12,7 +12,7 @@ from manyhands.cli.compare import Compare, check, study_of
 from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.cli.train import how_to_resume
 from manyhands.errors import UserError
-from manyhands.runs.specification import AXES, Specification
+from manyhands.experiment.specification import AXES, Specification
 
 if TYPE_CHECKING:
     from manyhands.ui.form import Form

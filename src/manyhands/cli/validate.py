@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.bench import benchmark, show_benchmark
 from manyhands.cli.flags import FLAT, Output, parse
-from manyhands.clusters.cluster import Processes
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
 from manyhands.tasks.registry import plain_name
 
 if TYPE_CHECKING:

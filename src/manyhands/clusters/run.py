@@ -10,27 +10,27 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from manyhands import terminal
-from manyhands.clusters.checks import check_device
-from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.hardware import choose_hardware
-from manyhands.clusters.records import partition_json
 from manyhands.clusters.simulated.executor import choose_executor
-from manyhands.cores import available_cores
+from manyhands.config.json_files import flatten
 from manyhands.errors import RunError, UserError
-from manyhands.json_files import flatten
+from manyhands.experiment.checks import check_device
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.recorder import Checkpoint, Observer, Recorder, Starter
+from manyhands.experiment.records import partition_json
+from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
+from manyhands.experiment.source import new_behaviour, own_changes, source_of, updated
+from manyhands.experiment.specification import Specification, own_code, with_defaults
+from manyhands.experiment.stability import warnings
 from manyhands.nodes.layout import Layout
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, Stage, new_run_path
 from manyhands.runs.format import FORMAT
 from manyhands.runs.reading import OWN_MODELS
-from manyhands.runs.recorder import Checkpoint, Observer, Recorder, Starter
-from manyhands.runs.revisions import IN_BLOCKS, REVISIONS
-from manyhands.runs.source import new_behaviour, own_changes, source_of, updated
-from manyhands.runs.specification import Specification, own_code, with_defaults
-from manyhands.stability import warnings
-from manyhands.training.device import repeatable
+from manyhands.system import terminal
+from manyhands.system.cores import available_cores
+from manyhands.system.device import repeatable
 from manyhands.training.rehearsal import unmark
 
 if TYPE_CHECKING:

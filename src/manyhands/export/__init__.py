@@ -7,8 +7,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from manyhands.config.json_files import flatten
 from manyhands.errors import UserError
-from manyhands.json_files import flatten
 
 if TYPE_CHECKING:
     from manyhands.runs.reading import RunView

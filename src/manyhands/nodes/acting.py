@@ -8,7 +8,7 @@ from torch import Tensor
 
 from manyhands import seeds
 from manyhands.nodes.part import PartNode
-from manyhands.training.sampler import Batch, TurnSampler
+from manyhands.tasks.sampler import Batch, TurnSampler
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor

@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from manyhands.values import Family, Value
+from manyhands.config.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

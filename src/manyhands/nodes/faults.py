@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple
 
 from manyhands import seeds
 from manyhands.bounds import Bounds, Positive, Share
+from manyhands.config.units import nanoseconds
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
-from manyhands.units import nanoseconds
-from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

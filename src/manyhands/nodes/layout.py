@@ -10,9 +10,9 @@ from typing import NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
-from manyhands.tensors import dense_layers, floating, shard, trainable
+from manyhands.optim.optimizers import shapes_of
+from manyhands.system.tensors import dense_layers, floating, shard, trainable
 from manyhands.training.adapters import Adapter
-from manyhands.training.optimizer import shapes_of
 
 Ranges = tuple[range, ...]
 """positions in the weights [P], ascending"""

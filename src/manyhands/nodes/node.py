@@ -19,8 +19,8 @@ from manyhands.nodes.collectives import NATIVE, Collective, Native
 from manyhands.nodes.layout import Ranges
 from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.talking import TalkingNode
+from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
 from manyhands.training.loss import Contrast, Objective
-from manyhands.training.sampler import Batch, Sampler, TurnSampler
 from manyhands.updates.compression import Uncompressed
 
 

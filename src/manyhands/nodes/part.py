@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from manyhands.nodes.layout import Layout
-from manyhands.nodes.mesh import Axis
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.state import NodeState, note_loss
-from manyhands.tensors import shard
-from manyhands.training.sampler import Batch
+from manyhands.system.tensors import shard
+from manyhands.tasks.sampler import Batch
+from manyhands.training.mesh import Axis
 from manyhands.training.step import Outcome, naming_faults
 
 if TYPE_CHECKING:

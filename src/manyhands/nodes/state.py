@@ -14,12 +14,12 @@ from manyhands.errors import RunError
 from manyhands.nodes.faults import Fault
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import Ledger, NodeAccount
-from manyhands.nodes.mesh import Axis, Ranks
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.trace import Kind
-from manyhands.training.optimizer import Optimizer
-from manyhands.training.sampler import Sampler
-from manyhands.training.schedule import Plan
+from manyhands.optim.optimizers import Optimizer
+from manyhands.optim.schedule import Plan
+from manyhands.tasks.sampler import Sampler
+from manyhands.training.mesh import Axis, Ranks
 from manyhands.updates.compression import Compression, Uncompressed, Use, UseKind
 
 if TYPE_CHECKING:

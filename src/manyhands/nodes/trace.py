@@ -12,7 +12,7 @@ from math import inf
 from typing import Any, Literal, NamedTuple, TypedDict
 
 from manyhands.bounds import NotNegative, Whole
-from manyhands.json_files import check_type
+from manyhands.config.json_files import check_type
 
 Kind = Literal["compute", "acting", "exposed", "hidden", "waiting", "compression", "evaluation"]
 """the kinds of time, see `manyhands.nodes.ledger.Ledger`"""

@@ -12,9 +12,9 @@ import numpy as np
 
 from manyhands.bench.results import Result, ResultColumn, ResultTable, Row, Spread
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.config.units import format_seconds
 from manyhands.errors import UserError
 from manyhands.predict.validate import Outcome
-from manyhands.units import format_seconds
 
 RESAMPLES = 10_000
 BEGIN, END = "<!-- written by hand: begin -->", "<!-- written by hand: end -->"

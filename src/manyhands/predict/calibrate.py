@@ -10,20 +10,20 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes, Simulated
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.hardware import choose_hardware
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.json_files import Json
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.specification import Specification
 from manyhands.predict import probes
 from manyhands.predict.compression_times import time_compressions
 from manyhands.predict.probes import Nodes
 from manyhands.runs.environment import hardware
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, Gossip, Strategy
 from manyhands.strategies.topology import Ring
 from manyhands.tasks.registry import load_task, plain_name

@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any
 
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.heterogeneity import Even
+from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.heterogeneity import Even
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import Single, Strategy
-from manyhands.units import bytes_per_second, nanoseconds
 
 DEFAULT_LATENCY = "50us"
 """between hosts at one Ethernet switch"""

@@ -1,6 +1,6 @@
 """The ways to divide a model among workers: which of them fit into memory, and how long a step takes.
 
-A layout is a mesh of workers (`manyhands.nodes.mesh`) and a stage of ZeRO. All layouts take the same steps with the
+A layout is a mesh of workers (`manyhands.training.mesh`) and a stage of ZeRO. All layouts take the same steps with the
 same samples. For each layout, one step of the real strategy is simulated, without values. One worker stands for all
 workers that do the same at the same time, so simulating thousands of workers takes no longer than simulating a few.
 """
@@ -16,17 +16,17 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
-from manyhands.nodes.mesh import Mesh
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import Optimizer
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer import Optimizer
+from manyhands.training.mesh import Mesh
 
 Numbers = Literal["mixed", "fp32"]
 """mixed: weights, gradients and activations in bfloat16, and float32 copies of the weights in the optimizer"""

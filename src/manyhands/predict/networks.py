@@ -4,11 +4,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import read_specification
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.retime import dry_run_elsewhere
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import read_specification
 from manyhands.tasks.task import Task
 
 

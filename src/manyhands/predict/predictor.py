@@ -20,13 +20,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import DryRun, ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.predict.configurations import Configuration
 from manyhands.runs.environment import hardware
-from manyhands.runs.specification import Specification
 from manyhands.strategies import Single
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.tasks.acting.task import learning_by

@@ -17,17 +17,17 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.processes.wire import Kind, Wire
 from manyhands.clusters.processes.worker_process import Place
 from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import Backend
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
+from manyhands.config.units import format_rate
+from manyhands.experiment.experiment import Experiment
 from manyhands.nodes.node import Node
+from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
-from manyhands.training.sampler import Batch
 from manyhands.training.specimen import cost_of
-from manyhands.units import format_rate
 
 Nodes = list[list[Json]]
 """for each node, its measurements by size"""

@@ -10,17 +10,17 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.operations import write_operations
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.recorder import write_ledger, write_trace
+from manyhands.experiment.specification import Specification, read_specification
 from manyhands.predict.configurations import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
-from manyhands.runs.recorder import write_ledger, write_trace
 from manyhands.runs.saved_model import copy_pretrained
-from manyhands.runs.specification import Specification, read_specification
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Task

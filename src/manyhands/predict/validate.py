@@ -17,15 +17,15 @@ from typing import Any
 
 from manyhands import lab
 from manyhands.bench.results import Progress
-from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.predict import probes
 from manyhands.predict.calibrate import as_simulated
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies.base import parse_strategy
 from manyhands.tasks.task import Task
 

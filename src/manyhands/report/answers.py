@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.headline import headline, notes
@@ -16,7 +16,7 @@ from manyhands.report.target import goal
 from manyhands.report.twins import with_twins
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
-from manyhands.statistics import Difference, difference
+from manyhands.runs.statistics import Difference, difference
 
 METHODS = (
     "Each strategy compared with the first. Paired by seed: the mean of the differences for each seed, "

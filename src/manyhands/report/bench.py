@@ -4,8 +4,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.json_files import Json
 from manyhands.report.charts.bench import bench_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.export import files_of, write_file

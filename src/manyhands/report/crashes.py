@@ -10,7 +10,7 @@ from manyhands.report.series import Series
 from manyhands.report.tables import Row, Table
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
-from manyhands.statistics import Difference, difference
+from manyhands.runs.statistics import Difference, difference
 
 WORDS = (
     "Each strategy with the crash, minus the same runs without it, seed by seed: the test {} at the last evaluation "

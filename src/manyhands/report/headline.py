@@ -7,7 +7,7 @@ from manyhands.report.ranking import Ranking
 from manyhands.report.series import in_text
 from manyhands.report.tables import Row
 from manyhands.report.target import aim, seeds_at, upper_limits
-from manyhands.statistics import Estimate
+from manyhands.runs.statistics import Estimate
 
 MOSTLY = 0.5
 """share of the time for communication and waiting from which the sentence names it as the reason"""

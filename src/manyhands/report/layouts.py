@@ -3,11 +3,11 @@
 from math import ceil
 from typing import TYPE_CHECKING
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
+from manyhands.config.units import bytes_per_second, format_rate
 from manyhands.report import numbers
 from manyhands.report.tables import for_terminal
-from manyhands.terminal import wrapped
-from manyhands.units import bytes_per_second, format_rate
+from manyhands.system.terminal import wrapped
 
 if TYPE_CHECKING:
     from rich.console import Group

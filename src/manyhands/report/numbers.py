@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 from manyhands.measures import Measure
-from manyhands.statistics import Estimate
+from manyhands.runs.statistics import Estimate
 
 NONE = "–"
 _RAISED = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")

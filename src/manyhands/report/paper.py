@@ -10,8 +10,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.json_files import Json
 from manyhands.report.charts.axes import LINE, spread
 from manyhands.report.charts.coursework import COURSEWORK
 from manyhands.report.charts.figure import DASHES, NAME, THEME, Figure

@@ -8,9 +8,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from manyhands.clusters.cluster import Simulated
+from manyhands.config.json_files import Json
+from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import UserError
-from manyhands.json_files import Json
+from manyhands.experiment.cluster import Simulated
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, axis, reach
 from manyhands.report.charts.figure import ACTIVITIES, DASHES, as_is, layer, legend
@@ -21,8 +22,7 @@ from manyhands.report.series import Series
 from manyhands.report.tables import Row
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
-from manyhands.statistics import estimate
-from manyhands.units import bytes_per_second, nanoseconds
+from manyhands.runs.statistics import estimate
 
 MOST = 16  # series that can be played
 ON_PROCESSES = "the run was on real processes; “manyhands retime” moves it to another network"

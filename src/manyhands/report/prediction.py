@@ -3,9 +3,8 @@
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from manyhands import terminal
+from manyhands.config.json_files import Json, read_json
 from manyhands.errors import UserError
-from manyhands.json_files import Json, read_json
 from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.charts.bench import prediction_figures
@@ -14,6 +13,7 @@ from manyhands.report.numbers import number
 from manyhands.report.series import prefixes
 from manyhands.report.tables import for_terminal
 from manyhands.report.target import aim
+from manyhands.system import terminal
 
 PREDICTION = "prediction.json"
 NAME = 24  # characters of a strategy in a row of the terminal

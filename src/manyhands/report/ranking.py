@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from math import inf
 from typing import TypeVar
 
+from manyhands.config.units import bytes_per_second, format_rate
 from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.series import UNDISTURBED, Series
 from manyhands.report.tables import Row
 from manyhands.runs.reading import RunView
-from manyhands.units import bytes_per_second, format_rate
 
 T = TypeVar("T", bound=Hashable)
 Groups = tuple[tuple[str, tuple[Row, ...]], ...]

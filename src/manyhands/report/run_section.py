@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from manyhands.json_files import Json, flatten
+from manyhands.config.json_files import Json, flatten
 from manyhands.report import numbers
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.time import PURPOSES

@@ -13,7 +13,7 @@ from manyhands.report.charts.figure import ACTIVITIES, Figure
 from manyhands.report.charts.timeline import MOST_MOVES, PASSES, Lane, draw_lanes
 from manyhands.report.export import write_file
 from manyhands.report.tables import for_terminal
-from manyhands.terminal import wrapped
+from manyhands.system.terminal import wrapped
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
 
-from manyhands.json_files import Json, flatten
+from manyhands.config.json_files import Json, flatten
+from manyhands.config.values import write
 from manyhands.measures import Measure
 from manyhands.runs.reading import BASELINE, RunView, condition
-from manyhands.statistics import Estimate, estimate
-from manyhands.values import write
+from manyhands.runs.statistics import Estimate, estimate
 
 INK = "currentColor"
 UNDISTURBED = "iid"

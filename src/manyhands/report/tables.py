@@ -11,9 +11,9 @@ from manyhands.report.series import Series, collect_series, conditions, styled
 from manyhands.report.target import common_target, goal, missed
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
-from manyhands.statistics import Estimate
-from manyhands.terminal import COLUMNS as WIDTH
-from manyhands.terminal import wrapped
+from manyhands.runs.statistics import Estimate
+from manyhands.system.terminal import COLUMNS as WIDTH
+from manyhands.system.terminal import wrapped
 
 if TYPE_CHECKING:
     import rich.console

@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import UNDISTURBED, Series, conditions
 from manyhands.report.tables import Row, Table, for_terminal
 from manyhands.report.target import aim, goal, missed
 from manyhands.runs.reading import at_target, seconds_to_target
-from manyhands.statistics import Estimate, estimate
+from manyhands.runs.statistics import Estimate, estimate
 
 if TYPE_CHECKING:
     import rich.console

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import __version__
-from manyhands.cores import available_cores
-from manyhands.machine_memory import memory_gib
+from manyhands.system.cores import available_cores
+from manyhands.system.machine_memory import memory_gib
 
 
 def versions() -> dict[str, str]:

@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.bounds import Bounds
+from manyhands.config.json_files import Json, check_type, parse_json, read_json
+from manyhands.config.svg import is_picture
 from manyhands.errors import UserError
-from manyhands.json_files import Json, check_type, parse_json, read_json
 from manyhands.nodes.ledger import Ledger
 from manyhands.runs.folder import HISTORY, RunFolder
 from manyhands.runs.format import (
@@ -24,7 +25,6 @@ from manyhands.runs.format import (
     UnplayableRecord,
     WorkersRow,
 )
-from manyhands.svg import is_picture
 
 _BASE64 = re.compile("[A-Za-z0-9+/]+=*")
 

@@ -12,8 +12,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from manyhands.config.json_files import Json, check_type, read_bytes, read_json, read_json_lines
 from manyhands.errors import BusyError, RunError, UserError
-from manyhands.json_files import Json, check_type, read_bytes, read_json, read_json_lines
 from manyhands.runs.format import FORMAT, HistoryRow, RunRecord
 
 if TYPE_CHECKING:

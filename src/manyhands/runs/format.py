@@ -29,7 +29,7 @@ class ClusterRecord(TypedDict):
 
 
 class SpecificationRecord(TypedDict):
-    """What reports need; `manyhands.runs.specification` reads all of it."""
+    """What reports need; `manyhands.experiment.specification` reads all of it."""
 
     task: str
     strategy: Named
@@ -58,7 +58,7 @@ class KernelsRecord(TypedDict):
 
 
 class SourceRecord(TypedDict):
-    """See `manyhands.runs.source`."""
+    """See `manyhands.experiment.source`."""
 
     manyhands: str
     revisions: NotRequired[list[int]]

@@ -10,8 +10,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.json_files import Json
+from manyhands.experiment.source import identity
+from manyhands.experiment.specification import with_defaults
 from manyhands.measures import Measure, headline_of
 from manyhands.nodes import trace
 from manyhands.runs.files import (
@@ -29,8 +31,6 @@ from manyhands.runs.files import (
 )
 from manyhands.runs.folder import CLIENTS, EPISODE, OPERATIONS, WORKERS, read_record
 from manyhands.runs.format import RunRecord, StudyRecord
-from manyhands.runs.source import identity
-from manyhands.runs.specification import with_defaults
 
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
@@ -51,7 +51,7 @@ class RunView:
     history: list[Json]
     """one row per evaluation; quantities that are missing or not finite numbers are None"""
     clients: list[Json]
-    """a further row per evaluation if the strategy has rounds, see `manyhands.runs.recorder.Clients.row`"""
+    """a further row per evaluation if the strategy has rounds, see `manyhands.experiment.recorder.Clients.row`"""
     worker_losses: list[Json]
     """a further row per evaluation in other runs with several workers: their mean training losses since the last"""
     ledger: Json | None
@@ -161,7 +161,7 @@ class RunView:
 
     @property
     def mesh(self) -> tuple[int, int, int]:
-        """The number of workers along the axes data, pipeline and tensor (`manyhands.nodes.mesh`)."""
+        """The number of workers along the axes data, pipeline and tensor (`manyhands.training.mesh`)."""
         sizes = dict(re.findall(r"(\w+)=(\d+)", str(self.facts.get("mesh"))))
         data, pipeline, tensor = (int(sizes.get(axis, 1)) for axis in ("data", "pipeline", "tensor"))
         known = data * pipeline * tensor == self.workers

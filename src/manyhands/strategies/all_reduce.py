@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Literal
 from manyhands.errors import UserError
 from manyhands.nodes.collectives import Collective, Native
 from manyhands.strategies.base import Strategy, register
-from manyhands.tensors import to_float64
+from manyhands.system.tensors import to_float64
 from manyhands.updates.compression import Uncompressed
 
 if TYPE_CHECKING:

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import NotNegative
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.cohort import Uniform
 from manyhands.strategies.federated import Federated
-from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -8,19 +8,19 @@ from math import ceil
 from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar, get_type_hints
 
 from manyhands.bounds import LARGEST, check_bounds
+from manyhands.config.own_code import add_class, find_class, name_of_class, split_name
+from manyhands.config.values import read, write
 from manyhands.errors import UserError
-from manyhands.nodes.mesh import Mesh, Ranks
-from manyhands.own_code import add_class, find_class, name_of_class, split_name
 from manyhands.strategies.pipeline_schedules import GPipe, PipelineSchedule
+from manyhands.training.mesh import Mesh, Ranks
 from manyhands.updates.compression import Compression, Uncompressed
-from manyhands.values import read, write
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.training.sampler import Batch
+    from manyhands.tasks.sampler import Batch
 
 STRATEGIES: dict[str, type["Strategy"]] = {}
 
@@ -173,9 +173,9 @@ class Strategy:
         return 0.0
 
     def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
-        """For options that can make the training diverge: the largest values that are safe (`manyhands.stability`).
+        """For options that can make the training diverge: the largest values that are safe.
 
-        ``shapes``: of the layers.
+        ``shapes``: of the layers. `manyhands.experiment.stability` warns of larger values.
         """
         return {}
 

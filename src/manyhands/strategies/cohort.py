@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from manyhands import seeds
 from manyhands.bounds import NotNegative, Positive, Share
+from manyhands.config.json_files import parse_json
+from manyhands.config.values import Family, Value
 from manyhands.errors import RunError, UserError
-from manyhands.json_files import parse_json
-from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

@@ -2,7 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Count, Positive
-from manyhands.stability import largest_step
+from manyhands.optim.optimizers import largest_step
 from manyhands.strategies.asynchronous import Asynchronous, ClientUpdate
 from manyhands.strategies.base import register
 from manyhands.updates.aggregation import Aggregation, UniformMean

@@ -3,10 +3,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.bounds import Bounds, Decay, Positive
+from manyhands.config.values import Family, Value
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
-from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

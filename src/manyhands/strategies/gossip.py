@@ -6,9 +6,9 @@ import numpy as np
 
 from manyhands.bounds import Share
 from manyhands.errors import UserError
-from manyhands.nodes.mesh import Ranks
 from manyhands.strategies.base import Kept, Strategy, register
 from manyhands.strategies.topology import Ring, Topology
+from manyhands.training.mesh import Ranks
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.statistics import join, split
 

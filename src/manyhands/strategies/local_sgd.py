@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.training.sampler import Batch
+    from manyhands.tasks.sampler import Batch
 
 
 @dataclass(frozen=True, kw_only=True)

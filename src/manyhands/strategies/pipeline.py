@@ -4,16 +4,16 @@ from typing import TYPE_CHECKING
 
 from manyhands.bounds import Count
 from manyhands.errors import UserError
-from manyhands.nodes.mesh import Mesh
 from manyhands.strategies.base import DividedModel, register
 from manyhands.strategies.pipeline_schedules import OneForwardOneBackward, PipelineSchedule
 from manyhands.strategies.tensor_parallel import backward, forward
+from manyhands.training.mesh import Mesh
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
-    from manyhands.training.sampler import Batch
+    from manyhands.tasks.sampler import Batch
     from manyhands.training.stage import Of
 
 

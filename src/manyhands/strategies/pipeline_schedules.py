@@ -9,7 +9,7 @@ from math import ceil
 from typing import Literal, NamedTuple
 
 from manyhands.bounds import Count
-from manyhands.values import Family, Value
+from manyhands.config.values import Family, Value
 
 Pass = Literal["F", "B", "W"]
 """F: forward; B: backward; W: gradient of the weights, if B computes only the gradient of the inputs"""

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from manyhands.bounds import Bounds, check_bounds
+from manyhands.config.own_code import errors_name_the_line
 from manyhands.errors import UserError
-from manyhands.own_code import errors_name_the_line
 from manyhands.strategies.pipeline_schedules import Move, PipelineSchedule
 
 MOST = 100_000

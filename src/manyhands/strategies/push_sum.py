@@ -2,10 +2,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.nodes.mesh import Ranks
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.gossip import Decentralised
 from manyhands.strategies.topology import OnePeerExponential, Topology
+from manyhands.training.mesh import Ranks
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

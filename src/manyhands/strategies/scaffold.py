@@ -3,10 +3,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Positive
-from manyhands.nodes.mesh import Ranks
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.federated import Federated
+from manyhands.training.mesh import Ranks
 from manyhands.updates.aggregation import Aggregation, UniformMean
 
 if TYPE_CHECKING:

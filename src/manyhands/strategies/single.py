@@ -6,8 +6,8 @@ from manyhands.strategies.base import Strategy, register
 from manyhands.updates.compression import Uncompressed
 
 if TYPE_CHECKING:
-    from manyhands.nodes.mesh import Ranks
     from manyhands.nodes.node import Node
+    from manyhands.training.mesh import Ranks
 
 
 @register("single")

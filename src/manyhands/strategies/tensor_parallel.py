@@ -1,15 +1,15 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.nodes.mesh import Mesh
 from manyhands.strategies.base import DividedModel, register
+from manyhands.training.mesh import Mesh
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
+    from manyhands.tasks.sampler import Batch
     from manyhands.training.division import Chunk
-    from manyhands.training.sampler import Batch
     from manyhands.training.stage import Of
 
 

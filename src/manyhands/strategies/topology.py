@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.bounds import Whole
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
-from manyhands.values import Family, Value
 
 T = TypeVar("T")
 Matrix = NDArray[np.float64]

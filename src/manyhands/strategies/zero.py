@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
-    from manyhands.training.sampler import Batch
+    from manyhands.tasks.sampler import Batch
 
 
 @register("zero")

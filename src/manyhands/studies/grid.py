@@ -8,17 +8,17 @@ from math import isfinite, log
 from pathlib import Path
 from typing import Any, Literal
 
-from manyhands.clusters.cluster import Cluster, Processes, Simulated
+from manyhands.config.own_code import errors_name_the_line, run_file
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash, Fault
-from manyhands.nodes.mesh import Mesh
-from manyhands.own_code import errors_name_the_line, run_file
 from manyhands.runs.format import TrialRecord
-from manyhands.runs.specification import Specification
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
+from manyhands.training.mesh import Mesh
 
 FIRST = Specification(workers=8, batch_size=16, until=0.95)
 """what the runs of ``manyhands compare`` without options have in common"""
@@ -238,8 +238,8 @@ def all_strategies() -> tuple[Strategy, ...]:
 
 def strategies_for(task: str) -> tuple[Strategy, ...]:
     """All strategies that work with the model of this task. For example, MOON needs a model with hidden layers."""
-    from manyhands.clusters.checks import check_division, check_task
-    from manyhands.clusters.experiment import Experiment
+    from manyhands.experiment.checks import check_division, check_task
+    from manyhands.experiment.experiment import Experiment
     from manyhands.nodes.layout import Layout
     from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.registry import outline_task

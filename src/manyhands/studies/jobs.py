@@ -18,11 +18,11 @@ from typing import Any
 
 import torch
 
-from manyhands import terminal
-from manyhands.cores import available_cores
 from manyhands.errors import RunError
-from manyhands.forks import fork, portable, why_no_fork
-from manyhands.runs.recorder import Follower, Observer, Row, RunProgress, Starter
+from manyhands.experiment.recorder import Follower, Observer, Row, RunProgress, Starter
+from manyhands.system import terminal
+from manyhands.system.cores import available_cores
+from manyhands.system.forks import fork, portable, why_no_fork
 
 MEMORY = 2**30
 """bytes that should be free for each run"""

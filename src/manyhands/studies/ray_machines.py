@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from manyhands.ray_cluster import connected
+from manyhands.system.ray_cluster import connected
 
 
 def run_everywhere(argv: Sequence[str]) -> None:

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes, Simulated
 from manyhands.errors import BusyError, RunError, UserError
+from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.recorder import Observer
+from manyhands.experiment.source import changes, identity, source_of, updated
+from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.format import FORMAT
-from manyhands.runs.recorder import Observer
-from manyhands.runs.source import changes, identity, source_of, updated
-from manyhands.runs.specification import Specification, with_defaults
 from manyhands.studies.grid import StudyPlan, factors, label
 from manyhands.studies.jobs import side_by_side, usual_jobs
 from manyhands.tasks.registry import load_task, plain_name
@@ -45,10 +45,10 @@ def run_study(
     Several commands can do this at the same time, also on several machines that share the folder. Each computes runs on
     which no other command is working. If one is killed, the others take over its runs.
 
-    A run is known by its content: its specification, and its data and code (`manyhands.runs.source`). Finished runs in
-    the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained again if
-    a fix of manyhands concerns it (`manyhands.runs.revisions`). Runs that no longer belong to the study stay in the
-    folder, but reports leave them out.
+    A run is known by its content: its specification, and its data and code (`manyhands.experiment.source`). Finished
+    runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
+    again if a fix of manyhands concerns it (`manyhands.experiment.revisions`). Runs that no longer belong to the study
+    stay in the folder, but reports leave them out.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
     because their times are measured.

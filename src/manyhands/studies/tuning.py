@@ -7,17 +7,17 @@ from itertools import chain, count
 from math import inf
 from pathlib import Path
 
-from manyhands.clusters.experiment import Experiment
+from manyhands.config.json_files import flatten
+from manyhands.config.values import write
 from manyhands.errors import RunError, UserError
-from manyhands.json_files import flatten
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import FromTask
 from manyhands.runs import reading
 from manyhands.runs.folder import TUNING, RunFolder
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import Specification
 from manyhands.studies.grid import StudyPlan, distinct, with_seeds
-from manyhands.training.optimizer import FromTask
-from manyhands.values import write
 
 SEED = 100
 """of the trials; if the study uses it too, the next free one"""

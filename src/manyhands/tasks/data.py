@@ -16,10 +16,11 @@ import torch
 from torch import Tensor
 from torch.utils import data as torch_data
 
-from manyhands import seeds, terminal
+from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.machine_memory import check_memory
-from manyhands.own_code import in_one_line
+from manyhands.system import terminal
+from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
 from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, listed_labels
 

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands.config.own_code import name_of_class
 from manyhands.errors import UserError
 from manyhands.measures import Measure
-from manyhands.own_code import name_of_class
 from manyhands.tasks.batches import map_tensors, tensors_in
 
 PerSample = Callable[[Any, Tensor], Tensor]

@@ -26,8 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from manyhands.config.own_code import errors_name_the_line, file_of, run_file
 from manyhands.errors import UserError
-from manyhands.own_code import errors_name_the_line, file_of, run_file
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
 from manyhands.tasks.models import MODEL_NAMES, TEXT, whole
 

@@ -14,9 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands import seeds, terminal
+from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.system import terminal
+from manyhands.system.tensors import bytes_of, to_device
 from manyhands.tasks.batches import (
     Collate,
     are_classes,
@@ -28,7 +30,6 @@ from manyhands.tasks.batches import (
     target_key,
     targets_of,
 )
-from manyhands.tensors import bytes_of, to_device
 
 Indices = NDArray[np.int64]
 

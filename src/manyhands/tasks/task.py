@@ -15,14 +15,14 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system.tensors import to_device
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
 from manyhands.tasks.data import Conversion, DataPart, ItemStream, Loader
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.sources import Indices, Items, Samples, Source
-from manyhands.tensors import to_device
-from manyhands.training.optimizer import Optimizer
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Acting

@@ -14,12 +14,12 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from manyhands import seeds
+from manyhands.config.own_code import blaming
 from manyhands.errors import UserError
-from manyhands.own_code import blaming
+from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import describe
 from manyhands.tasks.models.shapes import copy_of, emptied, on_meta
 from manyhands.tasks.task import Task
-from manyhands.training.evaluation import evaluation_mode
 from manyhands.training.lightning import as_lightning, is_lightning
 from manyhands.training.loss import loss_of
 from manyhands.training.step import Step

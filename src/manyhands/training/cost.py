@@ -6,8 +6,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from manyhands.tensors import trainable
-from manyhands.training.evaluation import evaluation_mode
+from manyhands.system.tensors import evaluation_mode, trainable
 from manyhands.training.flops import Count, counting_flops, tensors_in
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from manyhands.own_code import in_one_line
+from manyhands.config.own_code import in_one_line
 
 WARM_UP = 2
 """calls that are not recorded: libraries choose their kernels in them, and rare shapes are not worth it"""

@@ -17,23 +17,23 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system.tensors import floating, shard, trainable
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.models.shapes import blocks_of, copy_of
 from manyhands.tasks.models.shares import columns, rows
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.models.text import Residual
 from manyhands.tasks.task import Task
-from manyhands.tensors import floating, shard, trainable
 from manyhands.training.blocks import lists_of
-from manyhands.training.optimizer import Optimizer
 from manyhands.training.passes import try_pass
 from manyhands.training.trial import device_of
 from manyhands.updates.compression import Compression, Uncompressed
 
 if TYPE_CHECKING:
-    from manyhands.nodes.mesh import Mesh
+    from manyhands.training.mesh import Mesh
 
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
 """element-wise activation functions: only these can be between two dense layers that workers split"""

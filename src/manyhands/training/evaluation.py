@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Self
 
@@ -14,13 +13,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import blaming
 from manyhands.errors import RunError, UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
-from manyhands.own_code import blaming
+from manyhands.system.tensors import evaluation_mode, to_float64
 from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric, Tally, accumulates
 from manyhands.tasks.sources import Samples, Source
-from manyhands.tensors import to_float64
 from manyhands.training.loss import CrossEntropy, OwnLoss, per_sample
 from manyhands.training.step import Outcome, Step, logits_of
 
@@ -380,15 +379,3 @@ class _Sums:
             by_client=by_client,
             mistakes=None if first is None or not classes else np.stack([first + places, true, guesses], axis=1)[wrong],
         )
-
-
-@contextmanager
-def evaluation_mode(module: nn.Module) -> Iterator[None]:
-    """Evaluation mode inside the ``with`` block; afterwards, each submodule gets its own mode back."""
-    modes = {part: part.training for part in module.modules()}
-    module.eval()
-    try:
-        yield
-    finally:
-        for part, training in modes.items():
-            part.training = training

@@ -17,13 +17,13 @@ from torch import Tensor, nn
 
 from manyhands import seeds
 from manyhands.errors import UserError
+from manyhands.optim.optimizers import SGD, Optimizer
+from manyhands.system.tensors import trainable
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.task import Task
-from manyhands.tensors import trainable
 from manyhands.training.layer_table import NoKernel, describe
 from manyhands.training.loss import CrossEntropy, Objective
-from manyhands.training.optimizer import SGD, Optimizer
 from manyhands.training.precision import Precision
 from manyhands.training.traits import irregularity, is_known
 

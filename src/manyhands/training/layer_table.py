@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from manyhands.system.tensors import trainable
 from manyhands.tasks.models.simple import Dropout, MaxPool2x2
 from manyhands.tasks.task import Task
-from manyhands.tensors import trainable
 from manyhands.training.adapters import Adapter
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.traits import hooks_of, irregularity, may_branch

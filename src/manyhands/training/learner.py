@@ -12,23 +12,23 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.optim.optimizers import Optimizer, shapes_of
+from manyhands.system.tensors import dense_layers, evaluation_mode, to_device
 from manyhands.tasks.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.sampler import Batch, micro_sizes
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
-from manyhands.tensors import dense_layers, to_device
 from manyhands.training.cuda_graph import CudaGraph
-from manyhands.training.evaluation import Evaluation, evaluate, evaluation_mode
+from manyhands.training.evaluation import Evaluation, evaluate
 from manyhands.training.kernels import NativeGradient
 from manyhands.training.lightning import trainer_of
 from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.training.many_clients import ClientSteps, ManyClients
-from manyhands.training.optimizer import Optimizer, shapes_of
 from manyhands.training.precision import Precision
 from manyhands.training.reader import Reader
-from manyhands.training.sampler import Batch, micro_sizes
 from manyhands.training.state import Constants, ModelState, counts_batches
 from manyhands.training.step import Step, Stepping, naming_faults
 from manyhands.training.traits import traits_of_layers

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.sampler import Batch
 
 _HOOKS = (
     "on_",

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Count, Positive
-from manyhands.values import Unnamed, Value, write_fields
+from manyhands.config.values import Unnamed, Value, write_fields
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task

@@ -16,13 +16,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system.tensors import cut, floating, to_device, trainable
 from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Samples, Task
-from manyhands.tensors import cut, floating, to_device, trainable
 from manyhands.training.cuda_graph import CudaGraph
 from manyhands.training.loss import PLAIN, Contrast, CrossEntropy, Objective
-from manyhands.training.optimizer import Optimizer
-from manyhands.training.sampler import Batch
 from manyhands.training.traits import irregularity
 
 if TYPE_CHECKING:

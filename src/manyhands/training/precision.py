@@ -13,7 +13,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any, Self
 
 from manyhands.errors import UserError
-from manyhands.tensors import trainable
+from manyhands.system.tensors import trainable
 
 if TYPE_CHECKING:
     import torch

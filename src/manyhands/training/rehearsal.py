@@ -17,13 +17,12 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.system.tensors import CALLED, MARKS, evaluation_mode, statistics_of, trainable
 from manyhands.tasks.batches import leaves, tensors_in
 from manyhands.tasks.task import Task
-from manyhands.tensors import CALLED, MARKS, statistics_of, trainable
 from manyhands.training.adoption import quietly
-from manyhands.training.evaluation import evaluation_mode
 from manyhands.training.loss import loss_of
 from manyhands.training.specimen import EXAMPLES
 from manyhands.training.state import ModelState, checksum, untrained

@@ -13,7 +13,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 
-from manyhands.tensors import MARKS, statistics_of
+from manyhands.system.tensors import MARKS, statistics_of
 from manyhands.training.blocks import BlockCall, Gates, backward, mark
 from manyhands.training.flops import Count, counting_flops
 from manyhands.training.memory import counting

@@ -12,15 +12,15 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from manyhands import seeds
+from manyhands.system.device import seed_torch
+from manyhands.system.tensors import cut, floating, shard, statistics_of, trainable, without_gradient
 from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Traits
-from manyhands.tensors import cut, floating, shard, statistics_of, trainable, without_gradient
 from manyhands.training.cost import measure_cost
-from manyhands.training.device import seed_torch
 from manyhands.training.division import DROPOUTS, Chunk, modules_of, weighted
 from manyhands.training.memory import counting
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch
 from manyhands.training.state import Constants, check_statistic
 from manyhands.training.step import Outcome, Step
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.errors import RunError
-from manyhands.tensors import MARKS, bytes_of, cut, statistics_of, trainable
+from manyhands.system.tensors import MARKS, bytes_of, cut, statistics_of, trainable
 
 EXACT = 2**24
 """float32 has all whole numbers up to here"""

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands.config.own_code import in_one_line, is_own_fault
 from manyhands.errors import RunError, UserError
-from manyhands.own_code import in_one_line, is_own_fault
 from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.loss import OwnLoss
 from manyhands.training.loss_calls import LossCalls
-from manyhands.training.sampler import Batch
 
 
 class Outcome(NamedTuple):

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from manyhands.config.own_code import blaming
 from manyhands.errors import RunError, UserError
-from manyhands.own_code import blaming
+from manyhands.optim.optimizers import SGD, FromTask, Mask, Shapes, State
+from manyhands.system.tensors import cut, trainable, without_gradient
 from manyhands.tasks.task import Task
-from manyhands.tensors import cut, trainable, without_gradient
-from manyhands.training.optimizer import SGD, FromTask, Mask, Shapes, State
 
 Settings = list[dict[str, Any]]
 """of each group of parameters: the learning rate, the momentum and so on"""

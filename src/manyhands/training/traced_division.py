@@ -14,15 +14,15 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.machine_memory import check_memory
-from manyhands.own_code import in_one_line
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system.machine_memory import check_memory
+from manyhands.system.tensors import MARKS, floating, shard, trainable
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.models.shapes import copy_of, without_weights
-from manyhands.tensors import MARKS, floating, shard, trainable
 from manyhands.training.blocks import lists_of
 from manyhands.training.division import Chunk, Division, Layer, Tie, weighted
-from manyhands.training.optimizer import Optimizer
 from manyhands.training.precision import Precision
 from manyhands.training.route import Route, called_once, changing, follow
 from manyhands.training.stage import LayerCost, absent
@@ -31,7 +31,7 @@ from manyhands.training.trial import device_of, skeleton
 from manyhands.updates.compression import Compression, Uncompressed
 
 if TYPE_CHECKING:
-    from manyhands.nodes.mesh import Mesh
+    from manyhands.training.mesh import Mesh
 
 TRIED = 2
 """samples of the step that is traced; batch norm needs two"""

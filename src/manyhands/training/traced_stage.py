@@ -21,17 +21,17 @@ from torch.autograd.graph import GradientEdge
 from torch.utils._pytree import tree_unflatten
 
 from manyhands import seeds
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import RunError, UserError
-from manyhands.own_code import in_one_line
+from manyhands.system.device import CPU
+from manyhands.system.tensors import cut, floating, statistics_of, trainable
 from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Traits
-from manyhands.tensors import cut, floating, statistics_of, trainable
 from manyhands.training.blocks import BlockCall, Gates, backward, mark
-from manyhands.training.device import CPU
 from manyhands.training.passes import FP32
 from manyhands.training.pausing import Pausing
 from manyhands.training.route import Storages, storage_of
-from manyhands.training.sampler import Batch
 from manyhands.training.stage import LayerCost, Stage
 from manyhands.training.state import Constants, ModelState
 from manyhands.training.step import Outcome, Step

@@ -17,17 +17,18 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import blaming, in_one_line
 from manyhands.errors import UserError
-from manyhands.machine_memory import check_memory
 from manyhands.measures import ACCURACY, LOSS, Measure
-from manyhands.own_code import blaming, in_one_line
+from manyhands.system.machine_memory import check_memory
+from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric, Tally
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.sources import Items, Samples
 from manyhands.tasks.task import Guess, Task, Traits
 from manyhands.training.adoption import build, taking
-from manyhands.training.evaluation import evaluation_mode, given_to
+from manyhands.training.evaluation import given_to
 from manyhands.training.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
 from manyhands.training.rehearsal import rehearse
 from manyhands.training.specimen import EXAMPLES

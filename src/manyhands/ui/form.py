@@ -7,9 +7,9 @@ from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from types import NoneType
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
+from manyhands.config.json_files import Json
+from manyhands.config.options import alternatives, field_help, first_line, is_value, read_texts, takes
 from manyhands.errors import UserError
-from manyhands.json_files import Json
-from manyhands.options import alternatives, field_help, first_line, is_value, read_texts, takes
 
 Axes = Mapping[type[Any], Mapping[str, type[Any]]]
 """types of fields for which a user chooses one of several kinds by name; each kind has its own options"""

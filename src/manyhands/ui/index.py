@@ -10,8 +10,9 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.json_files import Json
+from manyhands.experiment.specification import DEFAULT_EPOCHS, read_strategy
 from manyhands.measures import headline_of
 from manyhands.report import numbers
 from manyhands.report.numbers import Number
@@ -20,7 +21,6 @@ from manyhands.runs.files import finite, last_row
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import RunRecord, StudyRecord
 from manyhands.runs.reading import condition
-from manyhands.runs.specification import DEFAULT_EPOCHS, read_strategy
 
 MOST_FOLDERS = 20_000  # folders that are searched; the page says if there are more
 PATIENCE, LONGEST_PATIENCE = 120.0, 7200.0

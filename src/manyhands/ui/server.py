@@ -26,8 +26,8 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from manyhands.config.json_files import Json, parse_json
 from manyhands.errors import UserError
-from manyhands.json_files import Json, parse_json
 from manyhands.report.charts.figure import THEME
 from manyhands.report.page import renderer, write_report
 from manyhands.runs.folder import read_record

@@ -8,8 +8,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from manyhands.config.json_files import Json, flatten
 from manyhands.errors import UserError
-from manyhands.json_files import Json, flatten
 from manyhands.report import numbers
 from manyhands.report.charts import run_figures
 from manyhands.report.charts.axes import Axis, thinned

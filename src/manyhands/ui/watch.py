@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.ui.index import Changes, Index, Stamp
 from manyhands.ui.launching import Launcher
 

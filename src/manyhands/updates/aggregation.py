@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
 
 from manyhands import seeds
 from manyhands.bounds import Bounds, Count, Positive, Whole
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
-from manyhands.tensors import to_float64
+from manyhands.system.tensors import to_float64
 from manyhands.updates.statistics import join, split
-from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -11,9 +11,9 @@ from statistics import NormalDist
 from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
 
 from manyhands import seeds
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
-from manyhands.tensors import to_device
-from manyhands.values import Family, Value
+from manyhands.system.tensors import to_device
 
 if TYPE_CHECKING:
     import torch

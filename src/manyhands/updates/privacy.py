@@ -13,9 +13,9 @@ import numpy as np
 
 from manyhands import seeds
 from manyhands.bounds import Bounds, Positive
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
-from manyhands.tensors import to_float64
-from manyhands.values import Family, Value
+from manyhands.system.tensors import to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

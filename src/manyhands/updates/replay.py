@@ -3,14 +3,12 @@
 This is the prioritised replay of Schaul et al. 2016, https://arxiv.org/abs/1511.05952.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from torch import Tensor
-
-    from manyhands.nodes.node import Node
 
 SMALLEST = 1e-6
 """added to all errors, so that steps without an error can be drawn, too"""
@@ -25,6 +23,14 @@ def values_of(outputs: "Tensor") -> "Tensor":
 def value_of(values: "Tensor", actions: "Tensor") -> "Tensor":
     """The value of the chosen action […], from those of all […, A]."""
     return values.gather(-1, actions.long()[..., None])[..., 0]
+
+
+class Keeper(Protocol):
+    """A node, as far as a replay buffer uses it."""
+
+    def kept(self, name: str, initial: "Tensor | None" = None) -> "Tensor": ...
+
+    def draw(self, size: int, shares: "Tensor", *purpose: int | str) -> "Tensor": ...
 
 
 class Replayed(NamedTuple):
@@ -54,7 +60,7 @@ class Replayed(NamedTuple):
 class Memory:
     """The newest steps that a node has received, at most ``capacity``. They are part of its state in checkpoints."""
 
-    def __init__(self, node: "Node", capacity: int, like: "Sequence[Tensor]") -> None:
+    def __init__(self, node: Keeper, capacity: int, like: "Sequence[Tensor]") -> None:
         """``like``: steps of the same kind, the states [s, …] and their targets [s, 5]."""
         import torch
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.emulated_hosts import counters
 from manyhands.clusters.emulated_hosts.counters import Counters, Meter, Unreadable, own_interface, read_counters
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 
 SAMPLE = """Inter-|   Receive                            |  Transmit

@@ -17,14 +17,14 @@ from hypothesis import strategies as st
 from proc import TWO_WORKERS, alive, descendants, until
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.emulated_hosts.cgroups import PREFIX
 from manyhands.clusters.emulated_hosts.hosts import RATES, Hosts, bucket, check_machine, check_rate
 from manyhands.clusters.processes.launch import check_world
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, LocalSGD
 
 emulated = [pytest.mark.namespaces, pytest.mark.usefixtures("emulation")]

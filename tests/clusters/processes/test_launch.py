@@ -17,14 +17,14 @@ from proc import alive, descendants, until
 from safetensors.torch import load
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes.launch import check_world
 from manyhands.clusters.processes.worker_process import Place
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import Specification
 from manyhands.strategies import FedAvg, LocalSGD, ParameterServer, Strategy, parse_strategy
 
 

@@ -11,15 +11,15 @@ import torch
 import torch.distributed as dist
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes import account as module
 from manyhands.clusters.processes import node as node_module
 from manyhands.clusters.processes.account import Account, Stopwatch
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import Header, Kind
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.nodes.talking import TalkingNode
-from manyhands.runs.specification import Specification
 from manyhands.strategies import LocalSGD
 from manyhands.training.loss import Objective
 

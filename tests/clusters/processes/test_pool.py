@@ -11,12 +11,12 @@ import jobs
 import pytest
 
 from manyhands import lab
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import Place
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, LocalSGD
 
 OPTIONS = Processes(threads=1, timeout=30)

@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from manyhands.clusters.processes.store import Notices
 from manyhands.nodes.message import NOTHING
-from manyhands.training.sampler import Batch
+from manyhands.tasks.sampler import Batch
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from proc import TWO_WORKERS, descendants, until
 from safetensors.torch import load_file
 
 from manyhands import lab
+from manyhands.experiment.specification import Specification, read_specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification, read_specification
 from manyhands.strategies import LocalSGD
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]

@@ -5,8 +5,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.profile import Backend, DeviceProfile
+from manyhands.experiment.cluster import Simulated
 
 
 def clockwork(folder: Path, rendezvous: bool = False, **options: Any) -> Simulated:

@@ -8,8 +8,8 @@ import torch
 from scripted import Scripted, simulate
 from torch import Tensor
 
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.collective_calls import Parcel, schedule
+from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.collectives import COLLECTIVES, Collective, Native
 from manyhands.nodes.node import Node
 

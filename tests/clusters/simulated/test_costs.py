@@ -9,8 +9,8 @@ import pytest
 import torch
 from scripted import Scripted, simulate
 
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.profile import Backend, DeviceProfile
+from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce
 

@@ -16,11 +16,11 @@ from safetensors.torch import load_file
 from scripted import make_task, simulate
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.run import carry_out
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
-from manyhands.runs.specification import Specification
 from manyhands.strategies import FedAvg, Strategy, parse_strategy
 from manyhands.strategies.cohort import COHORTS
 

@@ -10,20 +10,19 @@ import torch
 from scripted import Scripted, make_task, simulate
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.heterogeneity import UniformFactors
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.clusters.simulated.dry_run import dry_run as run_outline
 from manyhands.clusters.simulated.loop import Loop
 from manyhands.errors import RunError
-from manyhands.nodes.mesh import Mesh
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.heterogeneity import UniformFactors
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
-from manyhands.runs.specification import Specification
+from manyhands.optim.optimizers import AdamW, Muon
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy, parse_strategy
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.registry import outline_task
-from manyhands.training.layerwise import Muon
-from manyhands.training.optimizer import AdamW
+from manyhands.training.mesh import Mesh
 
 
 def dry_run(strategy: Strategy, workers: int = 2) -> DryRun:

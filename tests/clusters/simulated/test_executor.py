@@ -18,15 +18,15 @@ from torch import Tensor, nn
 
 from manyhands import lab
 from manyhands.cli.main import main
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.executor import Choice, Executor, choose_executor
 from manyhands.errors import RunError, UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import SGD
 from manyhands.strategies import AllReduce, FedAvg, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.training.kernels import Kernels, library_file
-from manyhands.training.optimizer import SGD
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux copies processes safely")
 

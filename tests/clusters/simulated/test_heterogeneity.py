@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from scripted import Scripted, make_task, simulate
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.heterogeneity import HETEROGENEITIES, Even, LogNormal, UniformFactors
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.heterogeneity import HETEROGENEITIES, Even, LogNormal, UniformFactors
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES, Collective
 from manyhands.nodes.node import Node
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, FedAvg
 
 CLIENTS = 20_000

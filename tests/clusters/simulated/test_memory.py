@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.message import Tensors
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import FedAvg
 from manyhands.tasks.task import Task
 

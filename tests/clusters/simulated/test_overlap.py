@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.runs.specification import Specification
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 
 LENET = 4 * 61_706

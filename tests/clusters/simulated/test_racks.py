@@ -9,11 +9,11 @@ from clockwork import clockwork
 from scripted import Scripted, make_task, simulate
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.heterogeneity import UniformFactors
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.heterogeneity import UniformFactors
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES, Collective
 from manyhands.nodes.node import Node
-from manyhands.runs.specification import Specification
 from manyhands.strategies import AllReduce, Gossip, ParameterServer, Strategy
 
 MODES = ["rounds", "messages"]

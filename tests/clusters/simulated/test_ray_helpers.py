@@ -10,9 +10,9 @@ import pytest
 from proc import until
 
 from manyhands import lab
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.strategies import parse_strategy
 
 ray = pytest.importorskip("ray", reason="Ray is not installed")

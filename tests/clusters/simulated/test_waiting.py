@@ -8,7 +8,7 @@ import torch
 from clockwork import clockwork
 from scripted import Scripted, make_task, simulate
 
-from manyhands.clusters.cluster import Simulated
+from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.node import Node
 
 

@@ -11,15 +11,15 @@ from torch import Tensor, nn
 from manyhands import Simulated, Specification, lab
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
+from manyhands.system.device import CPU
 from manyhands.tasks.acting.actor import Acting, Actor
 from manyhands.tasks.acting.algorithms import DQN, PPO, Algorithm, log_probs_of
 from manyhands.tasks.acting.copies import TensorCopies
 from manyhands.tasks.acting.environments import CartPole, GridWorld
 from manyhands.tasks.acting.policy import mlp
 from manyhands.tasks.acting.task import acting_task
-from manyhands.training.device import CPU
+from manyhands.tasks.sampler import Batch, TurnSampler
 from manyhands.training.precision import Precision
-from manyhands.training.sampler import Batch, TurnSampler
 
 TWICE = PPO(minibatches=3, passes=2, length=5)
 """a turn of acting gives 3 batches, which are used twice"""

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from manyhands import lab
+from manyhands.experiment.specification import Specification
 from manyhands.runs.reading import RunView
-from manyhands.runs.specification import Specification
 from manyhands.tasks.acting.actor import CHARACTERS, PICTURES, Acting
 from manyhands.tasks.acting.algorithms import PPO
 from manyhands.tasks.acting.environments import ENVIRONMENTS, CartPole, GridWorld

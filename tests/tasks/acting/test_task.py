@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from manyhands import lab
 from manyhands.cli.main import main
 from manyhands.errors import RunError, UserError
-from manyhands.runs.specification import Specification
+from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.acting.algorithms import A2C, PPO, VTrace
 from manyhands.tasks.acting.environments import CartPole, Environment, GridWorld

@@ -1,11 +1,11 @@
 import gzip
 import os
+import runpy
 from pathlib import Path
 
 import pytest
 
 from manyhands.tasks.datasets.catalogue import CARDS
-from manyhands.tasks.datasets.make_mini import make
 from manyhands.tasks.datasets.registry import EMBEDDED, check
 
 
@@ -37,6 +37,7 @@ def test_the_embedded_sets_data_card_agrees() -> None:
 
 @pytest.mark.real_data("mnist")
 def test_the_embedded_set_can_be_made_anew(tmp_path: Path) -> None:
+    make = runpy.run_path(str(Path(__file__).parents[3] / "scripts" / "make_mnist_mini.py"))["make"]
     for path in make(Path(os.environ["MANYHANDS_DATA"]) / "mnist", tmp_path):
         embedded = EMBEDDED / "mnist-mini" / path.name  # zlib may differ in compression, not in content
         assert gzip.decompress(path.read_bytes()) == gzip.decompress(embedded.read_bytes())

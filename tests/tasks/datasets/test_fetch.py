@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from manyhands import terminal
 from manyhands.errors import UserError
+from manyhands.system import terminal
+from manyhands.system.terminal import Bar
 from manyhands.tasks.datasets.catalogue import Card, File
 from manyhands.tasks.datasets.fetch import fault, fetch_files
-from manyhands.terminal import Bar
 
 pytestmark = pytest.mark.filterwarnings("error")
 

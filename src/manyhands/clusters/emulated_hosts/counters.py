@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.emulated_hosts.hosts import here
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
 
 DEVICES = Path("/proc/self/net/dev")
 """the interfaces in the namespace of the process that reads it, unlike /sys/class/net"""

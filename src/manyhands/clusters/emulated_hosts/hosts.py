@@ -25,8 +25,8 @@ from typing import Any
 
 from manyhands.clusters.emulated_hosts import namespaces
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
+from manyhands.config.units import format_rate
 from manyhands.errors import UserError
-from manyhands.units import format_rate
 
 INTERFACE = "eth0"
 MAX_HOSTS = 250

@@ -12,11 +12,11 @@ from torch.nn.parallel import DistributedDataParallel
 from manyhands.clusters.processes.account import Account, Moment, Transfer
 from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.collectives import NATIVE, HalfRing, Native
-from manyhands.nodes.mesh import Ranks
 from manyhands.nodes.node import Node
 from manyhands.nodes.state import note_loss
+from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
-from manyhands.training.sampler import Batch
+from manyhands.training.mesh import Ranks
 
 
 class Parallel:

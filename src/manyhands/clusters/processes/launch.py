@@ -9,15 +9,15 @@ from datetime import timedelta
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.processes.pool import GRACE, ProcessPool
 from manyhands.clusters.processes.wire import PeerLost
 from manyhands.clusters.processes.worker_process import BACKEND, Place, options_of, run_node, set_threads
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.recorder import Observer
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash
 from manyhands.runs.folder import RunFolder, Stage
-from manyhands.runs.recorder import Observer
-from manyhands.runs.specification import Specification
 
 NEW_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 """with this variable, torchrun gives processes an empty store after each restart; otherwise, Gloo cannot connect"""

@@ -20,10 +20,7 @@ from typing import Any
 
 from torch._C._distributed_c10d import Store, TCPStore
 
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.emulated_hosts.hosts import Hosts
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.members import Members
 from manyhands.clusters.processes import program
 from manyhands.clusters.processes.store import read_progress
 from manyhands.clusters.processes.worker_process import (
@@ -36,10 +33,13 @@ from manyhands.clusters.processes.worker_process import (
     train,
 )
 from manyhands.clusters.shipment import Shipment
+from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.members import Members
+from manyhands.experiment.recorder import Checkpoint, Follower, Observer, RunProgress, Starter
 from manyhands.runs.folder import ORDER, RunFolder
-from manyhands.runs.recorder import Checkpoint, Follower, Observer, RunProgress, Starter
-from manyhands.units import bytes_per_second, nanoseconds
 
 GRACE = 5.0
 """seconds for processes to end by themselves after one has failed"""

@@ -7,11 +7,11 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands.clusters.evaluator import AtClient, Evaluator
-from manyhands.clusters.experiment import Experiment
+from manyhands.experiment.evaluator import AtClient, Evaluator
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.recorder import Checkpoint, Recorder
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace
-from manyhands.runs.recorder import Checkpoint, Recorder
 from manyhands.runs.saved_model import save_model
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.learner import Learner

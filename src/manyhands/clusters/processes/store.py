@@ -12,8 +12,8 @@ from typing import Any, Self, TypeVar
 
 from torch._C._distributed_c10d import Store
 
+from manyhands.experiment.recorder import Row, RunProgress
 from manyhands.nodes.message import NOTHING
-from manyhands.runs.recorder import Row, RunProgress
 
 T = TypeVar("T")
 

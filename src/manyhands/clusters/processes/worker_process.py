@@ -23,20 +23,20 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
-from manyhands.clusters.cluster import Processes
 from manyhands.clusters.emulated_hosts.hosts import INTERFACE, Host
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.hardware import choose_hardware, step_seconds
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.store import ProgressWriter
 from manyhands.clusters.processes.wire import PeerLost
 from manyhands.clusters.shipment import Shipment
-from manyhands.cores import available_cores
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import choose_hardware, step_seconds
+from manyhands.experiment.recorder import Checkpoint, Observer, Recorder
+from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.recorder import Checkpoint, Observer, Recorder
-from manyhands.runs.specification import Specification
-from manyhands.training.device import read_device, repeatable
+from manyhands.system.cores import available_cores
+from manyhands.system.device import read_device, repeatable
 from manyhands.training.kernels import Kernels
 from manyhands.training.memory import keep_freed_memory
 from manyhands.training.precision import Precision

@@ -16,9 +16,9 @@ from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, mean_of_parts
 from manyhands.nodes.ledger import Ledger
-from manyhands.nodes.mesh import Ranks
 from manyhands.nodes.state import note_loss
-from manyhands.training.sampler import Batch
+from manyhands.tasks.sampler import Batch
+from manyhands.training.mesh import Ranks
 
 if TYPE_CHECKING:
     from manyhands.clusters.simulated.node import SimulatedNode

@@ -14,12 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.clusters.cluster import Simulated
 from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
 from manyhands.clusters.simulated.network import Flows, Network, round_ns
 from manyhands.clusters.simulated.profile import Backend
+from manyhands.config.units import bytes_per_second, nanoseconds
+from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
-from manyhands.units import bytes_per_second, nanoseconds
 
 
 @dataclass(frozen=True, kw_only=True)

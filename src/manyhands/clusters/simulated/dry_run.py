@@ -10,30 +10,30 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.simulated.loop import Loop
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
-from manyhands.runs.specification import Specification
+from manyhands.optim.schedule import Plan
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.partition import Iid
+from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.tasks.task import Task
 from manyhands.training.cost import Cost
 from manyhands.training.division import Division
 from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.passes import try_pass
-from manyhands.training.sampler import Batch, Sampler
-from manyhands.training.schedule import Plan
 from manyhands.training.specimen import cost_of
 from manyhands.training.stage import Of, Stage
 from manyhands.training.step import Outcome, Step

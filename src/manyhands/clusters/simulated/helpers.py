@@ -19,11 +19,11 @@ from torch import Tensor
 
 from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError
-from manyhands.forks import fork, portable
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system.forks import fork, portable
+from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
 from manyhands.training.many_clients import ClientSteps
-from manyhands.training.optimizer import Optimizer
-from manyhands.training.sampler import Batch
 
 NUMBERS = 2**20
 """weights of clients that are sent at once, if they are small; there is always room for two vectors"""

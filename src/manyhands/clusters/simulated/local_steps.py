@@ -12,8 +12,8 @@ from manyhands.clusters.simulated.devices import Devices, Mark
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.node import Node
 from manyhands.nodes.state import note_loss
+from manyhands.tasks.sampler import Batch
 from manyhands.training.loss import Contrast, Objective
-from manyhands.training.sampler import Batch
 
 if TYPE_CHECKING:
     from manyhands.clusters.simulated.loop import Order

@@ -17,24 +17,24 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands.clusters.checks import check_batches, check_strategy
-from manyhands.clusters.cluster import Simulated
-from manyhands.clusters.experiment import Experiment
-from manyhands.clusters.heterogeneity import Even
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.profile import Backend, DeviceProfile
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.checks import check_batches, check_strategy
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.heterogeneity import Even
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
-from manyhands.nodes.mesh import Axis
 from manyhands.nodes.message import Message
 from manyhands.runs.folder import OPERATIONS, RunFolder
-from manyhands.runs.specification import Specification
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.partition import Iid
+from manyhands.tasks.sampler import Batch
 from manyhands.training.loss import Contrast, Objective
-from manyhands.training.sampler import Batch
+from manyhands.training.mesh import Axis
 from manyhands.updates.compression import Uncompressed
 
 WORKERS = (2, 4, 8, 16, 32)

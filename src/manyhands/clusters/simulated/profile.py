@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, get_args
 
 from manyhands.bounds import NotNegative, Positive, check_bounds
+from manyhands.config.json_files import make, read_json
 from manyhands.errors import UserError
-from manyhands.json_files import make, read_json
 from manyhands.updates.compression import Use, UseKind
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)

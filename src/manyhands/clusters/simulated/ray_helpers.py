@@ -15,14 +15,14 @@ import torch
 from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
-from manyhands.clusters.experiment import Experiment
 from manyhands.clusters.shipment import check_sendable
+from manyhands.config.own_code import own_modules
 from manyhands.errors import RunError
-from manyhands.own_code import own_modules
-from manyhands.ray_cluster import connected
+from manyhands.experiment.experiment import Experiment
+from manyhands.optim.optimizers import Optimizer
+from manyhands.system.ray_cluster import connected
+from manyhands.tasks.sampler import Batch
 from manyhands.training.many_clients import ClientSteps
-from manyhands.training.optimizer import Optimizer
-from manyhands.training.sampler import Batch
 
 
 class RayCluster:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.numbers import Number
 

@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Chart, Figure, Segment, bars, layer
 from manyhands.report.charts.heat_map import Names, heat_map
 from manyhands.report.series import Series, short
 from manyhands.runs.reading import RunView
-from manyhands.statistics import estimate
+from manyhands.runs.statistics import estimate
 
 MOST_CLASSES = 30  # in one chart; cells of a larger confusion matrix are too small to see
 MOST_PAIRS = 8  # of confused classes

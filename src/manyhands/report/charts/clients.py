@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import (
@@ -37,7 +37,7 @@ from manyhands.report.clients import (
 )
 from manyhands.report.series import Series
 from manyhands.runs.reading import RunView
-from manyhands.statistics import best_decile, spread, worst_decile
+from manyhands.runs.statistics import best_decile, spread, worst_decile
 
 MOST_DOTS = 500
 BINS = 20  # of accuracies

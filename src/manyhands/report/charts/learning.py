@@ -15,7 +15,7 @@ from manyhands.report.charts.figure import Figure, Line, Point, lines
 from manyhands.report.clients import GAIN_WORDS, TESTED
 from manyhands.report.series import INK, Series
 from manyhands.report.target import goal
-from manyhands.statistics import estimate
+from manyhands.runs.statistics import estimate
 
 MOST_POINTS = 500  # in one chart, to keep the page small
 SLOW = 3.0

@@ -6,7 +6,8 @@ from functools import cached_property
 from itertools import groupby
 from statistics import fmean
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
+from manyhands.config.units import bytes_per_second
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, Point, lines
@@ -16,8 +17,7 @@ from manyhands.report.series import Series, in_text, prefixes
 from manyhands.report.tables import Row, Table
 from manyhands.report.target import aim, goal, missed, upper_limits
 from manyhands.runs.reading import RunView, seconds_to_target
-from manyhands.statistics import Estimate, difference, estimate
-from manyhands.units import bytes_per_second
+from manyhands.runs.statistics import Estimate, difference, estimate
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)
 ENOUGH = 1.1

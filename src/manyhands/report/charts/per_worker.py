@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import BLUE, RED, Chart, Figure, Line, Point, lines

@@ -25,7 +25,7 @@ from manyhands.report.tables import Row
 from manyhands.report.target import goal
 from manyhands.report.time_to_accuracy import Times
 from manyhands.runs.reading import RunView, staleness, time_shares
-from manyhands.statistics import Estimate
+from manyhands.runs.statistics import Estimate
 
 SHARE = Axis(title="share of the time", unit="share", write=lambda share: numbers.percent(share, 1))
 GAIN = Axis(title="Gain", unit="×", write=numbers.times)

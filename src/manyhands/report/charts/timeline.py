@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.nodes.trace import Kind, Span
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, axis

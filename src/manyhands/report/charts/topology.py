@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from manyhands.json_files import Json
+from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.figure import BLUE, Chart, Figure, as_is, layer
 from manyhands.report.charts.heat_map import Names, heat_map

@@ -10,17 +10,16 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
+from manyhands.config.own_code import in_one_line
+from manyhands.config.svg import is_picture
 from manyhands.errors import RunError
-from manyhands.own_code import in_one_line
-from manyhands.svg import is_picture
+from manyhands.system.tensors import evaluation_mode, to_device
 from manyhands.tasks.acting.algorithms import Algorithm, Rollout
 from manyhands.tasks.acting.copies import Copies
 from manyhands.tasks.acting.environments import Environment
 from manyhands.tasks.acting.gym import GymEnvironment
 from manyhands.tasks.acting.policy import Policy
-from manyhands.tensors import to_device
-from manyhands.training.evaluation import evaluation_mode
-from manyhands.training.sampler import Batch
+from manyhands.tasks.sampler import Batch
 
 COPIES = 8
 """environments of a worker, unless the task says otherwise"""

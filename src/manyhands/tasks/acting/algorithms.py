@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.bounds import Few, NotNegative, Positive, WithinOne
-from manyhands.training.optimizer import AdamW, Optimizer
+from manyhands.config.values import Family, Value
+from manyhands.optim.optimizers import AdamW, Optimizer
 from manyhands.updates.replay import value_of, values_of
-from manyhands.values import Family, Value
 
 
 class Rollout(NamedTuple):

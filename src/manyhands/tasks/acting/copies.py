@@ -11,10 +11,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import RunError
-from manyhands.own_code import in_one_line
 from manyhands.seeds import stream
-from manyhands.training.device import CPU
+from manyhands.system.device import CPU
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.environments import Environment

@@ -10,10 +10,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
-from manyhands.own_code import in_one_line
+from manyhands.system.device import CPU
 from manyhands.tasks.acting.copies import Copies, TensorCopies
-from manyhands.training.device import CPU
 
 ACCENT = "#e8803a"
 """an orange that can be seen on light and on dark pages"""

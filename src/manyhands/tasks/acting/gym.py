@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import UserError
+from manyhands.system.device import CPU
 from manyhands.tasks.acting.copies import Copies, Transition, named_errors
 from manyhands.tasks.images import picture
-from manyhands.training.device import CPU
 
 NO_LIMIT = 10_000
 """steps after which an episode is cut off if Gymnasium sets no limit"""

@@ -7,8 +7,8 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
-from manyhands.own_code import split_name
 from manyhands.tasks.acting.actor import COPIES, Acting
 from manyhands.tasks.acting.algorithms import ALGORITHMS, PPO, Algorithm
 from manyhands.tasks.acting.environments import ENVIRONMENTS, Environment

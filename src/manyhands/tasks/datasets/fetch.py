@@ -9,8 +9,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from manyhands.errors import UserError
+from manyhands.system.terminal import Bar, bar
 from manyhands.tasks.datasets.catalogue import Card, File
-from manyhands.terminal import Bar, bar
 
 TIMEOUT = 20
 """seconds to wait for the next byte before trying another address"""

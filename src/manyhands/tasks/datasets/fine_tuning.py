@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from manyhands.errors import UserError
+from manyhands.system.terminal import bar, tell, warn
 from manyhands.tasks.datasets import hub
 from manyhands.tasks.datasets.hub_images import eight_bits
 from manyhands.tasks.datasets.image_folder import image_parts
@@ -24,7 +25,6 @@ from manyhands.tasks.datasets.parts import TARGETS, check_options
 from manyhands.tasks.datasets.rows import Rows, files_of, is_number, names_in, read_rows
 from manyhands.tasks.models import pretrained, whole
 from manyhands.tasks.task import Task
-from manyhands.terminal import bar, tell, warn
 
 OPTIONS = dict.fromkeys(("inputs", "targets", "groups", "config", "train", "test"), ()) | {
     "dtype": ("float32", "bfloat16")

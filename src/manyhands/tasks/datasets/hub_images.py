@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.errors import UserError
-from manyhands.machine_memory import check_memory
-from manyhands.terminal import bar
+from manyhands.system.machine_memory import check_memory
+from manyhands.system.terminal import bar
 
 Pixels = NDArray[np.uint8]
 AT_ONCE = 32

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 
 from manyhands.errors import UserError
 from manyhands.measures import LOSS
+from manyhands.system.terminal import warn
 from manyhands.tasks.datasets.parts import TARGETS, check_options, numbered, one_in_ten
 from manyhands.tasks.datasets.rows import Name, Rows, cells_of, is_number, names_in, names_of, read_rows, where
 from manyhands.tasks.models import build
 from manyhands.tasks.task import Metric, Samples, Task
-from manyhands.terminal import warn
 
 MODELS = ("logistic", "mlp")
 OPTIONS = {

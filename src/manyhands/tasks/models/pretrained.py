@@ -11,7 +11,7 @@ from typing import Any
 from torch import nn
 
 from manyhands.errors import UserError
-from manyhands.terminal import warn
+from manyhands.system.terminal import warn
 
 _LOADING = RLock()
 """transformers changes global settings of torch while it loads a model"""

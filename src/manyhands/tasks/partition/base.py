@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.bounds import Bounds, Count
+from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
-from manyhands.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -1,0 +1,1 @@
+"""Values with a text form, options, units, checked JSON, and users' own files."""

@@ -1,0 +1,1 @@
+"""From a specification to a prepared run, and the end of its rounds."""

@@ -1,0 +1,246 @@
+"""Checks that the parts of an experiment work together, before anything is written. All of them raise UserError."""
+
+from math import prod
+
+from torch import Tensor, nn
+
+from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.specification import Specification
+from manyhands.nodes.faults import LabelFlip
+from manyhands.nodes.layout import NORMS, Layout
+from manyhands.optim.optimizers import FromTask
+from manyhands.strategies.ape_x import ApeX
+from manyhands.strategies.base import DividedModel, Strategy
+from manyhands.strategies.ditto import Ditto
+from manyhands.strategies.fedavg import FedAvg
+from manyhands.strategies.fednova import FedNova
+from manyhands.strategies.fedper import FedPer
+from manyhands.strategies.fedrep import FedRep
+from manyhands.strategies.moon import Moon
+from manyhands.strategies.pipeline import Pipeline
+from manyhands.strategies.pipeline_timeline import check_schedule
+from manyhands.strategies.scaffold import Scaffold
+from manyhands.strategies.slow_momentum import SlowMomentum
+from manyhands.system.device import read_device
+from manyhands.system.machine_memory import check_memory
+from manyhands.system.tensors import floating, statistics_of
+from manyhands.tasks.batches import leaves
+from manyhands.tasks.metrics import Metric
+from manyhands.tasks.partition import Iid
+from manyhands.training.lightning import trainer_of
+from manyhands.training.loss import CrossEntropy
+from manyhands.training.route import changing
+from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.training.traced_division import TracedDivision
+from manyhands.training.traced_stage import try_pipeline
+from manyhands.training.traits import is_known
+from manyhands.training.trial import skeleton, try_model
+
+
+def check_task(experiment: Experiment) -> None:
+    """Options and strategies that do not suit the task, for example because it has no classes or no dataset."""
+    spec, task = experiment.specification, experiment.task
+    if spec.strategy.algorithm and not task.acting:
+        raise UserError(
+            f"{spec.strategy.name} learns from actions: use it with a task that has an environment, such as "
+            "--task cartpole/mlp"
+        )
+    if task.acting and (isinstance(spec.strategy, DividedModel) or (spec.mesh and spec.mesh.of(spec.size).holders > 1)):
+        raise UserError(
+            f"the workers of {task.name} need the whole model to choose their actions: use a strategy that does not "
+            "divide it, such as all-reduce, without --mesh"
+        )
+    if task.acting and isinstance(spec.strategy, FedPer | FedRep | Moon):
+        raise UserError(
+            f"{spec.strategy.name} needs a model with one last layer, but models for {task.name} have two, for the "
+            "actions and for the value of a state: use fedavg"
+        )
+    if task.acting and isinstance(spec.strategy, Ditto):
+        raise UserError(
+            f"the clients of {spec.strategy.name} train two models, but only one of them can choose the actions in "
+            f"{task.name}: use fedavg"
+        )
+    if spec.lora and experiment.divided:
+        raise UserError(
+            "--lora needs the whole model at each worker: use a strategy that does not divide it, such as all-reduce, "
+            "without --mesh"
+        )
+    if spec.lora and spec.lora.exact and not (spec.strategy.averages_gradients or _adds_mean(spec.strategy)):
+        raise UserError(
+            "--lora exact=true needs gradients that workers average, or a server that adds the mean change of its "
+            "clients: use all-reduce, or fedavg, fedprox or moon with --strategy.aggregation mean or uniform, without "
+            "--strategy.privacy and --strategy.secure"
+        )
+    if spec.lora and spec.lora.exact and isinstance(spec.strategy, Ditto):
+        raise UserError("--lora exact=true corrects only the shared model of ditto, not the clients' own: remove exact")
+    task.metrics[0].check_target(spec.until, "--until")
+    if task.acting and spec.samples:
+        raise UserError(f"--samples shortens a dataset, but the workers of {task.name} make their own data: remove it")
+    if task.acting and spec.partition != Iid():
+        raise UserError(
+            f"partition '{spec.partition}' divides a dataset, but the workers of {task.name} make their own data: "
+            "remove --partition"
+        )
+    if spec.loss != CrossEntropy() and (task.loss is not None or (task.traits and task.traits.own_loss)):
+        raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
+    if task.classes:
+        return
+    if spec.partition.assigning.by_class:
+        raise UserError(f"partition '{spec.partition}' divides classes, but {task.name} has none: use iid")
+    if any(isinstance(fault, LabelFlip) for fault in spec.faults):
+        raise UserError(f"label-flip changes classes, but {task.name} has none")
+
+
+def _adds_mean(strategy: Strategy) -> bool:
+    """Whether a server knows the changes of all clients, and adds their mean to its weights."""
+    if not isinstance(strategy, FedAvg) or type(strategy).update is not FedAvg.update:
+        return False
+    return strategy.aggregation.linear and not (strategy.secure or strategy.privacy.private)
+
+
+def check_strategy(experiment: Experiment) -> None:
+    """A strategy, optimizer, partition or kernels that do not work with the model or the data."""
+    spec, task = experiment.specification, experiment.task
+    if spec.partition.skews:
+        spec.partition.check_inputs(task.train.first(1).in_memory.inputs)
+    strategy, optimizer = spec.strategy, spec.chosen_optimizer
+    strategy.check_model(Layout.of(experiment.meta_module()))
+    _check_own_optimizer(experiment)
+    _check_validation(experiment)
+    _check_messages(experiment)
+    if strategy.sharded and not optimizer.elementwise:
+        needs = "norms of whole layers" if optimizer.layerwise else "the norm of the whole gradient to clip it"
+        raise UserError(
+            f"{optimizer.name} needs {needs}, but each server has only a part of it: use --strategy.servers 1"
+        )
+    if task.acting and isinstance(strategy, ApeX):
+        numbers = 2 * prod(task.acting.environment.shape) + 5  # the states before and after, and the targets
+        purpose = f"{strategy.capacity:,} steps in {task.name} need"
+        check_memory(4 * numbers * strategy.capacity, purpose, "--strategy.capacity")
+    check_division(experiment)
+    if spec.kernels == "native":
+        experiment.choose_kernels()
+
+
+def _check_own_optimizer(experiment: Experiment) -> None:
+    """An optimizer of torch, if nodes do not step with whole parameters, or must know how far a step goes."""
+    spec, task = experiment.specification, experiment.task
+    if not isinstance(spec.chosen_optimizer, FromTask):
+        return
+    name, instead = spec.strategy.name, "use a built-in one, such as --optimizer sgd or adamw, with --schedule"
+    if not callable(task.optimizer):
+        raise UserError(f"--optimizer torch is the optimizer of the task, but {task.name} has none: {instead}")
+    if experiment.divided or spec.strategy.sharded:
+        raise UserError(f"the optimizer of {task.name} needs the whole model, but {name} divides it here: {instead}")
+    optimizer = experiment.optimizer
+    assert isinstance(optimizer, TorchOptimizer)
+    if isinstance(spec.strategy, Scaffold | FedNova | SlowMomentum) and (task.scheduler or not optimizer.has_one_rate):
+        raise UserError(
+            f"{name} divides steps by their learning rate, but the optimizer of {task.name} has several, from its "
+            f"groups or its scheduler: {instead}"
+        )
+    if experiment.follows and spec.strategy.asynchronous:
+        raise UserError(
+            f"ReduceLROnPlateau needs workers that wait for each evaluation, unlike those of {name}: {instead}"
+        )
+
+
+def _check_validation(experiment: Experiment) -> None:
+    """Options that need validation data."""
+    spec, task = experiment.specification, experiment.task
+    needs = {"--patience": spec.patience, "--keep best": spec.keep == "best", "ReduceLROnPlateau": experiment.follows}
+    if task.validation is None and (option := next((option for option, given in needs.items() if given), None)):
+        raise UserError(f"{option} needs validation data: add --validation 0.1, or give the task validation=")
+    first, decides = task.metrics[0], spec.may_stop_early or spec.keep == "best" or experiment.follows == "max"
+    if decides and isinstance(first, Metric) and not first.has_direction:
+        raise UserError(
+            f"manyhands cannot tell whether a higher '{first.name}' is better: write Metric(name=…, of=…, "
+            "higher_is_better=…)"
+        )
+    if spec.keep == "best" and spec.strategy.personal(Layout.of(experiment.meta_module())) is not None:
+        raise UserError(
+            f"the clients of {spec.strategy.name} have weights of their own, so --keep best cannot keep them"
+        )
+
+
+def _check_messages(experiment: Experiment) -> None:
+    """Batches or statistics that the strategy could not send."""
+    spec, task = experiment.specification, experiment.task
+    if spec.strategy.pools_data and not task.acting:
+        parts = [leaf for _, leaf in leaves(task.example(2))]
+        if len(parts) > 6 or not all(isinstance(part, Tensor) and part.shape[:1] == (2,) for part in parts):
+            raise UserError(
+                f"{spec.strategy.name} cuts batches and sends them, so they must be at most 6 tensors with one row for "
+                "each sample: use all-reduce"
+            )
+    averages = spec.nodes > 1 and not spec.strategy.averages_gradients
+    if averages and task.traits and not task.traits.known and floating(experiment.meta_module()):
+        for _, name, tensor in statistics_of(skeleton(task.model)):
+            if not tensor.is_meta and not tensor.isfinite().all():
+                raise UserError(
+                    f"workers cannot average the changes of the buffer '{name}', because it starts with an infinite "
+                    "value: start with a large number instead"
+                )
+
+
+def check_division(experiment: Experiment) -> None:
+    """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
+    spec, divided = experiment.specification, experiment.divided
+    if isinstance(divided, Pipeline):
+        most = divided.micro_batches * spec.accumulate
+        for parts in {min(samples, most) for samples in experiment.drawn}:
+            check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
+    if not (division := experiment.division):
+        return
+    division.check(spec.chosen_optimizer, spec.strategy.compression)
+    if isinstance(divided, Pipeline) and divided.micro_batches > 1:
+        _check_micro_batches(division.skeleton)
+    traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
+    if traits and (traits.touches_gradients or trainer_of(division.skeleton)):
+        what = "calls zero_grad or backward itself" if traits.touches_gradients else "is that of a LightningModule"
+        raise UserError(f"the step of {experiment.task.name} {what}, so it needs the whole model: use all-reduce")
+    renormalises = any(getattr(layer, "max_norm", None) for layer in division.skeleton.modules())  # an nn.Embedding
+    if traits is None or (traits.known and not (traced or renormalises)):
+        return
+    route = experiment.tracer.route
+    for name in (*route.assigned, *(route.changed if traced or division.shared_by > 1 else ())):
+        raise UserError(
+            f"the model changes its parameter '{name}' itself, which workers that divide it would lose: use all-reduce"
+        )
+    if (
+        isinstance(division, TracedDivision)
+        and division.mesh.pipeline * division.chunks > 1
+        and not division.tracer.dry
+    ):
+        try_pipeline(division, traits)
+
+
+def _check_micro_batches(model: nn.Module) -> None:
+    """Statistics that would change several times per batch. For torch's norms, that is usual in a pipeline."""
+    for layer, name, _ in changing(model):
+        if not (isinstance(layer, NORMS) or is_known(type(layer))):
+            raise UserError(
+                f"the model changes its buffer '{name}' in each forward pass, and a pipeline has one for each "
+                "micro-batch: use zero, or pipeline with --strategy.micro-batches 1 and --accumulate"
+            )
+
+
+def check_batches(experiment: Experiment) -> None:
+    """Batches of one sample if the model needs more, as with batch norm."""
+    if 1 not in experiment.batch_sizes:
+        return
+    try:
+        try_model(experiment.task, 1)
+    except UserError as error:
+        raise UserError(f"{error}. Some batches have a single sample: change --batch-size or --samples") from None
+
+
+def check_device(specification: Specification) -> None:
+    """Raise UserError if this machine lacks the device, or if hosts are emulated, which share only its processor."""
+    name, cluster = specification.device, specification.cluster
+    if name not in ("cpu", "auto") and isinstance(cluster, Processes) and cluster.hosts:
+        raise UserError("emulated hosts only work with --device cpu: use it, or remove --cluster.hosts")
+    if name != "auto":
+        read_device(name)

@@ -1,0 +1,172 @@
+"""The two kinds of cluster, simulated and real, with their options. Their code is imported only when used."""
+
+import socket
+from dataclasses import dataclass
+from math import inf
+from typing import Annotated, ClassVar, Literal
+
+from manyhands.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne, check_bounds
+from manyhands.config.units import bytes_per_second, nanoseconds
+from manyhands.errors import UserError
+from manyhands.experiment.heterogeneity import Even, Heterogeneity
+
+CLUSTERS: dict[str, type["Cluster"]] = {}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cluster:
+    """Base class of all kinds of cluster."""
+
+    name: ClassVar[str]
+    default_workers: ClassVar[int]
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "--cluster.")
+
+    def check(self, nodes: int) -> None:
+        """Raise UserError if this cluster cannot have this many nodes."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Simulated(Cluster):
+    """All nodes in one process under a virtual clock: real gradients, modelled time, reproducible bit for bit."""
+
+    bandwidth: str = "1Gbit/s"
+    """bandwidth of each host, in each direction"""
+    latency: str = "50us"
+    """latency from host to host"""
+    racks: Count = 1
+    """number of racks, each with its own switch; neighbouring workers share a rack, servers are spread over all"""
+    uplink: str = ""
+    """bandwidth between each rack and the others, in each direction; default: that of --cluster.bandwidth"""
+    profile: str = "nominal"
+    """device profile, which says how long computations take: nominal, or a file from manyhands calibrate"""
+    slow: tuple[str, ...] = ()
+    """nodes that are slower than the profile, as RANK:FACTOR, e.g. 3:4 gives node 3 a quarter of the speed"""
+    jitter: Annotated[float, Bounds(least=0, most=10)] = 0.0
+    """random variation of computation times: the standard deviation of their logarithm"""
+    cpus: WithinOne = 0.0
+    """share of a core that each node may use, as on emulated hosts; 0: a whole core"""
+    threads: Annotated[int, Bounds(least=1, most=1024)] | None = None
+    """computations to run at once; default: one per core. The result does not depend on it"""
+    collectives: Literal["rounds", "messages"] = "rounds"
+    """how to simulate collective operations: as a whole, in rounds, or message by message"""
+    executor: Literal["auto", "threads", "processes", "cohorts", "ray"] = "auto"
+    """what computes for the workers. threads; processes: faster if PyTorch's steps are short; ray: all cores of a Ray
+    cluster; cohorts: many clients at once on a GPU, which changes the result by rounding"""
+    speeds: Heterogeneity = Even()
+    """how many times slower than the profile each worker computes, drawn from the seed; does not affect servers"""
+    links: Heterogeneity = Even()
+    """how many times slower than --cluster.bandwidth the link of each worker is, in both directions"""
+
+    name = "simulated"
+    default_workers = 8
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        bytes_per_second(self.bandwidth)
+        nanoseconds(self.latency)
+        self.slow_factors()
+        if self.uplink:
+            bytes_per_second(self.uplink)
+            if self.racks == 1:
+                raise UserError("--cluster.uplink connects racks: add --cluster.racks 2 or more, or omit it")
+
+    def check(self, nodes: int) -> None:
+        if self.racks > nodes > 1:  # one node, such as the baseline of a study, does not use the network
+            raise UserError(f"--cluster.racks {self.racks} is more than the {nodes} nodes: use at most {nodes}")
+
+    def rack_of(self, rank: int, workers: int) -> int:
+        """The rack of a node. Workers fill the racks in the order of their ranks; the sizes differ by at most one."""
+        return rank * self.racks // workers if rank < workers else (rank - workers) % self.racks
+
+    def slow_factors(self) -> dict[int, float]:
+        """The factor by which each slow node is slower."""
+        return _slow_factors(self.slow)
+
+    def computing_factors(self, workers: int, seed: int) -> dict[int, float]:
+        """By rank, the factors of the nodes that do not compute at the speed of the profile."""
+        factors = self.speeds.factors(workers, seed, "speeds")
+        return factors | {rank: slow * factors.get(rank, 1.0) for rank, slow in self.slow_factors().items()}
+
+    def link_factors(self, workers: int, seed: int) -> dict[int, float]:
+        """By rank, the factors of the nodes whose links do not have the nominal bandwidth."""
+        return self.links.factors(workers, seed, "links")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Processes(Cluster):
+    """One process per node over torch.distributed, with Gloo, and NCCL between GPUs: real time and real bytes."""
+
+    port: Port = 0
+    """port on which the processes find each other; 0 chooses a free one"""
+    interface: str = ""
+    """network interface, e.g. eth0; default: loopback, or under torchrun what the backend chooses"""
+    threads: Threads = 0
+    """threads of each process for its computations; 0 divides the cores of a host among its processes"""
+    timeout: Annotated[float, Bounds(above=0, most=86_400)] = 120.0
+    """seconds to wait for another node before the run is stopped"""
+    hosts: Whole = 0
+    """number N of hosts to emulate on this machine (needs Linux and root); node r is on host r % N"""
+    network: str = "1Gbit/s"
+    """bandwidth of each emulated host, in each direction"""
+    delay: str = ""
+    """additional latency between emulated hosts, e.g. 5ms; needs a kernel with netem"""
+    cpus: NotNegative = 0.0
+    """cores that each emulated host may use; 0 divides the cores of the machine, with at most one per host"""
+    slow: tuple[str, ...] = ()
+    """nodes whose emulated host is slower, as RANK:FACTOR, e.g. 3:4 gives node 3 a quarter of the cores"""
+
+    name = "processes"
+    default_workers = 2
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_hosts()
+
+    def _check_hosts(self) -> None:
+        for name in ("network", "delay", "cpus", "slow"):
+            if not self.hosts and getattr(self, name) != getattr(Processes, name):
+                raise UserError(f"--cluster.{name} is for emulated hosts: add --cluster.hosts, or remove it")
+        self.slow_factors()
+        if self.hosts:
+            from manyhands.clusters.emulated_hosts.hosts import check_count, check_rate
+
+            check_count(self.hosts)
+            check_rate(bytes_per_second(self.network))
+            if self.delay:
+                nanoseconds(self.delay)
+            if self.interface:
+                raise UserError("emulated hosts have their own network interfaces: remove --cluster.interface")
+
+    def check(self, nodes: int) -> None:
+        if self.hosts > nodes:
+            raise UserError(f"--cluster.hosts {self.hosts} is more than the {nodes} nodes: each host needs a node")
+        if beyond := [rank for rank in self.slow_factors() if rank >= nodes]:
+            raise UserError(f"--cluster.slow names node {beyond[0]}, but the nodes are 0 to {nodes - 1}")
+        interfaces = [name for _, name in socket.if_nameindex()]
+        if self.interface and self.interface not in interfaces:
+            raise UserError(f"--cluster.interface must be {' or '.join(interfaces)}, not '{self.interface}'")
+
+    def slow_factors(self) -> dict[int, float]:
+        """The factor by which each slow node is slower."""
+        return _slow_factors(self.slow)
+
+
+def _slow_factors(slow: tuple[str, ...]) -> dict[int, float]:
+    factors: dict[int, float] = {}
+    for text in slow:
+        rank, _, factor = text.partition(":")
+        try:
+            node, slowdown = int(rank), float(factor)
+        except ValueError:
+            raise UserError(f"--cluster.slow takes RANK:FACTOR, e.g. 3:4, not '{text}'") from None
+        if node < 0 or not 0 < slowdown < inf:
+            raise UserError(f"--cluster.slow takes a rank from 0 and a positive factor, not '{text}'")
+        if node in factors:
+            raise UserError(f"--cluster.slow names node {node} twice: give one factor for each node")
+        factors[node] = slowdown
+    return factors
+
+
+CLUSTERS.update({kind.name: kind for kind in (Simulated, Processes)})

@@ -1,0 +1,378 @@
+"""Writes a run's files: a row and a checkpoint at each evaluation, and the results at the end."""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from math import inf, isfinite, nan
+from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
+
+import numpy as np
+from safetensors.torch import load, save
+from torch import Tensor
+
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.specification import Specification
+from manyhands.measures import ACCURACY, LOSS, Measure, headline_of
+from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.trace import Trace, encode
+from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
+from manyhands.runs.format import OrderRow
+from manyhands.runs.statistics import spread, worst_decile
+from manyhands.training.evaluation import Evaluation
+
+DIGITS = 5
+"""decimal places in ``clients.jsonl`` and ``workers.jsonl``, which can be large"""
+
+BEST = "best/weights"
+"""in a checkpoint: those that ``--keep best`` would save"""
+
+Row = dict[str, Any]
+Observer = Callable[[Row], None]
+"""called with each new row of the history"""
+
+
+class RunProgress(NamedTuple):
+    """How far a run is."""
+
+    training: float
+    """the share of the training that is done, 0 to 1; NaN before it has started"""
+    tested: int = 0
+    """test samples that the evaluation under way has seen, or the last one"""
+    to_test: int = 0
+    """of how many"""
+
+
+@runtime_checkable
+class Follower(Protocol):
+    """An observer that also wants the progress between two rows."""
+
+    def __call__(self, row: Row) -> None: ...
+
+    def follow(self, progress: Callable[[], RunProgress]) -> None:
+        """Called before the training. ``progress`` can be called at any time and from any thread."""
+
+
+@runtime_checkable
+class Starter(Protocol):
+    """An observer that also wants to know what is known before the training."""
+
+    def start(self, record: dict[str, Any], *, resumed: bool) -> None:
+        """Called with the content of ``run.json``."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Checkpoint:
+    """All that a run needs to resume: numbers and vectors of each node, and numbers of the cluster."""
+
+    completed: int
+    rows: int
+    """number of rows of the history written before it"""
+    cluster: dict[str, Any]
+    nodes: dict[int, dict[str, Any]]
+    tensors: dict[str, Tensor]
+    """named RANK/NAME"""
+
+    @property
+    def begun(self) -> int:
+        """The steps that were done in the current epoch, if the workers have changed in the middle of it."""
+        steps: list[int] = [numbers.get("begun", 0) for numbers in self.nodes.values()]
+        return max(steps)
+
+    def tensors_of(self, rank: int) -> dict[str, Tensor]:
+        return self._by_rank.get(str(rank), {})
+
+    @cached_property
+    def _by_rank(self) -> dict[str, dict[str, Tensor]]:
+        by_rank: dict[str, dict[str, Tensor]] = {}
+        for key, tensor in self.tensors.items():
+            rank, _, name = key.partition("/")
+            by_rank.setdefault(rank, {})[name] = tensor
+        return by_rank
+
+    def save(self, folder: RunFolder) -> None:
+        data = {
+            "completed": self.completed,
+            "rows": self.rows,
+            "cluster": self.cluster,
+            "nodes": {str(rank): numbers for rank, numbers in self.nodes.items()},
+        }
+        tensors = {key: value.detach().cpu().contiguous().clone() for key, value in self.tensors.items()}
+        folder.write_checkpoint(data, save(tensors))
+
+    @classmethod
+    def load(cls, folder: RunFolder) -> "Checkpoint":
+        """Read the newest checkpoint from which the run can go on; raises UserError if there is none."""
+        rows = len(folder.read_history())
+        for data, tensors in folder.read_checkpoints():
+            if data["rows"] <= rows:
+                return cls(
+                    completed=data["completed"],
+                    rows=data["rows"],
+                    cluster=data["cluster"],
+                    nodes={int(rank): numbers for rank, numbers in data["nodes"].items()},
+                    tensors=load(tensors),
+                )
+        raise UserError(f"{folder.path} has no checkpoint from which the run could go on")
+
+    def check(self, weights: Sequence[int]) -> None:
+        """Raise UserError unless the checkpoint has as many nodes, each with this number of weights."""
+        count, nodes = self.cluster.get("nodes", len(self.nodes)), len(weights)  # nodes that only waited are not saved
+        if count != nodes or not self.nodes.keys() <= set(range(nodes)):
+            raise UserError(f"the checkpoint is of another run, with {count} nodes instead of {nodes}")
+        for rank, expected in enumerate(weights):
+            saved = self.tensors_of(rank).get("weights")
+            if saved is not None and saved.shape != (expected,):
+                raise UserError(
+                    f"the checkpoint is of another model, with {saved.numel():,} weights instead of {expected:,}"
+                )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Clients:
+    """The results of one evaluation for all clients, and for those that trained since the previous one."""
+
+    loss_sums: np.ndarray
+    """float64 [clients]: sum of the losses of the run's model, with its personal part if any, on the client's test
+    samples"""
+    right: np.ndarray
+    """int64 [clients]: how many of these samples it classified correctly"""
+    samples: np.ndarray
+    """int64 [clients]: number of test samples; a client may have none"""
+    trained: Mapping[int, float]
+    """by rank: mean training loss of the clients that trained"""
+    own: Mapping[int, tuple[float, int]]
+    """by rank: the same sums for the client's weights after its local steps, if it still has them"""
+    has_classes: bool = True
+    """whether the samples have classes, so that there is an accuracy"""
+
+    def row(self, completed: int) -> dict[str, Any]:
+        """The row of ``clients.jsonl``, with null for means over no samples.
+
+        ``loss`` and ``accuracy`` have one number per client; ``train_loss``, ``own_loss`` and ``own_accuracy`` have one
+        per client in ``ranks``.
+        """
+        ranks, samples = sorted(self.trained), self.samples.tolist()
+        classified = samples if self.has_classes else [0] * len(samples)
+        own = [(*self.own.get(rank, (0.0, 0)), samples[rank] if rank in self.own else 0) for rank in ranks]
+        return {
+            "completed": completed,
+            "ranks": ranks,
+            "train_loss": [_short(self.trained[rank]) for rank in ranks],
+            "own_loss": [_short(_mean(loss, count)) for loss, _, count in own],
+            "own_accuracy": [_short(_mean(right, count * self.has_classes)) for _, right, count in own],
+            "loss": [_short(_mean(*pair)) for pair in zip(self.loss_sums.tolist(), samples, strict=True)],
+            "accuracy": [_short(_mean(*pair)) for pair in zip(self.right.tolist(), classified, strict=True)],
+        }
+
+    def figures(self) -> dict[str, float | None]:
+        """What the row of the history says about the clients; None if no client has test samples with classes.
+
+        ``worst_decile`` and ``spread`` describe the accuracy at the clients. ``personal_accuracy`` is that of the
+        clients' weights after their local steps, over all their test samples; ``personalisation_gain`` is the
+        difference from the run's model on the same samples (Wang et al. 2019, Federated Evaluation of On-device
+        Personalization, https://arxiv.org/abs/1910.10252).
+        """
+        pairs = zip(self.right.tolist(), self.samples.tolist(), strict=True)
+        accuracies = [right / count for right, count in pairs if count and self.has_classes]
+        tested = sum(int(self.samples[rank]) for rank in self.own) * self.has_classes
+        own = sum(right for _, right in self.own.values())
+        given = sum(int(self.right[rank]) for rank in self.own)
+        return {
+            "worst_decile": worst_decile(accuracies),
+            "spread": spread(accuracies),
+            "personal_accuracy": own / tested if tested else None,
+            "personalisation_gain": (own - given) / tested if tested else None,
+        }
+
+
+@dataclass(eq=False)
+class Recorder:
+    """Writes the files of one run, and says when it is over."""
+
+    folder: RunFolder
+    specification: Specification
+    epoch_length: int
+    """in samples, or in steps in environments"""
+    clock: Literal["simulated", "real"]
+    observer: Observer | None = None
+    repeated: int | None = None
+    """if this run repeats another one: the epochs or rounds that the other one had, whatever the metrics say now"""
+    rows: int = 0
+    """number of rows in the history"""
+    best: Tensor | None = None
+    """with ``--keep best``: the weights with the best validation so far"""
+    _validated: list[Row] = field(default_factory=list)
+    """the rows after the first epoch or round, if there are validation data"""
+    _headline: Measure = ACCURACY
+
+    def follow(self, progress: Callable[[], RunProgress]) -> None:
+        """Pass the progress of the training to the observer if it is a `Follower`."""
+        if isinstance(self.observer, Follower):
+            self.observer.follow(progress)
+
+    def go_on_from(self, checkpoint: Checkpoint) -> None:
+        """Remove the rows that were written after the checkpoint."""
+        for name in (HISTORY, CLIENTS, WORKERS):
+            self.folder.cut_rows(name, checkpoint.rows)
+        orders = self.folder.read_rows(ORDER, OrderRow)  # an epoch can have several, if workers have changed
+        self.folder.cut_rows(ORDER, sum(row["completed"] <= checkpoint.completed for row in orders))
+        self.rows, self.best = checkpoint.rows, checkpoint.tensors.get(BEST)
+        self._validated = [row for row in self.folder.read_history() if row["completed"] and "validation_loss" in row]
+        self._headline = headline_of(self.folder.read_run())
+
+    def saved(self) -> dict[str, Tensor]:
+        """What a checkpoint must have of the recorder."""
+        return {} if self.best is None else {BEST: self.best}
+
+    def scores(self, mode: str) -> list[float]:
+        """The result of each validation: with ``min`` the loss, with ``max`` the first metric; otherwise nothing."""
+        key = {"min": LOSS, "max": self._headline}[mode].validation_key if mode else ""
+        return [nan if row[key] is None else row[key] for row in self._validated] if mode else []
+
+    def _best_row(self) -> Row:
+        """The first of those with the best validation."""
+        key, sign = self._headline.validation_key, 1 if self._headline.higher_is_better else -1
+        return max(self._validated, key=lambda row: -inf if row[key] is None else sign * row[key])
+
+    def record(
+        self,
+        completed: int,
+        evaluation: Evaluation,
+        nodes: Sequence[NodeAccount],
+        *,
+        weights: Tensor | None = None,
+        seconds: float,
+        consensus: float,
+        clients: Clients | None = None,
+        figures: Mapping[str, float] | None = None,
+    ) -> bool:
+        """Append a row to the history, and return whether the training is over.
+
+        If the training has diverged, raise RunError and write nothing.
+
+        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``figures`` what the coordinator has
+        counted since the start. ``clients`` adds a row to ``clients.jsonl``. Without it, the training losses of several
+        workers go to ``workers.jsonl``. Also writes ``trace.json`` when it is due.
+        """
+        unit = self.specification.strategy.unit
+        if evaluation.loss is not None and not isfinite(evaluation.loss):
+            if not completed:
+                raise RunError(
+                    f"the test loss is {evaluation.loss} before the training: check the test data and the loss"
+                )
+            raise RunError(
+                f"the test loss is {evaluation.loss} after {unit} {completed}: the training diverged; "
+                "a smaller --lr or --optimizer.clip-norm may help"
+            )
+        workers = nodes[: self.specification.size]
+        samples, steps = (sum(getattr(node, key) for node in nodes) for key in ("samples", "environment_steps"))
+        row: Row = {
+            "seconds": seconds,
+            "epoch": (steps or samples) / self.epoch_length,
+            "round": completed if unit == "round" else None,
+            "completed": completed,
+            "samples": samples,
+            **({"environment_steps": steps} if evaluation.loss is None else {}),
+            "train_loss": _mean(sum(node.loss_sum for node in nodes), sum(node.loss_samples for node in nodes)),
+            "test_loss": evaluation.loss,
+            **{metric.key: _finite(evaluation.value(metric)) for metric in evaluation.metrics},
+            "consensus": consensus,
+            "bytes": sum(node.ledger.bytes_sent for node in nodes),
+        }
+        if validation := evaluation.validation:
+            row |= {one.validation_key: _finite(validation.value(one)) for one in (LOSS, *validation.metrics)}
+            self._headline = validation.metrics[0]
+            self._validated += [row] * bool(completed)
+            if completed and self.specification.keep == "best" and weights is not None and self._best_row() is row:
+                self.best = weights.to("cpu", copy=True)
+        if clients:
+            row |= clients.figures()
+            self.folder.append_row(CLIENTS, clients.row(completed))
+        elif len(workers) > 1:
+            losses = [_mean(node.loss_sum, node.loss_samples) for node in workers]
+            self.folder.append_row(WORKERS, {"completed": completed, "train_loss": list(map(_short, losses))})
+        if figures:
+            row["figures"] = dict(figures)
+        self.folder.append_row(HISTORY, row)
+        self.rows += 1
+        over = self._over(completed, evaluation)
+        if over or completed == self.specification.evaluate_every:  # early on, for those who watch the run
+            traces = {rank: node.trace for rank, node in enumerate(nodes)}
+            write_trace(self.folder, traces, self.clock, self.specification.size)
+        if self.observer:
+            self.observer(row)
+        return over
+
+    def _over(self, completed: int, evaluation: Evaluation) -> bool:
+        if self.repeated is not None:
+            return completed == self.repeated
+        if (patience := self.specification.patience) and self._validated:
+            since = sum(row["completed"] > self._best_row()["completed"] for row in self._validated[-patience:])
+            if since == patience:
+                return True
+        return completed == self.specification.total or (completed > 0 and self._reached(evaluation))
+
+    def _reached(self, evaluation: Evaluation) -> bool:
+        """Whether the first metric is what the run trains for, or better."""
+        first, until = evaluation.metrics[0], self.specification.until
+        return until is not None and first.is_reached((evaluation.validation or evaluation).value(first), until)
+
+    def record_order(self, completed: int, order: Mapping[int, list[int]]) -> None:
+        """Append the random outcomes at each node since the last row, from which `lab.replay` can repeat the run."""
+        nodes = {str(rank): outcomes for rank, outcomes in order.items()}
+        self.folder.append_row(ORDER, {"completed": completed, "nodes": nodes})
+
+    def finish(
+        self,
+        evaluation: Evaluation,
+        nodes: Sequence[NodeAccount],
+        *,
+        seconds: float,
+        save_model: Callable[[RunFolder], None],
+        confused: Sequence[Mapping[str, Any]],
+        episode: Mapping[str, Any] | None,
+    ) -> None:
+        """Write the results after the last row: evaluation, weights and ledger.
+
+        ``nodes`` are all nodes by rank. ``confused`` are the most frequent mistakes with pictures, for
+        ``evaluation.json``, and ``episode`` is what the final policy does, for ``episode.json``.
+        """
+        if self.specification.until is not None:
+            self.folder.update_run(reached=self._reached(evaluation))
+        if self.best is not None:
+            self.folder.update_run(kept=self._best_row()["completed"])
+        self.folder.write_json("evaluation.json", evaluation.to_json() | ({"confused": confused} if confused else {}))
+        if episode:
+            self.folder.write_json(EPISODE, episode)
+        save_model(self.folder)
+        ledgers = {rank: node.ledger for rank, node in enumerate(nodes)}
+        write_ledger(self.folder, ledgers, self.clock, self.specification.size, seconds)
+
+
+def _finite(value: float) -> float | None:
+    return value if isfinite(value) else None
+
+
+def _mean(total: float, count: int) -> float | None:
+    return total / count if count else None
+
+
+def _short(value: float | None) -> float | None:
+    return round(value, DIGITS) if value is not None and isfinite(value) else None
+
+
+def write_ledger(folder: RunFolder, ledgers: Mapping[int, Ledger], clock: str, workers: int, seconds: float) -> None:
+    """Write ``ledger.json``, with one line per node; nodes with ranks from ``workers`` on are servers."""
+    nodes = [
+        json.dumps({"rank": rank, "role": "worker" if rank < workers else "server"} | ledger.to_json())
+        for rank, ledger in ledgers.items()
+    ]
+    wall = max(ledger.wall for ledger in ledgers.values()) / 1e9
+    head, lines = json.dumps({"clock": clock, "seconds": seconds, "wall_seconds": wall}), ",\n".join(nodes)
+    folder.write_bytes("ledger.json", f'{head[:-1]}, "nodes": [\n{lines}\n]}}\n'.encode())
+
+
+def write_trace(folder: RunFolder, traces: Mapping[int, Trace], clock: str, workers: int) -> None:
+    """Write ``trace.json``; nodes with ranks from ``workers`` on are servers."""
+    folder.write_bytes("trace.json", encode(traces, workers, clock=clock))

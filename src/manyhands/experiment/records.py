@@ -1,0 +1,30 @@
+"""What a run records of its data before it begins."""
+
+from typing import Any
+
+from manyhands.experiment.experiment import Experiment
+from manyhands.tasks.images import sample_images
+from manyhands.tasks.partition import class_counts
+
+ALL_SAMPLES = "samples"
+"""instead of classes, in ``partition.json`` of tasks that have none"""
+
+
+def partition_json(experiment: Experiment) -> dict[str, Any]:
+    """The content of ``partition.json``: which samples the workers have."""
+    partition, task = experiment.specification.partition, experiment.task
+    parts = experiment.parts  # first, because the partition may read the labels
+    targets, classes = task.labels(task.train), task.classes if task.train.labels() is not None else ()
+    content: dict[str, Any] = {
+        "partition": str(partition),
+        "about": partition.about,
+        "classes": list(classes) or [ALL_SAMPLES],
+        "counts": class_counts(parts, targets.clip(0, max(0, len(classes) - 1)), max(1, len(classes))),
+    }
+    if experiment.specification.strategy.unit == "round":
+        content["test_samples"] = [len(part) for part in experiment.test_parts]
+    if task.clients:
+        content["clients"] = list(task.clients)
+    if partition.skews:
+        content["sample_images"] = sample_images(experiment.placed_task.train.in_memory.inputs, targets, parts)
+    return content

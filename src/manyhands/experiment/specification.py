@@ -1,0 +1,308 @@
+"""The specification of a run: one value that holds all options, on the command line, in Python and in ``run.json``."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
+from math import ceil
+from types import NoneType
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+from manyhands.bounds import Bounds, Count, Finite, NotNegative, Positive, Whole, check_bounds
+from manyhands.config.json_files import check_type, make
+from manyhands.config.own_code import add_class, file_of, loaded, run_file
+from manyhands.config.values import Value
+from manyhands.errors import UserError
+from manyhands.experiment.cluster import CLUSTERS, Cluster, Simulated
+from manyhands.nodes.faults import Fault, check_faults
+from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
+from manyhands.optim.schedule import Constant, LrScaling, Schedule
+from manyhands.runs.folder import RunFolder
+from manyhands.strategies import STRATEGIES, AllReduce, Strategy
+from manyhands.tasks.partition import Iid, Partition
+from manyhands.training.lora import Lora
+from manyhands.training.loss import CrossEntropy
+from manyhands.training.mesh import Mesh
+
+DEFAULT_EPOCHS = 10
+QUICKLY_TESTED = 1000
+"""the most test samples with which a run also evaluates the untrained model, without being asked to"""
+
+Axis = tuple[dict[str, Any], str | None]
+AXES: dict[type[Any], Axis] = {Strategy: (STRATEGIES, None), Cluster: (CLUSTERS, None), Optimizer: (OPTIMIZERS, "sgd")}
+"""types of which a run chooses one member by name: the members, and the one that is used if there is no name"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Variables:
+    """What a study compares: its runs can differ in these options."""
+
+    task: str = "mnist-mini/lenet5"
+    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    strategy: Strategy = field(default_factory=AllReduce)
+    """training strategy"""
+    cluster: Cluster = field(default_factory=Simulated)
+    """where the workers run: simulated, on a virtual clock, or as real processes"""
+    workers: Count | None = None
+    """number of workers; default: 8 simulated, 2 processes, 1 for single"""
+    mesh: Mesh | None = None
+    """how the workers are arranged if several hold a copy of the model together; default: that of the strategy"""
+    batch_size: Count = 32
+    """batch size of each worker"""
+    lora: Lora | None = None
+    """train and send only a small adapter for each dense layer, and no other weights"""
+    partition: Partition = field(default_factory=Iid)
+    """how the samples are divided among the workers"""
+    seed: Whole = 0
+    """seed of all random numbers"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Training:
+    """How a model is trained. All runs of a study share these options."""
+
+    epochs: Count | None = None
+    """passes over the training data; default: 10"""
+    rounds: Count | None = None
+    """communication rounds of federated strategies, instead of --epochs"""
+    until: Finite | None = None
+    """stop at the first evaluation with this accuracy, e.g. 0.95, or this value of the task's first metric, on the
+    validation data or else on the test set; --epochs or --rounds is then the upper limit"""
+    validation: Annotated[float, Bounds(above=0, below=1)] | None = None
+    """share of the training samples to hold out as validation data, e.g. 0.1; default: those of the task, if any"""
+    patience: Count | None = None
+    """stop after this many evaluations in a row without a better first metric on the validation data"""
+    keep: Literal["last", "best"] = "last"
+    """the weights to save: those at the end, or those with the best first metric on the validation data"""
+    accumulate: Count = 1
+    """batches whose gradients a worker accumulates for one step; batch norm treats each batch separately"""
+    lr: Positive | None = None
+    """learning rate for a worker's batch; default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
+    torch: its own"""
+    lr_scaling: LrScaling = "none"
+    """linear: multiply the learning rate by the number of batches per step; sqrt: by its square root. A step has a
+    batch of every worker that takes part, or only one batch if the strategy applies each worker's update separately"""
+    schedule: Schedule = field(default_factory=Constant)
+    """how the learning rate changes during training"""
+    warm_up: NotNegative = 0.0
+    """epochs or rounds at the start in which the learning rate rises linearly"""
+    optimizer: Optimizer | None = None
+    """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
+    loss: CrossEntropy = field(default_factory=CrossEntropy)
+    pretrained: str = ""
+    """folder of a finished run with the same model: start with its final weights; default: random ones"""
+    samples: Count | None = None
+    """train on the first N samples of the dataset; default: all"""
+    test_samples: Count | None = None
+    """evaluate on the first N test samples of the dataset; default: all"""
+    faults: tuple[Fault, ...] = ()
+    """clients that attack or drop out, and workers that crash and may return; any of"""
+    augment: bool = False
+    """crop and flip the training images at random"""
+    precision: Literal["fp32", "bf16", "auto"] = "fp32"
+    """precision of the computation; auto measures which one is faster"""
+    kernels: Literal["auto", "native", "cuda-graph", "torch"] = "auto"
+    """what computes gradients. torch: PyTorch; native: this package's kernels for small models on processors;
+    cuda-graph: recorded steps of PyTorch on a CUDA GPU; auto: what is probably fastest for the model"""
+    device: str = "auto"
+    """cpu, cuda or mps; auto measures whether cpu or cuda is faster"""
+    evaluate_every: Count = 1
+    """epochs or rounds between evaluations; each evaluation also writes a checkpoint"""
+    evaluate_untrained: bool = False
+    """also evaluate before the first step; runs with at most 1,000 test samples always do"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Specification(Training, Variables):
+    """One training run. ``manyhands train --help`` shows the `Variables` first, then the options of the `Training`."""
+
+    def __post_init__(self) -> None:
+        if self.workers is None:
+            default = 1 if self.strategy.name == "single" else self.cluster.default_workers
+            if self.mesh:
+                default = (self.mesh.data or max(1, default // self.mesh.holders)) * self.mesh.holders
+            object.__setattr__(self, "workers", default)
+        check_bounds(self, "--")
+        if self.epochs is not None and self.rounds is not None:
+            raise UserError("use --epochs or --rounds, not both")
+        if self.rounds is not None and self.strategy.unit != "round":
+            raise UserError(f"{self.strategy.name} has no rounds: use --epochs")
+        for rank in self.cluster.slow_factors() if isinstance(self.cluster, Simulated) else ():
+            if rank >= self.nodes:
+                raise UserError(f"--cluster.slow names node {rank}, but the nodes are 0 … {self.nodes - 1}")
+        check_faults(self.faults, self.strategy.name, self.strategy.supported_faults, self.size)
+        self.strategy.check(self.size)
+        if self.mesh:
+            self._check_mesh(self.mesh)
+        assert self.total > 0  # raises UserError if the strategy cannot convert epochs to rounds
+
+    def _check_mesh(self, mesh: Mesh) -> None:
+        """Raise UserError if the workers cannot be arranged like this, or if the strategy needs whole models."""
+        mesh, axis = mesh.of(self.size), self.strategy.divided_axis
+        if axis and self.size > 1 and getattr(mesh, axis) == 1:
+            raise UserError(f"{self.strategy.name} needs --mesh with {axis}=2 or more: without it, use all-reduce")
+        if mesh.holders > 1 and not self.strategy.divisible:
+            able = ", ".join(name for name, kind in STRATEGIES.items() if kind().divisible)
+            raise UserError(
+                f"{self.strategy} needs the whole model at each worker: with --mesh, use {able}, "
+                "or zero with --strategy.stage 1"
+            )
+
+    @property
+    def size(self) -> int:
+        """The number of workers."""
+        assert self.workers is not None
+        return self.workers
+
+    @property
+    def nodes(self) -> int:
+        """The number of workers and servers."""
+        return self.size + self.strategy.servers
+
+    @property
+    def samples_per_step(self) -> int:
+        """The number of samples per worker and step."""
+        return self.batch_size * self.accumulate
+
+    def steps_per_epoch(self, samples: int) -> int:
+        """The number of steps in which all workers together see this number of samples; the last may be smaller."""
+        return ceil(samples / (self.size * self.samples_per_step))
+
+    @property
+    def chosen_optimizer(self) -> Optimizer:
+        """The given optimizer, or the default of the strategy."""
+        return self.optimizer or OPTIMIZERS[self.strategy.default_optimizer]()
+
+    @property
+    def chosen_lr(self) -> float:
+        """The given learning rate, or the default of the optimizer, before scaling."""
+        return self.chosen_optimizer.default_lr if self.lr is None else self.lr
+
+    def resolved(self) -> "Specification":
+        """The same specification with defaults replaced by the optimizer and learning rate in use, for ``run.json``."""
+        return replace(self, optimizer=self.chosen_optimizer, lr=self.chosen_lr)
+
+    @property
+    def total(self) -> int:
+        """The length of the training in the strategy's unit, epochs or rounds. With ``until``, its upper limit."""
+        return self.rounds or self.strategy.rounds(self.epochs or DEFAULT_EPOCHS)
+
+    def evaluates_after(self, completed: int) -> bool:
+        """Whether an evaluation and a checkpoint follow after this number of epochs or rounds."""
+        if not completed:
+            return self.evaluate_untrained
+        return completed % self.evaluate_every == 0 or completed == self.total
+
+    def traces_after(self, completed: int) -> bool:
+        """Whether the trace may be written then: early on, for those who watch the run, and at its end."""
+        return completed in (self.evaluate_every, self.total) or self.may_stop_early
+
+    @property
+    def may_stop_early(self) -> bool:
+        """Whether an evaluation can end the training."""
+        return self.until is not None or self.patience is not None
+
+    def to_json(self) -> dict[str, Any]:
+        """The specification as nested dictionaries of plain values; values such as partitions become short strings."""
+        return {field.name: _to_json(getattr(self, field.name)) for field in fields(self)}
+
+    @classmethod
+    def from_json(cls, data: Any) -> "Specification":
+        """The inverse of ``to_json``; raises UserError that names a wrong field."""
+        specification: Specification = _from_json(cls, data, "the specification")
+        return specification
+
+
+def read_strategy(data: Any) -> Strategy:
+    """The strategy in the specification of a ``run.json``; does not check whether it suits the workers."""
+    strategy: Strategy = _from_json(Strategy, data, "the strategy")
+    return strategy
+
+
+def _to_json(value: Any) -> Any:
+    if isinstance(value, Value):
+        return str(value)
+    if is_dataclass(value) and not isinstance(value, type):
+        named = {"name": value.name} if isinstance(value, Strategy | Cluster | Optimizer) else {}
+        return named | {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
+    return list(map(_to_json, value)) if isinstance(value, tuple) else value
+
+
+def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> dict[str, Any]:
+    """A specification as ``run.json`` has it, with the defaults of the options that were added since it was stored."""
+    filled = dict(stored)
+    for one in fields(kind):
+        if one.name not in stored:
+            default = one.default if one.default_factory is MISSING else one.default_factory()
+            filled |= {} if default is MISSING else {one.name: _to_json(default)}
+        elif isinstance(part := stored[one.name], dict) and (inner := _kind_of(one.name, part)):
+            filled[one.name] = with_defaults(part, inner)
+    return filled
+
+
+def _kind_of(option: str, part: dict[str, Any]) -> type[Any] | None:
+    """The class of a strategy, cluster or optimizer in a stored specification; None if it is not known."""
+    members = next((members for base, (members, _) in AXES.items() if base.__name__.lower() == option), {})
+    return members.get(str(part.get("name")))
+
+
+_OF_THE_MODEL = (
+    *("task", "loss", "batch_size", "augment", "samples", "test_samples", "workers", "partition", "seed"),
+    *("precision", "device"),
+)
+"""the fields of a specification that matter for the evaluation of a model"""
+
+
+def own_code(record: Mapping[str, Any]) -> list[str]:
+    """The parts of a run that are in your own files, each as ``FILE.py:NAME``, from its ``run.json``."""
+    return list(filter(file_of, [*record.get("source", {}).get("own", ()), record["specification"]["task"]]))
+
+
+def read_specification(folder: RunFolder, *, trust: bool = False, trained: bool = True) -> Specification:
+    """The specification of a run; with ``trained=False`` only its task and model, for a single worker.
+
+    With ``trust``, the Python files that its folder names are run, because they define parts of it. Raises UserError if
+    they are needed and not trusted, or if the specification is damaged or uses something that this version lacks.
+    """
+    record = folder.read_run()
+    data = record["specification"]
+    if not trained:
+        data = {key: data[key] for key in _OF_THE_MODEL if key in data} | {"strategy": {"name": "all-reduce"}}
+        record = {**record, "specification": data}
+        with suppress(UserError):
+            Specification.from_json(data)
+            record = {"specification": data}  # none of your classes is needed, only the task if it is yours
+    for name in own_code(record):
+        file = file_of(name)
+        assert file
+        if not trust and not loaded(file):
+            raise UserError(f"{folder.path} uses the code in {file}: read that file, then add --trust to run it")
+        found = getattr(loaded(file) or run_file(file, "the run uses its code"), name.rpartition(":")[2], None)
+        if isinstance(found, type):
+            registers = [members for base, (members, _) in AXES.items() if issubclass(found, base)]
+            registers += [found.family.members] if issubclass(found, Value) else []
+            for members in registers:
+                add_class(found, members)
+    try:
+        return Specification.from_json(data)
+    except UserError as error:
+        raise UserError(f"{folder.path / 'run.json'} cannot be used: {error}") from None
+
+
+def _from_json(kind: Any, data: Any, where: str) -> Any:
+    if data is not None and NoneType in get_args(kind) and is_dataclass(get_args(kind)[0]):
+        kind = get_args(kind)[0]
+    if isinstance(kind, type) and issubclass(kind, Value):
+        return kind.family.parse(check_type(str, data, where))
+    if get_origin(kind) is tuple and isinstance(member := get_args(kind)[0], type) and issubclass(member, Value):
+        return tuple([_from_json(member, text, where) for text in check_type(list, data, where)])
+    if not is_dataclass(kind):
+        return tuple(data) if isinstance(check_type(kind, data, where), list) else data
+    if isinstance(kind, type) and kind in AXES:
+        members, usual = AXES[kind]
+        name = check_type(dict, data, where).get("name", usual)
+        if not isinstance(name, str) or name not in members:
+            raise UserError(
+                f"{where} has the unknown {kind.__name__.lower()} '{name}': choose from {', '.join(members)}"
+            )
+        kind, data = members[name], {key: value for key, value in data.items() if key != "name"}
+    return make(kind, data, where, _from_json)

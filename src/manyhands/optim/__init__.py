@@ -1,0 +1,1 @@
+"""Optimizers of flat vectors, and schedules of the learning rate."""

@@ -1,0 +1,146 @@
+"""The learning rate during training: schedules, warm-up and scaling with the batch size.
+
+A schedule maps the progress of the training, from 0 to 1, to a factor on the learning rate. Steps and epochs play no
+part in it, so a schedule means the same for any number of workers and any batch size.
+"""
+
+from dataclasses import dataclass
+from math import cos, pi, sqrt
+from typing import Annotated, Literal
+
+from manyhands.bounds import Bounds, Share
+from manyhands.config.values import Family, Value
+from manyhands.errors import UserError
+
+
+@dataclass(frozen=True)
+class Schedule(Value):
+    """A factor on the learning rate as a function of progress."""
+
+    def factor(self, progress: float) -> float:
+        """The factor, from 0 to 1, at this progress of the training, from 0 to 1."""
+        raise NotImplementedError
+
+
+SCHEDULES: Family[Schedule] = Family("schedule", Schedule)
+
+
+@SCHEDULES.register("constant")
+@dataclass(frozen=True)
+class Constant(Schedule):
+    """The same learning rate all the time."""
+
+    def factor(self, progress: float) -> float:
+        return 1.0
+
+
+@SCHEDULES.register("step")
+@dataclass(frozen=True)
+class Step(Schedule):
+    """Multiply the learning rate by ``gamma`` at each milestone, e.g. ``step:0.5,0.75,gamma=0.2``."""
+
+    milestones: tuple[float, ...]
+    gamma: Share = 0.1
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        inside = all(0 < milestone < 1 for milestone in self.milestones)
+        if not self.milestones or not inside or list(self.milestones) != sorted(set(self.milestones)):
+            given = ",".join(map(str, self.milestones))
+            raise UserError(f"milestones must increase between 0 and 1, e.g. 0.5,0.75, not '{given}'")
+
+    def factor(self, progress: float) -> float:
+        return float(self.gamma ** sum(progress >= milestone for milestone in self.milestones))
+
+
+@SCHEDULES.register("linear")
+@dataclass(frozen=True)
+class Linear(Schedule):
+    """A straight line from 1 to 0."""
+
+    def factor(self, progress: float) -> float:
+        return 1.0 - min(progress, 1.0)
+
+
+@SCHEDULES.register("cosine")
+@dataclass(frozen=True)
+class Cosine(Schedule):
+    """Half a cosine from 1 to 0 (Loshchilov & Hutter 2017, https://arxiv.org/abs/1608.03983)."""
+
+    def factor(self, progress: float) -> float:
+        return _anneal(1.0, 0.0, progress)
+
+
+@SCHEDULES.register("one-cycle")
+@dataclass(frozen=True)
+class OneCycle(Schedule):
+    """Up from 1/25 to 1 when the progress is ``peak``, then down to 1/250,000.
+
+    Smith & Topin 2018 (https://arxiv.org/abs/1708.07120), with the cosine form and the end points of torch's
+    OneCycleLR. The momentum does not change.
+    """
+
+    peak: Annotated[float, Bounds(above=0, below=1)] = 0.3
+
+    def factor(self, progress: float) -> float:
+        start = 1 / 25
+        if progress < self.peak:
+            return _anneal(start, 1.0, progress / self.peak)
+        return _anneal(1.0, start * 1e-4, (progress - self.peak) / (1 - self.peak))
+
+
+def warm_up(progress: float, fraction: float, start: float = 0.0) -> float:
+    """Gradual warm-up (Goyal et al. 2017, https://arxiv.org/abs/1706.02677, section 2.2).
+
+    A further factor on the learning rate, which rises linearly from ``start`` to 1 over the first ``fraction`` of the
+    training. If the learning rate is scaled, the paper starts with that of one worker: 1 / ``lr_scale``. Otherwise, a
+    run starts with 1 / (steps or rounds of the warm-up), so that its first step is not lost.
+    """
+    if progress >= fraction:
+        return 1.0
+    return start + (1.0 - start) * progress / fraction
+
+
+LrScaling = Literal["none", "linear", "sqrt"]
+
+
+def lr_scale(rule: LrScaling, times: int) -> float:
+    """The factor on the learning rate if a step has ``times`` as many samples: 1, ``times`` or its square root.
+
+    The linear rule is that of Goyal et al. 2017 (https://arxiv.org/abs/1706.02677, section 2.1). The square root is
+    that of Krizhevsky 2014 (https://arxiv.org/abs/1404.5997) and, for LAMB, You et al. 2020
+    (https://arxiv.org/abs/1904.00962).
+    """
+    return {"none": 1.0, "linear": float(times), "sqrt": sqrt(times)}[rule]
+
+
+def _anneal(start: float, end: float, fraction: float) -> float:
+    """Half a cosine from ``start`` to ``end`` as ``fraction`` goes from 0 to 1."""
+    return end + (start - end) * (1.0 + cos(pi * min(fraction, 1.0))) / 2.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The length of the training and its learning rate."""
+
+    total: int
+    """number of epochs or rounds"""
+    steps_per_epoch: int
+    lr: float
+    """already scaled with the samples per step"""
+    schedule: Schedule
+    warm_up: float = 0.0
+    """share of the training in which the learning rate rises linearly"""
+    warm_up_start: float = 0.0
+    """factor on the learning rate at the start of the warm-up"""
+    last_batch: int | None = None
+    """samples of each worker in the last step of an epoch; None: as many as in the others"""
+
+    @property
+    def steps(self) -> int:
+        """Steps of each worker in the whole training."""
+        return self.total * self.steps_per_epoch
+
+    def lr_at(self, progress: float) -> float:
+        """The learning rate at this progress of the training, from 0 to 1."""
+        return self.lr * self.schedule.factor(progress) * warm_up(progress, self.warm_up, self.warm_up_start)

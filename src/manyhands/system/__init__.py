@@ -1,0 +1,1 @@
+"""All that depends on this machine: cores, memory, devices, forks, Ray and the terminal."""

@@ -1,0 +1,118 @@
+"""Small helpers for tensors: which of a model's make up its weights, how vectors are cut, and what GPUs need."""
+
+from contextlib import contextmanager
+from math import prod
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    import torch
+    from torch import Tensor, nn
+
+
+def to_device(tensor: "Tensor", device: "torch.device") -> "Tensor":
+    """The tensor on a device. A copy to CUDA does not make the processor wait for what the device does.
+
+    Such a copy needs page-locked memory. On MPS, copies that are not waited for can go wrong:
+    https://github.com/pytorch/pytorch/issues/189690.
+    """
+    if device.type == "cuda" and tensor.device.type == "cpu":
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)
+
+
+def to_float64(tensor: "Tensor") -> "Tensor":
+    """The tensor in float64, on its own device; on the processor if that device is MPS, which has no float64."""
+    return (tensor.cpu() if tensor.device.type == "mps" else tensor).double()
+
+
+def shard(size: int, place: int, shards: int) -> slice:
+    """One of ``shards`` parts of a vector of this size, as in `Tensor.tensor_split`."""
+    each, longer = divmod(size, shards)
+    start = place * each + min(place, longer)
+    return slice(start, start + each + (place < longer))
+
+
+def trainable(module: "nn.Module") -> "list[nn.Parameter]":
+    """The parameters that are trained, in the order of the weights."""
+    return [parameter for parameter in module.parameters() if parameter.requires_grad]
+
+
+MARKS = "_manyhands_statistics"
+"""attribute of a layer: for each of its own tensors whose name is in it, whether the model changes it itself"""
+
+
+def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor]]":
+    """The tensors that a model changes itself, such as batch statistics, each with its layer and its name in it.
+
+    The trial before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
+    """
+    seen = set()
+    for layer in module.modules():
+        marks = vars(layer).get(MARKS, {})
+        frozen = {name: one for name, one in layer._parameters.items() if marks.get(name)}
+        for name, tensor in (*layer._buffers.items(), *frozen.items()):
+            if tensor is not None and id(tensor) not in seen and marks.get(name, tensor.is_floating_point()):
+                seen.add(id(tensor))
+                yield layer, name, tensor
+
+
+def floating(module: "nn.Module") -> "list[Tensor]":
+    """The tensors of `statistics_of`: they belong to the weights, in this order, after the parameters."""
+    return [tensor for _, _, tensor in statistics_of(module)]
+
+
+def without_gradient(gradient: "Tensor", shapes: "Sequence[Sequence[int]]") -> list[bool]:
+    """For each tensor in a gradient [T], whether the loss did not depend on it.
+
+    Gradients start as -0.0, and adding 0.0 makes that 0.0. Means of workers keep the sign too, so nothing else has to
+    be sent to say that no worker has used a tensor.
+    """
+    import torch
+
+    parts = gradient.split_with_sizes([prod(shape) for shape in shapes])
+    starts = torch.cat([part[:1] if len(part) else part.new_ones(1) for part in parts])
+    suspects = ((starts == 0) & starts.signbit()).tolist()
+    return [
+        suspect and bool(((part == 0) & part.signbit()).all()) for suspect, part in zip(suspects, parts, strict=True)
+    ]
+
+
+CALLED = "_manyhands_called"
+"""attribute of a dense layer: its place among those of a forward pass, if that is not the order of the model"""
+
+
+def dense_layers(module: "nn.Module") -> "list[nn.Linear]":
+    """The dense layers of a model, the one that computes last at the end."""
+    from torch import nn
+
+    layers = [layer for layer in module.modules() if isinstance(layer, nn.Linear)]
+    return sorted(layers, key=lambda layer: vars(layer).get(CALLED, 0))
+
+
+def bytes_of(tensor: "Tensor") -> "Tensor":
+    """The content of a tensor of any type, uint8 [n]."""
+    import torch
+
+    dense = tensor.detach() if tensor.layout == torch.strided else tensor.detach().to_dense()
+    return dense.contiguous().flatten().view(torch.uint8) if dense.numel() else torch.empty(0, dtype=torch.uint8)
+
+
+def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, Tensor]]":
+    """Each of some tensors, with its part of a vector in its own shape: a view."""
+    parts = vector.split_with_sizes([tensor.numel() for tensor in like])
+    for tensor, part in zip(like, parts, strict=True):
+        yield tensor, part.view(tensor.shape)
+
+
+@contextmanager
+def evaluation_mode(module: "nn.Module") -> "Iterator[None]":
+    """Evaluation mode inside the ``with`` block; afterwards, each submodule gets its own mode back."""
+    modes = {part: part.training for part in module.modules()}
+    module.eval()
+    try:
+        yield
+    finally:
+        for part, training in modes.items():
+            part.training = training
