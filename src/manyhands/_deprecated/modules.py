@@ -1,0 +1,37 @@
+"""Old paths of modules, and old names in modules."""
+
+from manyhands._deprecated.imports import moved
+
+# ---- Until 0.1.0
+
+moved("clusters.checks", "experiment.checks")
+moved("clusters.cluster", "experiment.cluster")
+moved("clusters.evaluator", "experiment.evaluator")
+moved("clusters.experiment", "experiment.experiment")
+moved("clusters.hardware", "experiment.hardware")
+moved("clusters.heterogeneity", "experiment.heterogeneity")
+moved("clusters.members", "experiment.members")
+moved("clusters.records", "experiment.records")
+moved("cores", "system.cores")
+moved("forks", "system.forks")
+moved("json_files", "config.json_files")
+moved("machine_memory", "system.machine_memory")
+moved("nodes.mesh", "training.mesh")
+moved("options", "config.options")
+moved("own_code", "config.own_code")
+moved("ray_cluster", "system.ray_cluster")
+moved("runs.recorder", "experiment.recorder")
+moved("runs.source", "experiment.source")
+moved("runs.specification", "experiment.specification")
+moved("stability", "experiment.stability")
+moved("statistics", "runs.statistics")
+moved("svg", "config.svg")
+moved("tensors", "system.tensors")
+moved("terminal", "system.terminal")
+moved("training.device", "system.device")
+moved("training.layerwise", "optim.optimizers")
+moved("training.optimizer", "optim.optimizers")
+moved("training.sampler", "tasks.sampler")
+moved("training.schedule", "optim.schedule")
+moved("units", "config.units")
+moved("values", "config.values")

@@ -1,0 +1,6 @@
+"""Old members of `Node`."""
+
+from manyhands._deprecated.members import OldMembers
+
+node = OldMembers("nodes.node.Node")
+node.renamed(claim="next_shared_step", conductors="coordinators")
