@@ -24,7 +24,7 @@ from manyhands import lab
 from manyhands.cli import compare
 from manyhands.cli.flags import parse
 from manyhands.cli.train import parse_specification
-from manyhands.experiment.specification import AXES, Specification
+from manyhands.experiment.specification import Specification
 from manyhands.report import numbers
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.figure import Figure
@@ -80,7 +80,7 @@ def specifications(command: str) -> list[Specification]:
     if verb == "train":
         return [parse_specification(words, "manyhands train", "").specification]
     assert verb == "compare", f"{command} makes no runs"
-    options = parse(compare.Compare, words, "manyhands compare", "", axes=AXES)
+    options = parse(compare.Compare, words, "manyhands compare", "")
     return list(compare.study_of(options, words).specifications)
 
 

@@ -15,12 +15,11 @@ from functools import lru_cache
 from math import ceil
 from pathlib import Path
 from textwrap import fill
-from typing import get_type_hints
 
 import torch
 
 from manyhands import Specification, Task, load_task
-from manyhands.config.options import field_help
+from manyhands.config.options import options_of
 from manyhands.lab import dry_run
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import Ledger
@@ -131,17 +130,15 @@ def _sent(ledgers: Sequence[Ledger]) -> float:
 
 def options(strategy: Strategy) -> str:
     """The strategy's own options with their defaults, under a heading; nothing if it has none."""
-    kinds = get_type_hints(type(strategy))
     federated = strategy.unit == "round" and strategy.name != "fedavg"
     lines = []
-    for option in fields(strategy):
-        shared = federated and SHARED.get(option.name) == option.default
-        if shared or (option.name == "compression" and strategy.compression.lossless):
+    for option in options_of(type(strategy), "strategy."):
+        name = option.field.name
+        shared = federated and SHARED.get(name) == option.default
+        if shared or (name == "compression" and strategy.compression.lossless):
             continue
-        about = field_help(type(strategy), option.name, kinds[option.name])
-        about = about.rpartition(": ")[0] if option.name in EXPLAINED else about
-        flag = f"--strategy.{option.name.replace('_', '-')}"
-        lines.append(_row([f"`{flag}`", f"`{option.default}`" if str(option.default) else "", about]))
+        about = option.help.rpartition(": ")[0] if name in EXPLAINED else option.help
+        lines.append(_row([f"`{option.flag}`", f"`{option.default}`" if str(option.default) else "", about]))
     parts = ["\n".join([_row(["option", "default", "meaning"]), _row(["---"] * 3), *lines])] if lines else []
     if federated:
         parts.append("The [options of `fedavg`](fedavg.md#options) also apply.")

@@ -179,7 +179,7 @@ def test_train_refuses(flags: str, message: str, refused: Refused) -> None:
     [
         ("--strategy gossip gosip", "FILE.py:NAME; perhaps you meant gossip"),
         ("--strategy gossip:topology=stars", "unknown topology 'stars'"),
-        ("--strategy fedavg:cohorts=3", "strategy fedavg has no option 'cohorts'; it takes compression, fraction"),
+        ("--strategy fedavg:cohorts=3", "has no option 'cohorts'; it takes compression, fraction"),
         ("--strategy", "--strategy needs at least one value"),
         ("--alpha 0.5 -1", "--alpha must be above 0, not -1"),
         ("--alpha 1 --partition iid", "use --alpha or --partition, not both"),

@@ -2,6 +2,7 @@
 
 import shlex
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -69,9 +70,9 @@ def test_one_line_says_why(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(PIPELINE_SCHEDULES, "members", dict(PIPELINE_SCHEDULES.members))  # own.py adds one
     Path("own.py").write_text(OWN)
-    assert main(["train", *shlex.split(words), "--samples", "60", "--out", "out"]) == 2
+    with mock.patch.dict(PIPELINE_SCHEDULES):  # own.py adds one
+        assert main(["train", *shlex.split(words), "--samples", "60", "--out", "out"]) == 2
     error = capsys.readouterr().err
     assert error.startswith("manyhands: error: ")
     assert error.count("\n") == 1

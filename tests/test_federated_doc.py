@@ -27,10 +27,10 @@ def first_column(heading: str) -> set[str]:
 @pytest.mark.parametrize(
     ("heading", "members"),
     [
-        ("Partitions", set(PARTITIONS.members)),
-        ("Client selection", set(COHORTS.members)),
-        ("Aggregation", set(AGGREGATIONS.members)),
-        ("Attacks", set(FAULTS.members)),
+        ("Partitions", set(PARTITIONS)),
+        ("Client selection", set(COHORTS)),
+        ("Aggregation", set(AGGREGATIONS)),
+        ("Attacks", set(FAULTS)),
     ],
 )
 def test_tables_are_whole(heading: str, members: set[str]) -> None:

@@ -30,7 +30,8 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from unittest import mock
 
 from manyhands.cli import bench, flags, main
-from manyhands.config.options import alternatives, is_value
+from manyhands.config.options import alternatives
+from manyhands.config.values import is_value
 from manyhands.strategies import STRATEGIES
 
 SMALL = ["--task", "mnist-mini/logistic", "--samples", "60", "--batch-size", "10", "--epochs", "1"]
@@ -111,18 +112,15 @@ def options(command: str, words: tuple[str, ...] = ()) -> list[Option]:
     axes: dict[str, Any] = {}
 
     class Reader(flags._Reader):
-        def _option(self, group: Any, name: str, kind: Any, *others: Any) -> Any:
-            build = super()._option(group, name, kind, *others)
-            found.append(Option(command, words, list(self.flags)[-1], kind))
-            return build
+        def _option(self, group: Any, option: Any, word: str) -> Any:
+            found.append(Option(command, words, option.flag, str if option.components else option.kind))
+            if option.components:
+                axes[option.flag] = list(option.components)
+            return super()._option(group, option, word)
 
-        def _argument(self, name: str, kind: Any, *others: Any) -> Any:
-            found.append(Option(command, words, "", kind))
-            return super()._argument(name, kind, *others)
-
-        def _axis(self, group: Any, name: str, about: str, axis: Any, default: Any) -> Any:
-            axes[f"--{name}"] = list(self._axes[axis][0])
-            return super()._axis(group, name, about, axis, default)
+        def _argument(self, option: Any) -> Any:
+            found.append(Option(command, words, "", option.kind))
+            return super()._argument(option)
 
         def read(self) -> Any:
             raise Started
@@ -143,7 +141,7 @@ def wrong(kind: Any) -> list[str]:
     texts = []
     for part in alternatives(kind):
         if is_value(part):
-            texts += [text for member in part.family.members.values() for text in _members(member)]
+            texts += [text for member in part.family.values() for text in _members(member)]
         elif part is Path:
             texts += PATHS
         elif part is str:

@@ -12,7 +12,7 @@ from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.flags import parse
 from manyhands.cli.main import main
 from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.specification import AXES, Specification, Training
+from manyhands.experiment.specification import Specification, Training
 from manyhands.strategies import STRATEGIES
 
 TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--cluster", "simulated"]
@@ -344,7 +344,7 @@ def test_a_slow_uplink_between_racks_turns_the_order_round(capsys: pytest.Captur
 
 def planned(*argv: str) -> list[Specification]:
     """The runs of a command, without carrying them out."""
-    options = parse(Compare, argv, "manyhands compare", "", axes=AXES)
+    options = parse(Compare, argv, "manyhands compare", "")
     return list(study_of(options, argv).specifications)
 
 

@@ -37,7 +37,7 @@ def mine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     Path("my_schedules.py").write_text(MINE)
     yield
     for name in ("one-by-one", "forgetful", "broken"):
-        PIPELINE_SCHEDULES.members.pop(name, None)
+        PIPELINE_SCHEDULES.pop(name, None)
     sys.modules.pop("my_schedules", None)
 
 
@@ -95,7 +95,7 @@ def test_training_with_one_of_your_own(capsys: pytest.CaptureFixture[str]) -> No
     assert record["source"]["own"] == ["my_schedules.py:OneByOne"]
     assert main([*words, "--out", "usual"]) == 0
     assert Path("one/model.safetensors").read_bytes() == Path("usual/model.safetensors").read_bytes()
-    PIPELINE_SCHEDULES.members.pop("one-by-one")
+    PIPELINE_SCHEDULES.pop("one-by-one")
     sys.modules.pop("my_schedules")
     assert main(["train", "--from", "one", "--quiet", "--out", "again"]) == 2
     assert main(["train", "--from", "one", "--trust", "--quiet", "--out", "again"]) == 0

@@ -140,7 +140,7 @@ TINY = ["--cluster", "simulated", "--workers", "2", "--batch-size", "50", "--epo
 def command(*words: str) -> int:
     """Run a command as a new program would, which does not know your files yet."""
     sys.modules.pop("parts_of_mine", None)
-    for members, name in ((STRATEGIES, "every-other"), (OPTIMIZERS, "half"), (PARTITIONS.members, "in-turn")):
+    for members, name in ((STRATEGIES, "every-other"), (OPTIMIZERS, "half"), (PARTITIONS, "in-turn")):
         members.pop(name, None)  # type: ignore[attr-defined]
     Path("marker").unlink(missing_ok=True)
     return main(words)
@@ -153,7 +153,7 @@ def parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     yield tmp_path / "parts_of_mine.py"
     STRATEGIES.pop("every-other", None)
     OPTIMIZERS.pop("half", None)
-    PARTITIONS.members.pop("in-turn", None)
+    PARTITIONS.pop("in-turn", None)
 
 
 def trained(*words: str, out: str = "run") -> dict[str, Any]:

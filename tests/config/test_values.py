@@ -1,6 +1,7 @@
 """Values are written as short texts and read back as equal values."""
 
 import math
+import pathlib
 from dataclasses import dataclass, fields
 from functools import cache
 from typing import Any, Literal, get_args, get_origin, get_type_hints
@@ -9,9 +10,13 @@ import pytest
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
-from manyhands.config.values import Family, Value, read
+from manyhands.cli.train import parse_specification
+from manyhands.config.values import Family, Value, family_of, read
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import CLUSTERS, Processes, Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS, Crash, DropOut, Gaussian, LabelFlip, ScaledUpdate, SignFlip
+from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import SCHEDULES, Step
 from manyhands.strategies import STRATEGIES, Strategy, parse_strategy
 from manyhands.strategies.asynchronous import STALENESS
@@ -41,7 +46,7 @@ FAMILIES: list[Family[Any]] = [
     STALENESS,
     TOPOLOGIES,
 ]
-MEMBERS = [member for family in FAMILIES for member in family.members.values()]
+MEMBERS = [member for family in FAMILIES for member in family.values()]
 
 NUMBERS = st.floats(allow_nan=False, allow_infinity=False)
 RISING = st.lists(st.floats(0, 1, exclude_min=True, exclude_max=True), min_size=1, max_size=4, unique=True)
@@ -89,7 +94,7 @@ SPECIAL: dict[type, st.SearchStrategy[Any]] = {
 def drawn(kind: Any) -> st.SearchStrategy[Any]:
     """Values of a field's type."""
     if isinstance(kind, type) and issubclass(kind, Value):
-        return st.one_of([members(member) for member in kind.family.members.values()])
+        return st.one_of([members(member) for member in kind.family.values()])
     if get_origin(kind) is Literal:
         return st.sampled_from(get_args(kind))
     if args := get_args(kind):
@@ -202,7 +207,7 @@ def test_defaults_are_not_written() -> None:
         ("path", "shape 'path': needs points (a list, each a whole number)"),
         ("box:wide", "shape 'box:wide': width must be a number, not 'wide'"),
         ("box:1,2,true,fancy,3", "too many values; it takes width, height, closed, kind"),
-        ("box:1,depth=3", "has no 'depth'; it takes width, height, closed, kind"),
+        ("box:1,depth=3", "has no option 'depth'; it takes width, height, closed, kind"),
         ("box:1,width=2", "width is given twice"),
         ("box:1,closed=perhaps", "closed must be true or false, not 'perhaps'"),
         ("box:1,kind=odd", "kind must be plain or fancy, not 'odd'"),
@@ -229,3 +234,61 @@ def test_no_digit_is_lost(number: float) -> None:
     assert isinstance(value, Box)
     assert math.copysign(1, value.width) == math.copysign(1, number)
     assert value.width == number
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("sgd:momentum=0.9,nesterov=True", SGD(momentum=0.9, nesterov=True)),
+        ("simulated:slow=1:2,3:4,speeds=even", Simulated(slow=("1:2", "3:4"))),
+        ("processes:timeout=5.0", Processes(timeout=5.0)),
+    ],
+)
+def test_optimizers_and_clusters_are_read_like_everything_else(text: str, value: Value) -> None:
+    assert value.family.parse(text) == value
+    assert value.family.parse(str(value)) == value
+
+
+def test_a_list_is_split_only_where_a_member_begins() -> None:
+    texts = [
+        "gossip:topology=networkx:gnp_random_graph,n,0.5,seed=3,compression=top-k:0.1",
+        "all",
+        "fedavg:fraction=0.5,cohort=own.py:Cohort",
+        "own.py:Strategy:every=2",
+        "single",
+    ]
+    assert STRATEGIES.split(",".join(texts), "all") == texts
+
+
+OWN_CLUSTER = """
+from dataclasses import dataclass
+from manyhands.experiment.cluster import Cluster
+
+@dataclass(frozen=True, kw_only=True)
+class FarAway(Cluster):
+    ports: tuple[int, ...] = ()
+    family: str = "ipv4"
+    default_workers = 3
+"""
+
+
+def test_a_cluster_of_your_own_is_a_member_like_the_others(tmp_path: pathlib.Path) -> None:
+    (file := tmp_path / "far_cluster.py").write_text(OWN_CLUSTER)
+    try:
+        cluster = CLUSTERS.find(f"{file}:FarAway:ports=80,81,family=ipv6")
+        assert str(cluster) == "far-away:family=ipv6,ports=80,81"
+        assert family_of(type(cluster)) is CLUSTERS
+        words = f"--cluster {file}:FarAway --cluster.ports 80 81 --cluster.family ipv6".split()
+        specification = parse_specification(words, "train", "").specification
+        assert (specification.cluster, specification.workers) == (cluster, 3)
+        assert specification.to_json()["cluster"] == {"name": "far-away", "ports": [80, 81], "family": "ipv6"}
+        assert Specification.from_json(specification.to_json()) == specification
+    finally:
+        CLUSTERS.pop("far-away", None)
+
+
+def test_a_subclass_of_a_cluster_is_still_that_cluster() -> None:
+    class Lab(Simulated):
+        pass
+
+    assert Lab.name == "simulated"

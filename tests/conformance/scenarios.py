@@ -14,7 +14,7 @@ from manyhands.config.values import Family
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES
 from manyhands.nodes.faults import FAULTS
-from manyhands.optim.optimizers import BUILT_IN
+from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.fedopt import SERVER_OPTIMIZERS
 from manyhands.strategies.parameter_server import CONSISTENCIES
@@ -26,6 +26,7 @@ from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.privacy import PRIVACIES
 
+BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}
 VALUES = {
     "block-top-k": "0.1",
     "clipped": "0.1",
@@ -81,7 +82,7 @@ def example(model: Callable[[], nn.Module], augment: bool) -> Task:
 
 def members(family: Family[Any]) -> Iterator[tuple[str, str]]:
     """The name and the text of each member."""
-    for name in family.members:
+    for name in family:
         yield name, f"{name}:{VALUES[name]}" if name in VALUES else name
 
 
@@ -103,7 +104,7 @@ def scenarios() -> dict[str, dict[str, Any]]:
     for name, text in members(FAULTS):
         runs[f"fault {name}"] = {"faults": text if name in VALUES else f"{text}:0.2"}
     for name, text in members(PARTITIONS):
-        if issubclass(PARTITIONS.members[name], FeatureSkew):
+        if issubclass(PARTITIONS[name], FeatureSkew):
             runs[f"partition {name}"] = {"partition": text}
     for name, kind in BUILT_IN.items():
         runs[f"optimizer {name}"] = {"optimizer": kind(clip_norm=0.5)}

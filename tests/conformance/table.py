@@ -27,7 +27,7 @@ from manyhands.tasks.task import Task
 EXTRA = {
     "ad-psgd": ["topology=star", "compression=int8"],
     "all-reduce": [
-        *(f"collective={name}" for name in COLLECTIVES.members if name != "native"),
+        *(f"collective={name}" for name in COLLECTIVES if name != "native"),
         *("compression=bf16", "compression=sign", "compression=random-k:9,collective=ring", "compression=powersgd:2"),
     ],
     "data-parallel": ["compression=qsgd:7"],

@@ -244,7 +244,7 @@ def test_lossless_compression_is_none(lossless: str, variant: str, with_momentum
     assert distance(with_momentum(variant).weights, with_momentum(compressed).weights) <= 2e-6
 
 
-@pytest.mark.parametrize("collective", [name for name in COLLECTIVES.members if name != "native"])
+@pytest.mark.parametrize("collective", [name for name in COLLECTIVES if name != "native"])
 def test_every_collective_is_the_native_one(collective: str, tmp_path: Path) -> None:
     one, other = pair(f"all-reduce:collective={collective}", "all-reduce", tmp_path, workers=5)
     assert distance(other.weights, one.weights) <= 1e-6

@@ -29,7 +29,7 @@ def as_a_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A terminal of the usual width, no data sets but the embedded one, and nothing left behind in the registers."""
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.delenv("MANYHANDS_DATA", raising=False)
-    registers = (STRATEGIES, PARTITIONS.members, PIPELINE_SCHEDULES.members)
+    registers = (STRATEGIES, PARTITIONS, PIPELINE_SCHEDULES)
     before = [copy.copy(register) for register in registers]
     yield
     for register, content in zip(registers, before, strict=True):

@@ -14,7 +14,7 @@ from manyhands.config.options import field_docs
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster, Processes, Simulated
 from manyhands.experiment.specification import Specification
-from manyhands.optim.optimizers import BUILT_IN, LAMB, LARS, SGD, AdamW, Optimizer
+from manyhands.optim.optimizers import LAMB, LARS, OPTIMIZERS, SGD, AdamW, Optimizer
 from manyhands.optim.schedule import Constant, Cosine, OneCycle, Schedule, Step
 from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Gossip, LocalSGD, ParameterServer, Single, Strategy
 from manyhands.strategies.parameter_server import CONSISTENCIES
@@ -23,6 +23,7 @@ from manyhands.tasks.partition import Dirichlet, Iid, Labels, Partition, Shards
 from manyhands.training.loss import CrossEntropy
 from manyhands.updates.compression import COMPRESSIONS
 
+BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}
 FRACTIONS = st.floats(1e-6, 1)
 COMPRESSED: dict[str, Any] = {
     "compression": st.sampled_from([COMPRESSIONS.parse(text) for text in ("none", "bf16", "top-k:0.25", "powersgd:2")])
@@ -175,7 +176,7 @@ def test_rounds_draw_as_many_samples_as_the_epochs() -> None:
         ({"accumulate": 1.5}, "accumulate in the specification must be a whole number"),
         ({"lr_scaling": "cube"}, "lr_scaling in the specification must be"),
         ({"optimizer": {"momentum": 2}}, "momentum must be at least 0 and below 1"),
-        ({"strategy": {}}, "strategy in the specification has the unknown strategy 'None': choose from ad-psgd"),
+        ({"strategy": {}}, "unknown strategy '': choose from ad-psgd"),
         ({"strategy": {"name": "gossip", "topology": "stars"}}, "unknown topology 'stars'"),
         ({"cluster": {"name": "cloud"}}, "unknown cluster 'cloud': choose from simulated, processes"),
         ({"cluster": {"name": "simulated", "slow": "3:4"}}, "slow in cluster in the specification must be"),

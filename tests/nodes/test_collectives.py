@@ -38,8 +38,8 @@ def means(collective: Collective, given: list[Tensor], order: int = 0) -> tuple[
 
 
 def test_every_collective_is_known_by_its_name() -> None:
-    assert [*COLLECTIVES.members] == ["native", "ring", "tree", "halving-doubling", "star"]
-    assert {COLLECTIVES.parse(name) for name in COLLECTIVES.members} == {Native(), *OWN}
+    assert [*COLLECTIVES] == ["native", "ring", "tree", "halving-doubling", "star"]
+    assert {COLLECTIVES.parse(name) for name in COLLECTIVES} == {Native(), *OWN}
 
 
 # ---- what they compute

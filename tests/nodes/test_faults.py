@@ -64,10 +64,10 @@ def test_help_says_what_they_take() -> None:
     assert FAULTS.usage().startswith("label-flip:SHARE, sign-flip:SHARE, gaussian:SHARE, scaled-update:SHARE, drop-out")
 
 
-@pytest.mark.parametrize("name", [name for name in FAULTS.members if name not in ("drop-out", "crash")])
+@pytest.mark.parametrize("name", [name for name in FAULTS if name not in ("drop-out", "crash")])
 def test_every_attack_names_its_paper(name: str) -> None:
-    assert FAULTS.members[name].paper
-    assert FAULTS.members[name].url.startswith("https://")
+    assert FAULTS[name].paper
+    assert FAULTS[name].url.startswith("https://")
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import (
-    BUILT_IN,
     LAMB,
     LARS,
+    OPTIMIZERS,
     SGD,
     AdamW,
     Muon,
@@ -26,6 +26,7 @@ from manyhands.optim.optimizers import (
 from manyhands.tasks.models import build
 from manyhands.training.loss import Objective
 
+BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}
 SHAPES = ((7, 3), (7,), (2, 2, 3, 3), (2,), ())
 ADAPTED = [slice(0, 21), slice(28, 64)]
 """the parts of a vector with these shapes that are weights, and no biases or norms"""

@@ -14,7 +14,7 @@ EXAMPLES = ["constant", "step:0.5", "step:0.3,0.6,0.9,gamma=0.2", "linear", "cos
 
 
 def test_every_schedule_has_an_example_here() -> None:
-    assert {text.partition(":")[0] for text in EXAMPLES} == set(SCHEDULES.members)
+    assert {text.partition(":")[0] for text in EXAMPLES} == set(SCHEDULES)
 
 
 @pytest.mark.parametrize("text", EXAMPLES)

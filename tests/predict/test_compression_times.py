@@ -9,7 +9,7 @@ from manyhands.updates.compression import COMPRESSIONS, UseKind
 def test_every_use_of_every_compression_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compression_times, "SIZES", (100, 1_000_000))
     times = compression_times.time_compressions(None, repeats=3)
-    assert times.keys() == COMPRESSIONS.members.keys() - {"none"}
+    assert times.keys() == COMPRESSIONS.keys() - {"none"}
     for uses in times.values():
         assert uses.keys() == set(get_args(UseKind))
         assert all(len(seconds) == 2 and min(seconds) > 0 for seconds in uses.values())

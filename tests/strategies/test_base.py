@@ -58,8 +58,8 @@ def test_options_can_have_dashes_as_on_the_command_line() -> None:
     ("text", "complaint"),
     [
         ("fedmax", r"unknown strategy 'fedmax': choose from .*fedavg.*single"),
-        ("fedavg:mu=1", "strategy fedavg has no option 'mu'; it takes compression, fraction, .*local_epochs"),
-        ("single:x=1", "strategy single has no option 'x'; it takes compression"),
+        ("fedavg:mu=1", "strategy 'fedavg:mu=1': has no option 'mu'; it takes compression, fraction, .*local_epochs"),
+        ("single:x=1", "has no option 'x'; it takes compression"),
         ("fedavg:fraction=all", "fraction must be a number, not 'all'"),
         ("fedavg:fraction", "fraction must be a number, not ''"),
         ("parameter-server:consistency=eventual", "unknown consistency 'eventual': choose from sync, async, ssp:BOUND"),

@@ -95,7 +95,7 @@ def test_fast_clients_train_more_but_never_more_at_once_than_the_fraction(
 
 
 def test_discounts_start_at_one_and_never_increase() -> None:
-    for name in STALENESS.members:
+    for name in STALENESS:
         factors = [STALENESS.parse(name).factor(versions) for versions in range(30)]
         assert factors[0] == 1
         assert min(factors) > 0

@@ -40,7 +40,7 @@ def test_idle_time_and_activations_are_as_in_the_papers(p: int, m: int) -> None:
         assert delayed.bubble == pytest.approx((p - 1) / (3 * m))
 
 
-@pytest.mark.parametrize("schedule", [kind() for kind in PIPELINE_SCHEDULES.members.values()], ids=str)
+@pytest.mark.parametrize("schedule", [kind() for kind in PIPELINE_SCHEDULES.values()], ids=str)
 def test_each_move_follows_those_that_it_needs(schedule: PipelineSchedule) -> None:
     stages, parts = 3, 5
     durations = Durations(forward=2, backward=3, weight_gradient=2, send=0.5)

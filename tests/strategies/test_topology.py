@@ -378,7 +378,7 @@ def test_networkx_graphs_can_be_directed() -> None:
         ("edges:0-1", 3, "is disconnected: with 3 workers, there is no path from worker 0 to worker 2"),
         ("edges:0-1,1-7", 4, "topology edges:0-1,1-7 names worker 7, but the 4 workers are 0 to 3"),
         ("edges:0-1,1-1", 4, "an edge joins two different workers, not worker 1 with itself"),
-        ("edges:0-1,1=2", 4, "has no '1'; it takes edges"),
+        ("edges:0-1,1=2", 4, "has no option '1'; it takes edges"),
         ("edges:0-1,1-b", 4, "write an edge as 0-1, or as 0>1 if it is directed, not '1-b'"),
         ("edges", 4, "needs edges"),
         ("edges:" + ",".join(f"{place}-{place + 1}" for place in range(500)), 9, "topology edges:0-1,1-2,2-3,3-4,"),

@@ -44,7 +44,7 @@ def counts_of(text: str, targets: np.ndarray, workers: int, seed: int = 0) -> np
     return np.array(class_counts(parts, targets, int(targets.max()) + 1))
 
 
-@pytest.mark.parametrize("name", PARTITIONS.members)
+@pytest.mark.parametrize("name", PARTITIONS)
 @given(data=st.data())
 @settings(max_examples=100, deadline=None)
 def test_every_sample_goes_to_exactly_one_worker(name: str, data: st.DataObject) -> None:
@@ -62,7 +62,7 @@ def test_every_sample_goes_to_exactly_one_worker(name: str, data: st.DataObject)
     assert np.sort(np.concatenate(parts)).tolist() == list(range(len(targets)))
 
 
-@pytest.mark.parametrize("name", PARTITIONS.members)
+@pytest.mark.parametrize("name", PARTITIONS)
 @given(data=st.data())
 @settings(max_examples=50, deadline=None)
 def test_partitions_succeed_where_they_can(name: str, data: st.DataObject) -> None:
@@ -88,7 +88,7 @@ def test_the_seed_decides(text: str) -> None:
     assert split(1) != split(2)
 
 
-@pytest.mark.parametrize("name", PARTITIONS.members)
+@pytest.mark.parametrize("name", PARTITIONS)
 def test_more_workers_than_samples(name: str) -> None:
     text = {"portions": ":0.5,0.5"} | dict.fromkeys(("iid", "linear", "square", "exponential", "groups"), "")
     partition = PARTITIONS.parse(name + text.get(name, ":1"))

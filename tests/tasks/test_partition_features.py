@@ -167,9 +167,9 @@ def test_inputs_are_changed_in_the_order_written() -> None:
 
 
 def test_every_feature_skew_says_what_it_is() -> None:
-    skews = [member for member in PARTITIONS.members.values() if issubclass(member, FeatureSkew)]
+    skews = [member for member in PARTITIONS.values() if issubclass(member, FeatureSkew)]
     assert {skew.name for skew in skews} == {"noise", "rotation"}
-    for member in PARTITIONS.members.values():
+    for member in PARTITIONS.values():
         assert (member.__doc__ or "").partition("\n")[0].endswith(".")
     about = PARTITIONS.parse("dirichlet:0.3+noise:0.1").about
     assert "drawn from Dir(alpha)" in about

@@ -12,7 +12,7 @@ from manyhands import lab
 from manyhands.errors import RunError
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.state import READ_TOGETHER, note_loss, read_losses
-from manyhands.optim.optimizers import BUILT_IN, LAMB, LARS, SGD, AdamW, Optimizer, decay_mask
+from manyhands.optim.optimizers import LAMB, LARS, OPTIMIZERS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.strategies import Single
 from manyhands.tasks.models import build
 from manyhands.tasks.sampler import Batch
@@ -21,6 +21,7 @@ from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, CrossEntropy, Objective
 from manyhands.training.precision import Precision
 
+BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}
 CUDA = torch.device("cuda")
 MODELS = {
     "logistic": (1, 28, 28),

@@ -54,12 +54,12 @@ samples_of = st.lists(st.integers(1, 20).map(float), min_size=9, max_size=9)
 
 
 def test_the_table_has_every_aggregation() -> None:
-    assert {text.partition(":")[0] for text in ALL} == set(AGGREGATIONS.members)
+    assert {text.partition(":")[0] for text in ALL} == set(AGGREGATIONS)
 
 
-@pytest.mark.parametrize("name", AGGREGATIONS.members)
+@pytest.mark.parametrize("name", AGGREGATIONS)
 def test_every_aggregation_names_its_paper(name: str) -> None:
-    member = AGGREGATIONS.members[name]
+    member = AGGREGATIONS[name]
     assert member.paper
     assert member.url.startswith("https://arxiv.org/abs/")
     assert member.__doc__

@@ -47,13 +47,13 @@ BYTES: dict[str, Callable[[int], int]] = {
 
 
 def test_the_table_has_every_compression() -> None:
-    assert {text.partition(":")[0] for text in ALL} == set(COMPRESSIONS.members)
+    assert {text.partition(":")[0] for text in ALL} == set(COMPRESSIONS)
     assert BYTES.keys() == {text for text in ("none", *LOSSY) if not text.startswith("powersgd")}
 
 
-@pytest.mark.parametrize("name", COMPRESSIONS.members)
+@pytest.mark.parametrize("name", COMPRESSIONS)
 def test_every_compression_names_its_paper(name: str) -> None:
-    member = COMPRESSIONS.members[name]
+    member = COMPRESSIONS[name]
     assert name == "none" or (member.paper and member.url.startswith("https://arxiv.org/abs/"))
     assert member.__doc__
     assert not member.__doc__.startswith(member.__name__)

@@ -8,7 +8,6 @@ from pathlib import Path
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.errors import UserError
-from manyhands.experiment.specification import AXES
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
 
@@ -62,7 +61,7 @@ class Advise:
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Advise, argv, "manyhands advise", DESCRIPTION, axes=AXES)
+    options = parse(Advise, argv, "manyhands advise", DESCRIPTION)
 
     from manyhands.bench.noise_scale import train_reference
     from manyhands.clusters.simulated.profile import DeviceProfile

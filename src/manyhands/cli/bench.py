@@ -12,7 +12,7 @@ from manyhands.bounds import Bounds, Count, NotNegative, Positive, Threads, Whol
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster, Processes
-from manyhands.experiment.specification import AXES, Specification
+from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import LrScaling
 from manyhands.system import terminal
@@ -203,7 +203,7 @@ benchmarks:
 
 
 def _communication(argv: Sequence[str]) -> int:
-    options = parse(Communication, argv, "manyhands bench communication", COMMUNICATION, axes=AXES)
+    options = parse(Communication, argv, "manyhands bench communication", COMMUNICATION)
     if not isinstance(options.cluster, Processes):
         raise UserError("communication is measured between processes: remove --cluster simulated")
 
@@ -224,7 +224,7 @@ def _communication(argv: Sequence[str]) -> int:
 
 
 def _batch_size(argv: Sequence[str]) -> int:
-    options = parse(BatchSize, argv, "manyhands bench batch-size", BATCH_SIZE, axes=AXES)
+    options = parse(BatchSize, argv, "manyhands bench batch-size", BATCH_SIZE)
 
     from manyhands.bench import batch_size as measure
 
@@ -250,7 +250,7 @@ def _batch_size(argv: Sequence[str]) -> int:
 
 
 def _scaling(argv: Sequence[str]) -> int:
-    options = parse(Scaling, argv, "manyhands bench scaling", SCALING, axes=AXES)
+    options = parse(Scaling, argv, "manyhands bench scaling", SCALING)
 
     from manyhands import lab
     from manyhands.bench import scaling as measure
@@ -297,7 +297,7 @@ def _scaling(argv: Sequence[str]) -> int:
 
 
 def _large_batch(argv: Sequence[str]) -> int:
-    options = parse(LargeBatch, argv, "manyhands bench large-batch", LARGE_BATCH, axes=AXES)
+    options = parse(LargeBatch, argv, "manyhands bench large-batch", LARGE_BATCH)
 
     from manyhands.bench import large_batch as measure
     from manyhands.progress import watching

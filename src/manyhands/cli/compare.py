@@ -5,13 +5,13 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import AXES, Specification, Training
+from manyhands.experiment.specification import Specification, Training
 from manyhands.export import Tool, check_tools
 from manyhands.nodes.faults import Crash
 from manyhands.studies.grid import (
@@ -64,8 +64,9 @@ class Compared:
     """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
     strategy: tuple[str, ...] = ()
     """training strategies, with options as in gossip:topology=complete, or all; default: six very different ones"""
-    cluster: tuple[Literal["simulated", "processes"], ...] = ()
-    """where the workers run; with both, the report says whether they end with the same weights; default: simulated"""
+    cluster: tuple[str, ...] = ()
+    """where the workers run: simulated, processes, or FILE.py:NAME; with several, the report says whether they end with
+    the same weights; default: simulated"""
     workers: tuple[Count, ...] = ()
     """numbers of workers; default: 8 simulated, 2 processes"""
     mesh: tuple[Mesh, ...] = ()
@@ -125,7 +126,7 @@ class Compare(Training, Compared):
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Compare, argv, "manyhands compare", DESCRIPTION, axes=AXES)
+    options = parse(Compare, argv, "manyhands compare", DESCRIPTION)
     check(options)
 
     from manyhands.cli.export import export

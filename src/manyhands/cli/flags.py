@@ -4,23 +4,22 @@ import re
 import shutil
 from argparse import SUPPRESS, ArgumentError, ArgumentParser
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
+from dataclasses import MISSING, dataclass, is_dataclass, replace
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, get_origin, get_type_hints
+from typing import Any, TypeVar
 
 from rich_argparse.contrib import ParagraphRichHelpFormatter
 
 from manyhands.bounds import check_bounds
-from manyhands.config.options import alternatives, field_help, first_line, is_value, read_texts, singular, takes
-from manyhands.config.own_code import file_of, find_class, split_name
+from manyhands.config.options import Option, first_line, options_of, read_texts, singular
+from manyhands.config.own_code import file_of, split_name
+from manyhands.config.values import Family, is_list, is_value
 from manyhands.errors import UserError
 from manyhands.system import terminal
 
 T = TypeVar("T")
-Axes = Mapping[type[Any], tuple[dict[str, Any], str | None]]
-"""base classes with several kinds: the kinds by name, and the kind whose options apply if the default is None"""
 Build = Callable[[Mapping[str, Any]], Any]
 """builds the value of a field from the words that argparse read, by option"""
 
@@ -55,17 +54,18 @@ def parse(
     description: str,
     *,
     default: T | None = None,
-    axes: Axes | None = None,
+    usual: Mapping[str, str] | None = None,
 ) -> T:
     """Read options into a dataclass; raises UserError, one line, for the first mistake.
 
-    A field of a type in ``axes`` has an option for the name of its kind, and a group for the options of that kind.
-    Options of the cluster need no prefix if no other option has the same name: ``--hosts`` means ``--cluster.hosts``.
+    A `Component`, such as a strategy, has an option for its name, and a group for its own options. ``usual`` can say,
+    by option, whose options these are if no name is given. Options of the cluster need no prefix if no other option has
+    the same name: ``--hosts`` means ``--cluster.hosts``.
     """
     parser = ArgumentParser(prog=prog, description=description, allow_abbrev=False, exit_on_error=False)
     parser._negative_number_matcher = re.compile(r"-[\d.]")  # by default, -1e3 is an option
     try:
-        reader = _Reader(parser, axes or {}, [_with_hyphens(word) for word in argv])
+        reader = _Reader(parser, usual or {}, [_with_hyphens(word) for word in argv])
         build = reader.add(parser, kind, "", default)
         reader.add_short_names("cluster")
         parser.usage = " ".join([prog, "[OPTIONS]", *reader.positional])
@@ -96,8 +96,8 @@ class _Help(ParagraphRichHelpFormatter):
 class _Reader:
     """Adds the options of dataclasses to a parser; the methods return functions that build the values of fields."""
 
-    def __init__(self, parser: ArgumentParser, axes: Axes, argv: Sequence[str]) -> None:
-        self._parser, self._axes, self._argv = parser, axes, argv
+    def __init__(self, parser: ArgumentParser, usual: Mapping[str, str], argv: Sequence[str]) -> None:
+        self._parser, self._usual, self._argv = parser, usual, argv
         self.flags: dict[str, dict[str, Any]] = {"--help": {"action": "help"}}
         """options, with their arguments for argparse"""
         self.positional: list[str] = []
@@ -105,11 +105,7 @@ class _Reader:
 
     def add(self, group: Any, kind: type[Any], prefix: str, start: Any) -> Build:
         """Add the fields of a dataclass; if ``start`` is an instance, its values are the defaults."""
-        hints = get_type_hints(kind)
-        builds = {
-            part.name: self._field(group, kind, part, hints[part.name], prefix, _default(part, start))
-            for part in fields(kind)
-        }
+        builds = {option.field.name: self._field(group, option) for option in options_of(kind, prefix, start)}
 
         def build(given: Mapping[str, Any]) -> Any:
             try:
@@ -121,34 +117,35 @@ class _Reader:
 
         return build
 
-    def _field(self, group: Any, owner: type[Any], part: Field[Any], hint: Any, prefix: str, default: Any) -> Build:
-        name = prefix + part.name.rstrip("_").replace("_", "-")
-        if (axis := alternatives(hint)[0]) in self._axes:
-            return self._axis(group, name, field_help(owner, part.name, str), axis, default)
-        if isinstance(hint, type) and is_dataclass(hint) and not is_value(hint):
-            if "flat" in part.metadata:
-                return self.add(group, hint, prefix, default)
-            return self._group(name, f"{name} options", hint, default)
-        about = field_help(owner, part.name, hint)
-        if default is MISSING or "positional" in part.metadata:
-            return self._argument(name, hint, about, default)
-        build = self._option(group, name, hint, takes(hint, part.name), about, default)
-        if "bare" not in part.metadata:
-            return build
-        return lambda given: part.metadata["bare"] if given[name] == [] else build(given)
+    def _field(self, group: Any, option: Option) -> Build:
+        kind, metadata = option.kind, option.field.metadata
+        if (family := option.components) is not None:
+            return self._component(group, option, family)
+        if isinstance(kind, type) and is_dataclass(kind) and not is_value(kind):
+            if "flat" in metadata:
+                return self.add(group, kind, option.prefix, option.default)
+            return self._group(option.name, f"{option.name} options", kind, option.default)
+        if option.default is MISSING or "positional" in metadata:
+            return self._argument(option)
+        build = self._option(group, option, option.takes)
+        return lambda given: metadata["bare"] if "bare" in metadata and given[option.name] == [] else build(given)
 
     def _group(self, name: str, title: str, kind: type[Any], start: Any) -> Build:
         return self.add(self._parser.add_argument_group(title, first_line(kind)), kind, f"{name}.", start)
 
-    def _axis(self, group: Any, name: str, about: str, axis: type[Any], default: Any) -> Build:
-        """Add an option for the name of a kind, and the options of that kind; the value is None if none is given."""
-        kinds, usual = self._axes[axis]
-        chosen = value_of(self._argv, f"--{name}", default.name if default else usual or "")
-        kind = find_class(chosen, axis, kinds)
-        if not kind:
-            raise UserError(_unknown_kind(f"--{name}", chosen, kinds))
-        choices = [*kinds, *([] if name == "cluster" else ["FILE.py:NAME"])]
-        self._option(group, name, str, "|".join(choices), about, default and default.name)
+    def _component(self, group: Any, option: Option, family: Family[Any]) -> Build:
+        """Add an option for the name of a member, and the options of that member; None if none of them is given."""
+        name, default = option.name, option.default
+        chosen = value_of(self._argv, option.flag, default.name if default else self._usual.get(name, family.usual))
+        if chosen.endswith(".py"):
+            raise UserError(f"{option.flag} {chosen} needs the name of a class: write {chosen}:NAME")
+        alone, own = split_name(chosen)
+        if own and (alone in family or file_of(alone)):
+            raise UserError(
+                f"{option.flag} {chosen}: write its options as {option.flag} {alone} {option.flag}.OPTION VALUE"
+            )
+        kind = family.member(family.load(chosen), option.flag)
+        self._option(group, replace(option, default=default and default.name), "|".join([*family, "FILE.py:NAME"]))
         start = default if type(default) is kind else None
         build = self._group(name, f"{name} options ({kind.name})", kind, start)
 
@@ -158,31 +155,31 @@ class _Reader:
 
         return build_if_given
 
-    def _option(self, group: Any, name: str, kind: Any, word: str, about: str, default: Any) -> Build:
-        axis, dot, own = name.rpartition(".")
-        flag = f"--{axis}{dot}no-{own}" if default is True else f"--{name}"  # switches it off
-        if kind is bool:
+    def _option(self, group: Any, option: Option, word: str) -> Build:
+        """``word`` stands for the value in the help."""
+        about, default = option.help, option.default
+        if option.kind is bool:
             about = f"do not {about}" if default else about
-            options: dict[str, Any] = {"action": "store_const", "const": not default}
+            arguments: dict[str, Any] = {"action": "store_const", "const": not default}
         else:
             if len(word) > WIDEST_CHOICES:
-                about, word = f"{about}: {word.removesuffix(' ...').replace('|', ', ')}", singular(own).upper()
+                about = f"{about}: {word.removesuffix(' ...').replace('|', ', ')}"
+                word = singular(option.name.removeprefix(option.prefix)).upper()
             if default not in (None, (), ""):
                 about += f" (default: {' '.join(map(str, default)) if isinstance(default, tuple) else default})"
-            many = get_origin(kind) is tuple
-            options = {"nargs": "*" if many else None, "metavar": word.removesuffix(" ...")}
-        self.flags[flag] = options | {"dest": name, "help": about.replace("%", "%%")}
-        group.add_argument(flag, **self.flags[flag])
-        return partial(_read, name, flag, kind, default)
+            arguments = {"nargs": "*" if is_list(option.kind) else None, "metavar": word.removesuffix(" ...")}
+        self.flags[option.flag] = arguments | {"dest": option.name, "help": about.replace("%", "%%")}
+        group.add_argument(option.flag, **self.flags[option.flag])
+        return partial(_read, option, option.flag)
 
-    def _argument(self, name: str, kind: Any, about: str, default: Any) -> Build:
+    def _argument(self, option: Option) -> Build:
         """Add an argument without a name."""
-        many, label, choices = get_origin(kind) is tuple, singular(name).upper(), takes(kind, name)
-        shown = choices if "|" in choices else label
-        self._parser.add_argument(name, nargs="*" if many else "?", metavar=shown, help=about.replace("%", "%%"))
+        many, label, about = is_list(option.kind), singular(option.name).upper(), option.help.replace("%", "%%")
+        shown = option.takes if "|" in option.takes else label
+        self._parser.add_argument(option.name, nargs="*" if many else "?", metavar=shown, help=about)
         shown += " ..." * many
-        self.positional.append(shown if default is MISSING else f"[{shown}]")
-        return partial(_read, name, label, kind, default)
+        self.positional.append(shown if option.default is MISSING else f"[{shown}]")
+        return partial(_read, option, label)
 
     def read(self) -> Mapping[str, Any]:
         """The words given for each option; None for options that are not given."""
@@ -205,38 +202,22 @@ class _Reader:
                 self._parser.add_argument(f"--{name}", **options | {"help": SUPPRESS})
 
 
-def _read(name: str, label: str, kind: Any, default: Any, given: Mapping[str, Any]) -> Any:
-    """The value of a field from the words given for its option, or its default."""
-    words = given[name]
+def _read(option: Option, label: str, given: Mapping[str, Any]) -> Any:
+    """The value of an option from the words given for it, or its default."""
+    words = given[option.name]
     if words is None or (words == [] and not label.startswith("--")):
-        if default is MISSING:
+        if option.default is MISSING:
             raise UserError(f"{label} is missing")
-        return default
-    return words if kind is bool else read_texts(label, kind, words if isinstance(words, list) else [words])
+        return option.default
+    if option.kind is bool:
+        return words
+    return read_texts(label, option.kind, words if isinstance(words, list) else [words])
 
 
 def _with_hyphens(word: str) -> str:
     """``--batch_size=3`` as ``--batch-size=3``."""
     flag, equals, value = word.partition("=")
     return f"{flag.replace('_', '-')}{equals}{value}" if word.startswith("--") else word
-
-
-def _default(part: Field[Any], start: Any) -> Any:
-    """The value of a field in ``start``, or its own default; MISSING if it has none."""
-    if is_dataclass(start):
-        return getattr(start, part.name)
-    return part.default if part.default_factory is MISSING else part.default_factory()
-
-
-def _unknown_kind(flag: str, name: str, kinds: Iterable[str]) -> str:
-    text = f"unknown {flag} '{name}': choose from {', '.join(kinds)}"
-    if name.endswith(".py"):
-        return f"{flag} {name} needs the name of a class: write {name}:NAME"
-    kind, options = split_name(name)
-    if options and (kind in kinds or file_of(kind)):
-        return f"{text}; write its options as {flag} {kind} {flag}.OPTION VALUE"
-    close = get_close_matches(name, kinds, n=1)
-    return f"{text}; perhaps you meant {close[0]}" if close else text
 
 
 def _unknown(word: str, flags: Iterable[str]) -> str:

@@ -9,7 +9,6 @@ from typing import Annotated, Literal
 from manyhands.bounds import Bounds, Count
 from manyhands.cli.flags import parse
 from manyhands.errors import UserError
-from manyhands.experiment.specification import AXES
 from manyhands.optim.optimizers import AdamW, Optimizer
 
 DESCRIPTION = """Rank the ways to divide a large model among workers: which fit into memory, and which is fastest.
@@ -50,7 +49,7 @@ class Layouts:
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Layouts, argv, "manyhands layouts", DESCRIPTION, axes=AXES)
+    options = parse(Layouts, argv, "manyhands layouts", DESCRIPTION)
 
     from manyhands.config.units import bytes_of, bytes_per_second
     from manyhands.experiment.cluster import Simulated

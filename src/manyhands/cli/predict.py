@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
-from manyhands.experiment.specification import AXES
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
 from manyhands.tasks.partition import Iid, Partition
@@ -79,7 +78,7 @@ class Predict:
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Predict, argv, "manyhands predict", DESCRIPTION, axes=AXES)
+    options = parse(Predict, argv, "manyhands predict", DESCRIPTION)
 
     from manyhands.predict.predictor import check_profile, predict
     from manyhands.progress import counting

@@ -44,7 +44,7 @@ def run(argv: Sequence[str]) -> int:
 
     if options.out:
         check_format(options.out)
-    chosen = options.schedules or [kind() for kind in PIPELINE_SCHEDULES.members.values()]
+    chosen = options.schedules or [kind() for kind in PIPELINE_SCHEDULES.values()]
     drawn = [timeline(one, options.stages, options.micro_batches, options.durations) for one in chosen]
     if options.out:
         write_schedules(drawn, options.out, shlex.join(["manyhands", "schedule", *argv]))

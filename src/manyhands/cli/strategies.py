@@ -3,10 +3,10 @@
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from typing import Any, get_type_hints
+from typing import Any
 
 from manyhands.cli.flags import parse
-from manyhands.config.options import field_help, takes
+from manyhands.config.options import options_of
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
 from manyhands.system.terminal import wrapped
@@ -41,7 +41,6 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _facts(strategy: type[Strategy]) -> dict[str, Any]:
-    kinds = get_type_hints(strategy)
     return {
         "name": strategy.name,
         **strategy().method(),
@@ -49,13 +48,8 @@ def _facts(strategy: type[Strategy]) -> dict[str, Any]:
         "unit": strategy.unit,
         "after_crash": strategy().after_crash,
         "options": [
-            {
-                "name": option.name,
-                "takes": takes(kinds[option.name], option.name),
-                "default": str(option.default),
-                "about": field_help(strategy, option.name, kinds[option.name]),
-            }
-            for option in sorted(fields(strategy), key=lambda option: option.name in COMMON)  # its own first
+            {"name": option.field.name, "takes": option.takes, "default": str(option.default), "about": option.help}
+            for option in sorted(options_of(strategy), key=lambda option: option.field.name in COMMON)  # its own first
         ],
     }
 

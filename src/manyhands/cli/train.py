@@ -11,11 +11,9 @@ from typing import Any
 
 from manyhands.bounds import NotNegative
 from manyhands.cli.flags import FLAT, Output, parse, value_of
-from manyhands.config.own_code import find_class
 from manyhands.errors import UserError
-from manyhands.experiment.specification import AXES, Specification, own_code, read_specification
+from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
-from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
 from manyhands.runs.folder import RunFolder, new_run_path
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.system import terminal
@@ -53,12 +51,12 @@ class Train:
 def parse_specification(argv: Sequence[str], prog: str, description: str, start: Specification | None = None) -> Train:
     """Read the options of a run; those that are not given have the values of ``start``."""
     named = value_of(argv, "--strategy", start.strategy.name if start else "")
-    strategy = find_class(named, Strategy, STRATEGIES) or Strategy
+    strategy = STRATEGIES.get(STRATEGIES.load(named), Strategy)
     optimizer = start.optimizer.name if start and start.optimizer else strategy.default_optimizer
     if start and value_of(argv, "--optimizer", optimizer) != optimizer:
         start = replace(start, lr=None)  # another optimizer needs another learning rate
     default = Train(specification=start) if start else None
-    return parse(Train, argv, prog, description, default=default, axes=AXES | {Optimizer: (OPTIMIZERS, optimizer)})
+    return parse(Train, argv, prog, description, default=default, usual={"optimizer": optimizer})
 
 
 def run(argv: Sequence[str]) -> int:

@@ -12,7 +12,7 @@ from manyhands.cli.compare import Compare, check, study_of
 from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.cli.train import how_to_resume
 from manyhands.errors import UserError
-from manyhands.experiment.specification import AXES, Specification
+from manyhands.experiment.specification import Specification
 
 if TYPE_CHECKING:
     from manyhands.ui.form import Form
@@ -62,14 +62,12 @@ def forms() -> "dict[str, Form]":
     """The forms of the page, for a run and for a study."""
     from manyhands.ui.form import Form
 
-    axes = {axis: members for axis, (members, _) in AXES.items()}
     return {
         "train": Form(
             command="train",
             title="A run",
             about="Train one model with one strategy.",
             kind=Specification,
-            axes=axes,
             check=_units,
             omit=frozenset({"loss"}),
         ),
@@ -78,7 +76,6 @@ def forms() -> "dict[str, Form]":
             title="A study",
             about="Train with several strategies and compare them. Several values give all combinations.",
             kind=Compare,
-            axes=axes,
             check=_count,
             omit=frozenset({"from_", "loss", "output"}),
         ),

@@ -119,7 +119,7 @@ def make(kind: type[T], data: Any, where: str, convert: Callable[[Any, Any, str]
     checks the other values.
     """
     convert = convert or (lambda part, value, name: (make if is_dataclass(part) else check_type)(part, value, name))
-    hints, known = _field_types(kind), {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
+    hints, known = field_types(kind), {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
     check_type(dict, data, where)
     if unknown := data.keys() - known.keys():
         raise UserError(f"{where} has the unknown field '{min(unknown)}': it takes {', '.join(sorted(known))}")
@@ -141,8 +141,8 @@ def flatten(options: Json, prefix: str = "") -> Json:
 
 
 @cache
-def _field_types(kind: Any) -> dict[str, Any]:
-    """Cached, because this is slow and needed for each of hundreds of runs."""
+def field_types(kind: Any) -> dict[str, Any]:
+    """The types of the fields of a dataclass. Cached, because this is slow and needed for each of hundreds of runs."""
     return get_type_hints(kind)
 
 

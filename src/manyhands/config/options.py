@@ -5,17 +5,74 @@ import inspect
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import is_dataclass
+from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
-from manyhands.config.values import Value, read
+from manyhands.config.json_files import field_types
+from manyhands.config.values import Component, Family, is_list, is_value, read
 from manyhands.errors import UserError
 
 _END_OF_FIELDS = re.compile(r"^(?:    )?(?:@|def |async def )|^[\w#]", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Option:
+    """A field of a dataclass, as users see it."""
+
+    owner: type[Any]
+    field: Field[Any]
+    kind: Any
+    default: Any
+    """MISSING if it must be given"""
+    prefix: str
+    """``strategy.`` for the options of a strategy"""
+
+    @property
+    def name(self) -> str:
+        """``strategy.local-epochs``"""
+        return self.prefix + self.field.name.rstrip("_").replace("_", "-")
+
+    @property
+    def flag(self) -> str:
+        """``--strategy.local-epochs``; if the option is on by default, the flag switches it off: ``--no-shuffle``."""
+        return f"--{self.prefix}{'no-' * (self.default is True)}{self.name.removeprefix(self.prefix)}"
+
+    @property
+    def takes(self) -> str:
+        return takes(self.kind, self.field.name)
+
+    @property
+    def components(self) -> Family[Any] | None:
+        """The family of which the option names a member, if the options of that member have flags of their own."""
+        first = alternatives(self.kind)[0]
+        return first.family if is_value(first, Component) else None
+
+    @property
+    def usages(self) -> list[str]:
+        """For each family whose members the option takes as texts, the forms of these."""
+        each = get_args(self.kind)[0] if is_list(self.kind) else self.kind
+        return [part.family.usage() for part in alternatives(each) if is_value(part) and not is_value(part, Component)]
+
+    @property
+    def help(self) -> str:
+        """The text below the field, and the members of its family if it has one."""
+        return ": ".join([field_docs(self.owner).get(self.field.name, ""), *self.usages])
+
+
+def options_of(owner: Any, prefix: str = "", start: Any = None) -> list[Option]:
+    """The options of a dataclass; if ``start`` is an instance, its values are the defaults."""
+    kinds, options = field_types(owner), []
+    for field in fields(owner):
+        if is_dataclass(start):
+            default = getattr(start, field.name)
+        else:
+            default = field.default if field.default_factory is MISSING else field.default_factory()
+        options.append(Option(owner, field, kinds[field.name], default, prefix))
+    return options
 
 
 def field_docs(kind: type) -> dict[str, str]:
@@ -41,14 +98,6 @@ def _own_docs(kind: type) -> dict[str, str]:
     return docs
 
 
-def field_help(owner: type, name: str, kind: Any) -> str:
-    """The text below a field, and the members of its family if it has one."""
-    text = field_docs(owner).get(name, "")
-    each = get_args(kind)[0] if get_origin(kind) is tuple else kind
-    families = [part.family for part in alternatives(each) if is_value(part)]
-    return ": ".join([text, *(family.usage() for family in families)])
-
-
 def first_line(kind: type) -> str:
     """The first line of a class's docstring, without markup."""
     return inspect.cleandoc(kind.__doc__ or "").partition("\n")[0].replace("``", "")
@@ -56,7 +105,7 @@ def first_line(kind: type) -> str:
 
 def takes(kind: Any, name: str) -> str:
     """The values of a field, as the help shows them: ``N``, ``X``, ``fp32|bf16``, ``PARTITION``, ``N ...``."""
-    if get_origin(kind) is tuple:
+    if is_list(kind):
         return f"{takes(get_args(kind)[0], singular(name))} ..."
     if get_origin(kind) in (Union, UnionType):
         return "|".join(takes(part, name) for part in alternatives(kind))
@@ -69,7 +118,7 @@ def takes(kind: Any, name: str) -> str:
 
 def read_texts(label: str, kind: Any, texts: Sequence[str]) -> Any:
     """The value of a field from the words given for it; raises UserError that starts with ``label``."""
-    if get_origin(kind) is not tuple:
+    if not is_list(kind):
         return _read_path(label, texts[0]) if Path in alternatives(kind) else read(label, kind, texts[0])
     if not texts:
         raise UserError(f"{label} needs at least one value")
@@ -86,11 +135,6 @@ def _read_path(label: str, text: str) -> Path:
     except (OSError, ValueError) as error:  # `Path.exists` hides the ValueError
         raise UserError(f"{label} cannot be a file or folder: {getattr(error, 'strerror', error)}") from None
     return path
-
-
-def is_value(kind: Any) -> bool:
-    """Whether the type is a `Value`."""
-    return isinstance(kind, type) and issubclass(kind, Value)
 
 
 def alternatives(kind: Any) -> tuple[Any, ...]:

@@ -38,15 +38,10 @@ def file_of(name: str) -> Path | None:
     return Path(file) if file.endswith(".py") else None
 
 
-def find_class(name: str, base: type[T], members: dict[str, type[T]], title: str = "") -> type[T] | None:
-    """The member with this name, or your own class ``FILE.py:NAME``, which becomes a member; None if there is neither.
-
-    Errors call a member by the ``title``, or else by the name of the base class. Raises UserError if the file does not
-    define such a class.
-    """
-    if name in members or not (file := file_of(name)):
-        return members.get(name)
-    title = title or base.__name__.lower()
+def load_class(name: str, base: type[T], title: str) -> type[T]:
+    """Your own class ``FILE.py:NAME``; raises UserError if it is no subclass of ``base``, which is called ``title``."""
+    file = file_of(name)
+    assert file
     module = run_file(file, f"write the name of a built-in {title}, or FILE.py:NAME")
     wanted = name.rpartition(":")[2]
     found = getattr(module, wanted, None)
@@ -56,7 +51,6 @@ def find_class(name: str, base: type[T], members: dict[str, type[T]], title: str
         hint = f"choose from {', '.join(there)}" if there else f"it has no class that inherits from {base.__name__}"
         raise UserError(f"{file} has no {title} '{wanted}': {hint}")
     _check_options(found, file)
-    add_class(found, members)
     return found
 
 
@@ -70,23 +64,13 @@ def _check_options(kind: Any, file: Path) -> None:
         raise UserError(f"{file}: give the option {without[0]} of {kind.__name__} a default")
 
 
-def add_class(kind: Any, members: dict[str, Any]) -> None:
-    """Make a class known under its ``name``; raises UserError if the name belongs to a class of the package."""
-    known = members.get(kind.name)
-    if known and known is not kind and _is_of_package(known) and not _is_of_package(kind):
-        raise UserError(
-            f"{kind.__name__} has the name of a built-in class, '{kind.name}': choose another one, for example with "
-            f'name = "my-{kind.name}" in the class'
-        )
-    members[kind.name] = kind
-
-
 def name_of_class(kind: type) -> str:
     """``random-pairs`` for ``RandomPairs``."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "-", kind.__name__).lower()
 
 
-def _is_of_package(kind: type) -> bool:
+def is_of_package(kind: type) -> bool:
+    """Whether a class is built in, and not your own."""
     return kind.__module__.partition(".")[0] == "manyhands"
 
 

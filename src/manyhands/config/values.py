@@ -1,28 +1,31 @@
-"""Small values with a text form: ``iid``, ``dirichlet:0.3``, ``step:0.5,0.75,gamma=0.1``.
+"""Everything that has a name and options, and its text form: ``iid``, ``dirichlet:0.3``, ``gossip:every=2``.
 
-Each axis of a run (partition, schedule, topology, …) is a *family* of frozen dataclasses. The text form is the name of
-the member, a colon, and its fields, in order or as ``field=value``. The command line, ``run.json`` and tables use the
-same text, and reading it gives an equal value. On the command line, ``FILE.py:NAME`` is a member of your own.
+Each axis of a run (strategy, optimizer, cluster, partition, topology, …) is a *family* of frozen dataclasses. The text
+form is the name of the member, a colon, and its options, in order or as ``option=value``. Reading it gives an equal
+value. On the command line, ``FILE.py:NAME`` is a member of your own.
 """
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import MISSING, dataclass, fields
+from difflib import get_close_matches
 from types import NoneType, UnionType
-from typing import Annotated, Any, ClassVar, Generic, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from manyhands.bounds import check_bounds
-from manyhands.config.own_code import file_of, find_class, name_of_class, split_name
+from manyhands.config.own_code import file_of, is_of_package, load_class, name_of_class, split_name
 from manyhands.errors import UserError
 
 T = TypeVar("T", bound="Value")
+M = TypeVar("M", bound="type[Value]")
 
 
 @dataclass(frozen=True)
 class Value:
-    """Base of the members of all families: frozen dataclasses whose fields are scalars or tuples."""
+    """Base of the members of all families. The command line, ``run.json`` and tables show a value as its text."""
 
     name: ClassVar[str]
+    """by default that of the class: ``random-pairs`` for ``RandomPairs``"""
     family: "ClassVar[Family[Any]]"
     shown: ClassVar[str] = ""
     """what the help shows after the name, instead of the fields without a default"""
@@ -49,48 +52,126 @@ class Value:
         return f"{self.name}:{','.join(parts)}" if parts else self.name
 
 
-class Family(Generic[T]):
-    """The members of one axis by name."""
+class Component(Value):
+    """A value with many options, which are always named: a strategy, an optimizer or a cluster.
 
-    def __init__(self, title: str, base: type[T]) -> None:
-        self.title = title
-        self.base = base
-        self.members: dict[str, type[T]] = {}
+    Each option can have a flag of its own, such as ``--strategy.period``, and has its own entry in ``run.json``.
+    """
+
+    def __str__(self) -> str:
+        """The name and the options that differ from their defaults: ``gossip:topology=complete``."""
+        return f"{self.name}:{write_fields(self)}".removesuffix(":")
+
+
+class Family(dict[str, type[T]]):
+    """The members of one axis: a dictionary of classes by name, which also reads their texts.
+
+    ``usual``: the name of the member that is meant if only options are given.
+    """
+
+    def __init__(self, title: str, base: type[T], usual: str = "") -> None:
+        super().__init__()
+        self.title, self.base, self.usual = title, base, usual
         base.family = self
 
-    def register(self, name: str) -> Callable[[type[T]], type[T]]:
-        def add(member: type[T]) -> type[T]:
+    @property
+    def members(self) -> dict[str, type[T]]:
+        return self
+
+    def register(self, name: str) -> Callable[[M], M]:
+        """Name a class for the command line and for run folders."""
+
+        def named(member: M) -> M:
             member.name = name
-            self.members[name] = member
+            if not issubclass(member, Component):  # your own partition, say, may replace the built-in one
+                self.pop(name, None)
+            self.add(member)
             return member
 
-        return add
+        return named
+
+    def add(self, member: type[Any]) -> None:
+        """Make a class known under its ``name``; raises UserError if the name belongs to a class of the package."""
+        if is_of_package(self.get(member.name, member)) and not is_of_package(member):
+            raise UserError(
+                f"{member.__name__} has the name of a built-in class, '{member.name}': choose another one, for example "
+                f'with name = "my-{member.name}" in the class'
+            )
+        self[member.name] = member
+
+    def load(self, name: str) -> str:
+        """The name of a member. For ``FILE.py:NAME``, this runs your file and makes the class a member."""
+        if not file_of(name):
+            return name
+        member = load_class(name, self.base, self.title)
+        self.add(member)
+        return member.name
+
+    def member(self, name: str, label: str = "") -> type[T]:
+        """The class of this name; raises UserError that lists the others, and calls them ``label`` or by the title."""
+        if name not in self:
+            own = ", or write FILE.py:NAME" if issubclass(self.base, Component) and not label else ""
+            choices = f"choose from {self.usage()}{own}{perhaps(name, self)}"
+            raise UserError(f"unknown {label or self.title} '{name}': {choices}")
+        return self[name]
 
     def usage(self) -> str:
         """The text form of each member, e.g. ``iid, dirichlet:ALPHA, shards:PER_WORKER``."""
-        return ", ".join(self.usage_of(member) for member in self.members.values())
+        return ", ".join(map(self.usage_of, self.values()))
 
     def usage_of(self, member: type[T]) -> str:
-        required = [field.name.upper() for field in fields(member) if field.default is MISSING]
-        shown = member.shown or ",".join(required)
+        shown = member.shown or ",".join(_required(member)).upper()
         return f"{member.name}:{shown}" if shown else member.name
 
     def parse(self, text: str) -> T:
-        """Read a member from its text; raises UserError that lists the members or the fields."""
-        name, _, rest = text.strip().partition(":")
-        if name not in self.members:
-            raise UserError(f"unknown {self.title} '{name}': choose from {self.usage()}")
-        member = self.members[name]
+        """The inverse of ``str``; raises UserError that lists the members or the options."""
+        name, _, options = text.strip().partition(":")
+        member = self.member(name)
         try:
-            return member(**read_fields(member, rest))
+            return member(**self._read_options(member, options))
         except UserError as error:
             raise UserError(f"{self.title} '{text}': {error}") from None
 
     def find(self, text: str) -> T:
         """Like `parse`, but ``FILE.py:NAME`` runs your file and makes its class a member. Not for texts from others."""
         name, options = split_name(text)
-        own = find_class(name, self.base, self.members, self.title) if file_of(name) else None
-        return self.parse(f"{own.name}:{options}" if own else text)
+        return self.parse(f"{self.load(name)}:{options}" if file_of(name) else text)
+
+    def split(self, text: str, *others: str) -> list[str]:
+        """The texts in a list such as ``gossip,fedavg:fraction=0.5,local_epochs=2``; ``others``: more valid names."""
+
+        def begins_member(word: str) -> bool:
+            name = split_name(word)[0]
+            return name in self or name in others or ("=" not in name and file_of(name) is not None)
+
+        return _split(text, begins_member)
+
+    def _read_options(self, member: type[T], text: str) -> dict[str, Any]:
+        kinds, names = get_type_hints(member), [field.name for field in fields(member)]
+        by_name = issubclass(member, Component)
+        unnamed = [] if by_name else list(names)  # the options that the next values without a name are for
+        takes = f"it takes {', '.join(names) or 'none'}"
+        texts: dict[str, str] = {}
+        for part in _split(text, lambda word: _key(word) in names or not (by_name or "=" in word)):
+            if unnamed and "=" not in part:  # a list takes all the following values
+                key, value = unnamed[0] if is_list(kinds[unnamed[0]]) else unnamed.pop(0), part
+            elif by_name or "=" in part:
+                key, value = _key(part), part.partition("=")[2]
+                if key not in names:
+                    meant = names if "=" in part else [*names, *self]  # in a list, it may be the next member
+                    raise UserError(f"has no option '{key}'; {takes}{perhaps(key, meant)}")
+                if by_name:
+                    unnamed = [key] if is_list(kinds[key]) else []
+            else:
+                raise UserError(f"too many values; {takes}")
+            if key in texts and is_list(kinds[key]):
+                value = f"{texts[key]},{value}"
+            elif key in texts and not by_name:  # in a component, the last one counts, as with its flags
+                raise UserError(f"{key} is given twice")
+            texts[key] = value
+        if missing := [key for key in _required(member) if key not in texts]:
+            raise UserError(f"needs {missing[0]} ({kind_name(kinds[missing[0]])}): write {self.usage_of(member)}")
+        return {key: read(key, kinds[key], value) for key, value in texts.items()}
 
 
 class Unnamed(Family[T]):
@@ -111,47 +192,59 @@ class Unnamed(Family[T]):
 
     def parse(self, text: str) -> T:
         try:
-            return self.base(**read_fields(self.base, text))
+            return self.base(**self._read_options(self.base, text))
         except UserError as error:
             hint = "" if str(error).endswith(self._usage) else f"; write {self._usage}"
             raise UserError(f"{self.title} '{text}': {error}{hint}") from None
 
 
-def read_fields(member: type[Value], rest: str) -> dict[str, Any]:
-    kinds = {key: kind for key, kind in get_type_hints(member).items() if get_origin(kind) is not ClassVar}
-    names = [field.name for field in fields(member)]
-    texts: dict[str, list[str]] = {}
-    position = 0
-    for part in filter(None, (part.strip() for part in rest.split(","))):
-        key, equals, value = part.partition("=")
-        if not equals:
-            if position >= len(names):
-                raise UserError(f"too many values; it takes {', '.join(names) or 'none'}")
-            key, value = names[position], part
-            position += get_origin(kinds[key]) is not tuple  # a tuple takes all the following values without a name
-        elif key not in names:
-            raise UserError(f"has no '{key}'; it takes {', '.join(names) or 'none'}")
-        texts.setdefault(key, []).append(value)
-    for field in fields(member):
-        if field.default is MISSING and field.name not in texts:
-            usage = member.family.usage_of(member)
-            raise UserError(f"needs {field.name} ({kind_name(kinds[field.name])}): write {usage}")
-    return {key: _read_all(key, kinds[key], values) for key, values in texts.items()}
+def family_of(member: type[Value]) -> Family[Any]:
+    """The family of a class, even if it has an option called ``family``."""
+    return next(found for base in member.__mro__ if isinstance(found := vars(base).get("family"), Family))
+
+
+def _split(text: str, begins: Callable[[str], bool]) -> list[str]:
+    """Split at commas, except inside a part that has options of its own: ``topology=random-regular:3,seed=5``.
+
+    Such a part has a colon, and lasts until a word ``begins`` the next part.
+    """
+    parts: list[str] = []
+    for word in filter(None, map(str.strip, text.split(","))):
+        if parts and ":" in parts[-1] and not begins(word):
+            parts[-1] += f",{word}"
+        else:
+            parts.append(word)
+    return parts
+
+
+def _key(word: str) -> str:
+    """``local_epochs`` for ``local-epochs=2``."""
+    return word.partition("=")[0].replace("-", "_")
+
+
+def is_value(kind: Any, base: type[Value] = Value) -> bool:
+    """Whether the type of a field is a `Value`, or another ``base``."""
+    return isinstance(kind, type) and issubclass(kind, base)
+
+
+def is_list(kind: Any) -> bool:
+    """Whether a field of this type takes several values."""
+    return get_origin(kind) is tuple
+
+
+def _required(member: type[Value]) -> list[str]:
+    return [field.name for field in fields(member) if field.default is MISSING and field.default_factory is MISSING]
+
+
+def perhaps(word: str, known: Iterable[str]) -> str:
+    """The end of an error that suggests the most similar known word; empty if none is similar."""
+    return "".join(f"; perhaps you meant {close}" for close in get_close_matches(word, known, 1))
 
 
 def write_fields(value: Value) -> str:
-    """The fields that differ from their defaults, as ``field=value``; `read_fields` reads them."""
-    given = {field.name: getattr(value, field.name) for field in fields(value)}
-    defaults = {field.name: field.default for field in fields(value)}
-    return ",".join(f"{name}={write(one)}" for name, one in given.items() if one != defaults[name])
-
-
-def _read_all(key: str, kind: Any, texts: list[str]) -> Any:
-    if get_origin(kind) is tuple:
-        return tuple(read(key, get_args(kind)[0], text) for text in texts)
-    if len(texts) > 1:
-        raise UserError(f"{key} is given twice")
-    return read(key, kind, texts[0])
+    """The fields that differ from their defaults, as ``field=value``."""
+    changed = [field.name for field in fields(value) if getattr(value, field.name) != field.default]
+    return ",".join(f"{name}={write(getattr(value, name))}" for name in changed)
 
 
 def write(value: Any) -> str:
@@ -162,16 +255,18 @@ def write(value: Any) -> str:
 
 
 def read(key: str, kind: Any, text: str) -> Any:
-    """The value of a field from its text; the type is a scalar, a Literal, a `Value` or a union of these.
+    """The value of a field from its text; the type is a scalar, a Literal, a `Value`, or a union or tuple of these.
 
     If the value may be missing, ``none`` says that it is, unless it is any text. Raises UserError that names the field
     and the values that it accepts.
     """
+    if is_list(kind):
+        return tuple(read(key, get_args(kind)[0], each) for each in text.split(","))
     choices = _alternatives(kind)
     if text == "none" and NoneType in get_args(kind) and str not in choices:
         return None
     for choice in choices:
-        if isinstance(choice, type) and issubclass(choice, Value):
+        if is_value(choice):
             return choice.family.find(text)
         if choice is bool and text.lower() in ("true", "false"):
             return text.lower() == "true"
@@ -204,6 +299,6 @@ def _alternatives(kind: Any) -> list[Any]:
 
 def kind_name(kind: Any) -> str:
     """What a field takes, in words."""
-    if get_origin(kind) is tuple:
+    if is_list(kind):
         return f"a list, each {kind_name(get_args(kind)[0])}"
     return " or ".join(_NAMES.get(choice, str(choice)) for choice in _alternatives(kind))

@@ -7,18 +7,22 @@ from typing import Annotated, ClassVar, Literal
 
 from manyhands.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne, check_bounds
 from manyhands.config.units import bytes_per_second, nanoseconds
+from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
 
-CLUSTERS: dict[str, type["Cluster"]] = {}
-
 
 @dataclass(frozen=True, kw_only=True)
-class Cluster:
+class Cluster(Component):
     """Base class of all kinds of cluster."""
 
-    name: ClassVar[str]
     default_workers: ClassVar[int]
+
+    def __init_subclass__(cls) -> None:
+        name = cls.name
+        super().__init_subclass__()
+        if name in CLUSTERS:  # a subclass of Simulated is still "simulated", unless it says otherwise
+            cls.name = name
 
     def __post_init__(self) -> None:
         check_bounds(self, "--cluster.")
@@ -27,6 +31,10 @@ class Cluster:
         """Raise UserError if this cluster cannot have this many nodes."""
 
 
+CLUSTERS: Family[Cluster] = Family("cluster", Cluster)
+
+
+@CLUSTERS.register("simulated")
 @dataclass(frozen=True, kw_only=True)
 class Simulated(Cluster):
     """All nodes in one process under a virtual clock: real gradients, modelled time, reproducible bit for bit."""
@@ -59,7 +67,6 @@ class Simulated(Cluster):
     links: Heterogeneity = Even()
     """how many times slower than --cluster.bandwidth the link of each worker is, in both directions"""
 
-    name = "simulated"
     default_workers = 8
 
     def __post_init__(self) -> None:
@@ -94,6 +101,7 @@ class Simulated(Cluster):
         return self.links.factors(workers, seed, "links")
 
 
+@CLUSTERS.register("processes")
 @dataclass(frozen=True, kw_only=True)
 class Processes(Cluster):
     """One process per node over torch.distributed, with Gloo, and NCCL between GPUs: real time and real bytes."""
@@ -117,7 +125,6 @@ class Processes(Cluster):
     slow: tuple[str, ...] = ()
     """nodes whose emulated host is slower, as RANK:FACTOR, e.g. 3:4 gives node 3 a quarter of the cores"""
 
-    name = "processes"
     default_workers = 2
 
     def __post_init__(self) -> None:
@@ -167,6 +174,3 @@ def _slow_factors(slow: tuple[str, ...]) -> dict[int, float]:
             raise UserError(f"--cluster.slow names node {node} twice: give one factor for each node")
         factors[node] = slowdown
     return factors
-
-
-CLUSTERS.update({kind.name: kind for kind in (Simulated, Processes)})

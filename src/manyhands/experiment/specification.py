@@ -5,14 +5,15 @@ from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from math import ceil
 from types import NoneType
-from typing import Annotated, Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args
 
 from manyhands.bounds import Bounds, Count, Finite, NotNegative, Positive, Whole, check_bounds
 from manyhands.config.json_files import check_type, make
-from manyhands.config.own_code import add_class, file_of, loaded, run_file
-from manyhands.config.values import Value
+from manyhands.config.options import options_of
+from manyhands.config.own_code import file_of, loaded, run_file
+from manyhands.config.values import Component, Value, family_of, is_list, is_value
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import CLUSTERS, Cluster, Simulated
+from manyhands.experiment.cluster import Cluster, Simulated
 from manyhands.nodes.faults import Fault, check_faults
 from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
@@ -26,10 +27,6 @@ from manyhands.training.mesh import Mesh
 DEFAULT_EPOCHS = 10
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
-
-Axis = tuple[dict[str, Any], str | None]
-AXES: dict[type[Any], Axis] = {Strategy: (STRATEGIES, None), Cluster: (CLUSTERS, None), Optimizer: (OPTIMIZERS, "sgd")}
-"""types of which a run chooses one member by name: the members, and the one that is used if there is no name"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -219,10 +216,10 @@ def read_strategy(data: Any) -> Strategy:
 
 
 def _to_json(value: Any) -> Any:
-    if isinstance(value, Value):
+    if isinstance(value, Value) and not isinstance(value, Component):
         return str(value)
     if is_dataclass(value) and not isinstance(value, type):
-        named = {"name": value.name} if isinstance(value, Strategy | Cluster | Optimizer) else {}
+        named = {"name": value.name} if isinstance(value, Component) else {}
         return named | {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
     return list(map(_to_json, value)) if isinstance(value, tuple) else value
 
@@ -230,19 +227,13 @@ def _to_json(value: Any) -> Any:
 def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> dict[str, Any]:
     """A specification as ``run.json`` has it, with the defaults of the options that were added since it was stored."""
     filled = dict(stored)
-    for one in fields(kind):
-        if one.name not in stored:
-            default = one.default if one.default_factory is MISSING else one.default_factory()
-            filled |= {} if default is MISSING else {one.name: _to_json(default)}
-        elif isinstance(part := stored[one.name], dict) and (inner := _kind_of(one.name, part)):
-            filled[one.name] = with_defaults(part, inner)
+    for option in options_of(kind):
+        name, members = option.field.name, option.components
+        if name not in stored and option.default is not MISSING:
+            filled[name] = _to_json(option.default)
+        elif members and isinstance(part := stored.get(name), dict) and str(part.get("name")) in members:
+            filled[name] = with_defaults(part, members[part["name"]])
     return filled
-
-
-def _kind_of(option: str, part: dict[str, Any]) -> type[Any] | None:
-    """The class of a strategy, cluster or optimizer in a stored specification; None if it is not known."""
-    members = next((members for base, (members, _) in AXES.items() if base.__name__.lower() == option), {})
-    return members.get(str(part.get("name")))
 
 
 _OF_THE_MODEL = (
@@ -277,11 +268,8 @@ def read_specification(folder: RunFolder, *, trust: bool = False, trained: bool 
         if not trust and not loaded(file):
             raise UserError(f"{folder.path} uses the code in {file}: read that file, then add --trust to run it")
         found = getattr(loaded(file) or run_file(file, "the run uses its code"), name.rpartition(":")[2], None)
-        if isinstance(found, type):
-            registers = [members for base, (members, _) in AXES.items() if issubclass(found, base)]
-            registers += [found.family.members] if issubclass(found, Value) else []
-            for members in registers:
-                add_class(found, members)
+        if isinstance(found, type) and issubclass(found, Value):
+            family_of(found).add(found)
     try:
         return Specification.from_json(data)
     except UserError as error:
@@ -291,18 +279,13 @@ def read_specification(folder: RunFolder, *, trust: bool = False, trained: bool 
 def _from_json(kind: Any, data: Any, where: str) -> Any:
     if data is not None and NoneType in get_args(kind) and is_dataclass(get_args(kind)[0]):
         kind = get_args(kind)[0]
-    if isinstance(kind, type) and issubclass(kind, Value):
+    if is_value(kind, Component):
+        name = check_type(dict, data, where).get("name", kind.family.usual)
+        kind, data = kind.family.member(str(name), kind.family.title), {key: data[key] for key in data if key != "name"}
+    elif is_value(kind):
         return kind.family.parse(check_type(str, data, where))
-    if get_origin(kind) is tuple and isinstance(member := get_args(kind)[0], type) and issubclass(member, Value):
+    elif is_list(kind) and is_value(member := get_args(kind)[0]):
         return tuple([_from_json(member, text, where) for text in check_type(list, data, where)])
-    if not is_dataclass(kind):
+    elif not is_dataclass(kind):
         return tuple(data) if isinstance(check_type(kind, data, where), list) else data
-    if isinstance(kind, type) and kind in AXES:
-        members, usual = AXES[kind]
-        name = check_type(dict, data, where).get("name", usual)
-        if not isinstance(name, str) or name not in members:
-            raise UserError(
-                f"{where} has the unknown {kind.__name__.lower()} '{name}': choose from {', '.join(members)}"
-            )
-        kind, data = members[name], {key: value for key, value in data.items() if key != "name"}
     return make(kind, data, where, _from_json)

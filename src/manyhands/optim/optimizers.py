@@ -12,7 +12,7 @@ from math import atan2, cos, hypot, pi, prod, sin, sqrt
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from manyhands.bounds import Decay, NotNegative, Positive, check_bounds
-from manyhands.config.own_code import name_of_class
+from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.system.tensors import trainable, without_gradient
 
@@ -26,15 +26,13 @@ _EACH = " of each tensor"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Optimizer:
+class Optimizer(Component):
     """The options of an optimizer; its state is passed to each call.
 
     ``clip_norm`` first scales the whole gradient, like torch.nn.utils.clip_grad_norm_:
     g ← g · min(1, clip_norm / (‖g‖ + 1e-6)). Raises UserError if an option is out of range.
     """
 
-    name: ClassVar[str]
-    """by default that of the class: ``my-sgd`` for ``MySGD``"""
     default_lr: ClassVar[float] = 0.05
     """learning rate of runs that do not choose one"""
     layerwise: ClassVar[bool] = False
@@ -42,10 +40,6 @@ class Optimizer:
 
     clip_norm: Positive | None = None
     """scale gradients with a larger norm down to this norm; default: no limit"""
-
-    def __init_subclass__(cls) -> None:
-        super().__init_subclass__()
-        cls.name = vars(cls).get("name", name_of_class(cls))
 
     def __post_init__(self) -> None:
         check_bounds(self, "--optimizer.")
@@ -168,6 +162,10 @@ class Optimizer:
         return float(steps)
 
 
+OPTIMIZERS: Family[Optimizer] = Family("optimizer", Optimizer, usual="sgd")
+
+
+@OPTIMIZERS.register("sgd")
 @dataclass(frozen=True, kw_only=True)
 class SGD(Optimizer):
     """Stochastic gradient descent.
@@ -182,7 +180,6 @@ class SGD(Optimizer):
     https://arxiv.org/abs/1706.02677, section 5.1).
     """
 
-    name = "sgd"
     default_lr = 0.05
 
     momentum: Decay = 0.0
@@ -254,30 +251,6 @@ class SGD(Optimizer):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SignSGD(Optimizer):
-    """Every weight moves by the learning rate, against the sign of its gradient.
-
-        w ← w − lr · weight_decay · w − lr · sign(g)
-
-    Bernstein et al. 2018, https://arxiv.org/abs/1802.04434. The step of `demo`.
-    """
-
-    name = "sign"
-    default_lr = 1e-3
-
-    weight_decay: NotNegative = 0.0
-    """shrink weights by this share of the learning rate in each step"""
-
-    def init(self, parameters: Tensor) -> State:
-        return {}
-
-    def _step(
-        self, parameters: Tensor, gradient: Tensor, scale: float, state: State, lr: float, mask: Mask, shapes: Shapes
-    ) -> None:
-        parameters.mul_(1 - lr * self.weight_decay).sub_(gradient.sign(), alpha=lr)
-
-
-@dataclass(frozen=True, kw_only=True)
 class AdamMoments(Optimizer):
     """The moments of Adam (Kingma & Ba 2015, https://arxiv.org/abs/1412.6980) and the step that they give."""
 
@@ -319,6 +292,7 @@ class AdamMoments(Optimizer):
         )
 
 
+@OPTIMIZERS.register("adamw")
 @dataclass(frozen=True, kw_only=True)
 class AdamW(AdamMoments):
     """Adam with decoupled weight decay (Loshchilov & Hutter 2019, https://arxiv.org/abs/1711.05101).
@@ -330,7 +304,6 @@ class AdamW(AdamMoments):
         w ← w − lr · (m / (1 − beta1ᵗ)) / (√(v / (1 − beta2ᵗ)) + epsilon)
     """
 
-    name = "adamw"
     default_lr = 1e-3
 
     decay_norms_and_biases: bool = True
@@ -348,17 +321,6 @@ class AdamW(AdamMoments):
             parameters.addcmul_(parameters, mask, value=-lr * weight_decay)
             weight_decay = 0.0
         self.descend(parameters, gradient, scale, state, lr, weight_decay)
-
-
-@dataclass(frozen=True, kw_only=True)
-class FromTask(Optimizer):
-    """The task's own optimizer from torch.optim, with its scheduler."""
-
-    name = "torch"
-
-    @property
-    def elementwise(self) -> bool:
-        return False
 
 
 def decay_mask(module: nn.Module) -> Tensor:
@@ -385,6 +347,7 @@ def is_weight(shape: Sequence[int]) -> bool:
     return len(shape) > 1
 
 
+@OPTIMIZERS.register("lars")
 @dataclass(frozen=True, kw_only=True)
 class LARS(Optimizer):
     """Layer-wise adaptive rate scaling for large batches (You et al. 2017, https://arxiv.org/abs/1708.03888).
@@ -398,7 +361,6 @@ class LARS(Optimizer):
     dimension) have ratio 1 and no decay.
     """
 
-    name = "lars"
     default_lr = 1.0
     layerwise = True
 
@@ -429,6 +391,7 @@ class LARS(Optimizer):
         parameters.add_(momentum, alpha=-lr)
 
 
+@OPTIMIZERS.register("lamb")
 @dataclass(frozen=True, kw_only=True)
 class LAMB(AdamMoments):
     """Adam with steps in proportion to the norm of each layer's weights, for large batches (You et al. 2020).
@@ -441,7 +404,6 @@ class LAMB(AdamMoments):
     Norms and biases (tensors with at most one dimension) have ratio 1 and no decay.
     """
 
-    name = "lamb"
     default_lr = 0.01
     layerwise = True
 
@@ -465,6 +427,7 @@ class LAMB(AdamMoments):
             _add(parameters[part], descent[part], lr * ratio if is_weight(shape) else lr)
 
 
+@OPTIMIZERS.register("muon")
 @dataclass(frozen=True, kw_only=True)
 class Muon(AdamMoments):
     """Steps in which all directions of a hidden layer's matrix have about the same length (Jordan et al. 2024).
@@ -480,7 +443,6 @@ class Muon(AdamMoments):
     As the inner optimizer of `diloco`, this is MuLoCo (Thérien et al. 2025, https://arxiv.org/abs/2505.23725).
     """
 
-    name = "muon"
     default_lr = 1e-3
     layerwise = True
 
@@ -532,9 +494,38 @@ def orthogonal(matrix: Tensor) -> Tensor:
     return wide if matrix.shape[0] <= matrix.shape[1] else wide.T
 
 
-BUILT_IN: dict[str, type[Optimizer]] = {kind.name: kind for kind in (SGD, AdamW, LARS, LAMB, Muon, SignSGD)}
-OPTIMIZERS: dict[str, type[Optimizer]] = {**BUILT_IN, FromTask.name: FromTask}
-"""all that a run can choose by name; your own classes join them"""
+@OPTIMIZERS.register("sign")
+@dataclass(frozen=True, kw_only=True)
+class SignSGD(Optimizer):
+    """Every weight moves by the learning rate, against the sign of its gradient.
+
+        w ← w − lr · weight_decay · w − lr · sign(g)
+
+    Bernstein et al. 2018, https://arxiv.org/abs/1802.04434. The step of `demo`.
+    """
+
+    default_lr = 1e-3
+
+    weight_decay: NotNegative = 0.0
+    """shrink weights by this share of the learning rate in each step"""
+
+    def init(self, parameters: Tensor) -> State:
+        return {}
+
+    def _step(
+        self, parameters: Tensor, gradient: Tensor, scale: float, state: State, lr: float, mask: Mask, shapes: Shapes
+    ) -> None:
+        parameters.mul_(1 - lr * self.weight_decay).sub_(gradient.sign(), alpha=lr)
+
+
+@OPTIMIZERS.register("torch")
+@dataclass(frozen=True, kw_only=True)
+class FromTask(Optimizer):
+    """The task's own optimizer from torch.optim, with its scheduler."""
+
+    @property
+    def elementwise(self) -> bool:
+        return False
 
 
 def _layers(shapes: Shapes) -> Iterator[slice]:

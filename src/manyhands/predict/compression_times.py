@@ -24,8 +24,8 @@ def time_compressions(place: Place | None, repeats: int) -> Times:
 
     Long vectors get only a seventh of the repeats.
     """
-    names = [name for name in COMPRESSIONS.members if name != "none"]
-    return {name: _time(COMPRESSIONS.parse(f"{name}:{COMPRESSIONS.members[name].usual}"), repeats) for name in names}
+    names = [name for name in COMPRESSIONS if name != "none"]
+    return {name: _time(COMPRESSIONS.parse(f"{name}:{COMPRESSIONS[name].usual}"), repeats) for name in names}
 
 
 def _time(compression: Compression, repeats: int) -> dict[str, list[float]]:

@@ -1,15 +1,14 @@
 """What all strategies have in common, and the registry of their names."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, fields
-from difflib import get_close_matches
-from inspect import cleandoc
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, ClassVar, Literal, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from manyhands.bounds import LARGEST, check_bounds
-from manyhands.config.own_code import add_class, find_class, name_of_class, split_name
-from manyhands.config.values import read, write
+from manyhands.config.options import first_line
+from manyhands.config.own_code import is_of_package
+from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.strategies.pipeline_schedules import GPipe, PipelineSchedule
 from manyhands.training.mesh import Mesh, Ranks
@@ -22,26 +21,12 @@ if TYPE_CHECKING:
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
 
-STRATEGIES: dict[str, type["Strategy"]] = {}
-
-S = TypeVar("S", bound="type[Strategy]")
 Kept = Mapping[int, "dict[str, Tensor]"]
 """what each node has in `Node.kept`, by rank"""
 
 
-def register(name: str) -> Callable[[S], S]:
-    """Name a strategy for the command line, run folders and the conformance tests."""
-
-    def add(strategy: S) -> S:
-        strategy.name = name
-        add_class(strategy, STRATEGIES)
-        return strategy
-
-    return add
-
-
 @dataclass(frozen=True, kw_only=True)
-class Strategy:
+class Strategy(Component):
     """How the nodes of a cluster train together: one coroutine per role, which uses nothing but its node.
 
     Without servers, every worker drives the training with a loop over ``node.batches()`` or ``node.epochs()``. With
@@ -51,8 +36,6 @@ class Strategy:
     ``node.kept(name)``, not in local variables.
     """
 
-    name: ClassVar[str]
-    """by default that of the class: ``random-pairs`` for ``RandomPairs``"""
     paper: ClassVar[str] = ""
     url: ClassVar[str] = ""
     unit: ClassVar[Literal["epoch", "round"]] = "epoch"
@@ -84,8 +67,7 @@ class Strategy:
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        cls.name = vars(cls).get("name", name_of_class(cls))
-        if not cls.__module__.startswith("manyhands."):  # your own code may do anything
+        if not is_of_package(cls):  # your own code may do anything
             cls.symmetric = vars(cls).get("symmetric", False)
 
     def __post_init__(self) -> None:
@@ -203,15 +185,6 @@ class Strategy:
 
     # ---- Description
 
-    def __str__(self) -> str:
-        """The name and the options that differ from their defaults: ``gossip:topology=complete``."""
-        options = [
-            f"{option.name}={write(getattr(self, option.name))}"
-            for option in fields(self)
-            if getattr(self, option.name) != option.default
-        ]
-        return f"{self.name}:{','.join(options)}" if options else self.name
-
     @property
     def sends(self) -> str:
         """The bytes that a node sends, in the notation of `manyhands.strategies.formula`; empty if unknown.
@@ -226,7 +199,7 @@ class Strategy:
 
     def method(self) -> dict[str, str]:
         """What the strategy does, its paper, and what it sends, as far as it says so."""
-        about = cleandoc(self.__doc__ or "").partition("\n")[0].replace("``", "")
+        about = first_line(type(self))
         facts = {"about": about, "paper": self.paper, "url": self.url, "sends": self.sends}
         return {key: value for key, value in facts.items() if value}
 
@@ -250,6 +223,11 @@ class Strategy:
         """Raise UserError if compression loses more than error feedback could correct here."""
         if not self.compression.accurate:
             raise UserError(f"{self.name} cannot use {self.compression}: {reason}; use bf16, int8 or qsgd:255")
+
+
+STRATEGIES: Family[Strategy] = Family("strategy", Strategy)
+register = STRATEGIES.register
+parse_strategy = STRATEGIES.find
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -288,37 +266,3 @@ class DividedModel(Strategy):
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
         """The gradient of a batch for this worker's part of the model, float32 [T]. All holders of a copy call this."""
         raise NotImplementedError
-
-
-def parse_strategy(text: str) -> Strategy:
-    """The inverse of ``str``: a name or ``FILE.py:NAME``, then ``option=value`` parts, as in ``gossip:every=2``.
-
-    Raises UserError for unknown names or options.
-    """
-    name, rest = split_name(text)
-    kind = find_class(name, Strategy, STRATEGIES)
-    if not kind:
-        close = "".join(f"; perhaps you meant {one}" for one in get_close_matches(name, STRATEGIES, 1))
-        raise UserError(f"unknown strategy '{name}': choose from {', '.join(STRATEGIES)}, or write FILE.py:NAME{close}")
-    kinds = get_type_hints(kind)
-    options = {option.name: kinds[option.name] for option in fields(kind)}
-    values = {}
-    for part in _split_options(rest, options):
-        key, _, value = part.partition("=")
-        key = key.replace("-", "_")
-        if key not in options:
-            raise UserError(f"strategy {name} has no option '{key}'; it takes {', '.join(options) or 'none'}")
-        values[key] = read(key, options[key], value)
-    return kind(**values)
-
-
-def _split_options(text: str, names: Collection[str]) -> list[str]:
-    """The ``option=value`` parts of a text. Values can contain commas: ``topology=random-regular:3,seed=5`` is one."""
-    parts: list[str] = []
-    for word in filter(None, text.split(",")):
-        key = word.partition("=")[0].replace("-", "_")
-        if parts and key not in names and ":" in parts[-1]:
-            parts[-1] += f",{word}"
-        else:
-            parts.append(word)
-    return parts

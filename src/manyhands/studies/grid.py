@@ -6,11 +6,11 @@ from dataclasses import dataclass, replace
 from itertools import product
 from math import isfinite, log
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from manyhands.config.own_code import errors_name_the_line, run_file
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.runs.format import TrialRecord
@@ -64,7 +64,8 @@ class Grid:
 
     base: Specification
     strategies: tuple[Strategy, ...]
-    clusters: tuple[Literal["simulated", "processes"], ...] = ("simulated",)
+    clusters: tuple[str, ...] = ("simulated",)
+    """their names, or ``FILE.py:NAME``"""
     workers: tuple[int, ...] = ()
     partitions: tuple[Partition, ...] = ()
     """default: that of ``base``"""
@@ -120,7 +121,7 @@ class Grid:
     def _cluster(self, name: str) -> Cluster:
         if name == self.base.cluster.name:
             return self.base.cluster
-        return Processes(threads=1) if name == "processes" else Simulated()
+        return Processes(threads=1) if name == "processes" else CLUSTERS.find(name)
 
 
 def with_known_rates(runs: Sequence[Specification]) -> list[Specification]:
@@ -264,14 +265,8 @@ def resolve_strategies(texts: Sequence[str], task: str) -> tuple[Strategy, ...]:
 
     ``all`` stands for all `strategies_for` the task. Raises UserError if one does not exist.
     """
-    names: list[str] = []
-    for part in ",".join(texts).split(","):
-        option = "=" in part and ":" not in part.partition("=")[0]
-        if names and (option or part[:1].isdigit()):
-            names[-1] += f",{part}"  # an option of the previous strategy, or more of its value
-        else:
-            names.append(part)
-    named = [strategies_for(task) if name.strip() == "all" else (parse_strategy(name),) for name in names]
+    names = STRATEGIES.split(",".join(texts), "all") or [""]
+    named = [strategies_for(task) if name == "all" else (parse_strategy(name),) for name in names]
     return tuple(dict.fromkeys(strategy for group in named for strategy in group))
 
 

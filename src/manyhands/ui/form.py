@@ -2,17 +2,15 @@
 
 import re
 import shlex
-from collections.abc import Callable, Mapping
-from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
-from types import NoneType
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, is_dataclass
+from typing import Any, Literal, get_args, get_origin
 
 from manyhands.config.json_files import Json
-from manyhands.config.options import alternatives, field_help, first_line, is_value, read_texts, takes
+from manyhands.config.options import Option, alternatives, first_line, options_of, read_texts
+from manyhands.config.values import Family, is_list, is_value
 from manyhands.errors import UserError
 
-Axes = Mapping[type[Any], Mapping[str, type[Any]]]
-"""types of fields for which a user chooses one of several kinds by name; each kind has its own options"""
 _FLAG = re.compile(r"--[a-z][\w.-]*")
 
 
@@ -38,7 +36,6 @@ class Form:
     title: str
     about: str
     kind: type[Any]
-    axes: Axes
     check: Callable[[Any], str]  # returns what will be done, or raises UserError
     omit: frozenset[str] = frozenset()  # names of fields that the form does not have
 
@@ -48,15 +45,13 @@ class Form:
             "command": self.command,
             "title": self.title,
             "about": self.about,
-            "fields": [self._field(part, kind) for part, kind in self._parts(self.kind)],
+            "fields": [_describe(option) for option in self._options],
         }
 
     def read(self, given: Mapping[str, str]) -> Reading:
         """Read the texts of the fields, by flag. Empty fields have their default."""
-        texts = {flag: text.strip() for flag, text in given.items() if text.strip()}
-        errors: dict[str, str] = {}
-        words: list[str] = [self.command]
-        values = self._values(self.kind, "", texts, words, errors)
+        filled = _Filled({flag: text.strip() for flag, text in given.items() if text.strip()}, self.place)
+        values, texts, errors = filled.values(self._options), filled.texts, filled.errors
         if unknown := [flag for flag in texts if flag not in self._flags]:
             errors[""] = f"unknown field {unknown[0]}"
         value, note = None, ""
@@ -68,21 +63,11 @@ class Form:
             if not errors or flag in texts:  # other errors may only follow from fields that cannot be read
                 errors.setdefault(flag, str(error))
         value, note = (None, "") if errors else (value, note)
-        return Reading(words=tuple(words), value=value, errors=errors, note=note)
+        return Reading(words=(self.command, *filled.words), value=value, errors=errors, note=note)
 
     def fill(self, value: Json) -> dict[str, str]:
         """The inverse of `read`: texts by flag for a value in its JSON form, without defaults."""
-        given: dict[str, str] = {}
-        for part, hint in self._parts(self.kind):
-            flag, own = _flag("", part), value.get(part.name)
-            members = self._members(hint)
-            if members and isinstance(own, dict) and (member := members.get(str(own.get("name")))):
-                given[flag] = str(own["name"])
-                for option, kind in self._parts(member):
-                    _fill(given, _flag(f"{flag[2:]}.", option), kind, own.get(option.name), _default(option))
-            elif not members:
-                _fill(given, flag, hint, own, _default(part))
-        return given
+        return _fill(self._options, value)
 
     def place(self, message: str) -> str:
         """The flag that an error message is about, or "" if it names none."""
@@ -95,148 +80,117 @@ class Form:
         return next((flag for flag in names if what and flag in self._flags), "")
 
     @property
+    def _options(self) -> list[Option]:
+        return [option for option in options_of(self.kind) if option.field.name not in self.omit]
+
+    @property
     def _flags(self) -> set[str]:
-        flags = {_flag("", part) for part, _ in self._parts(self.kind)}
-        for part, kind in self._parts(self.kind):
-            if members := self._members(kind):
-                flags |= {
-                    _flag(f"{_flag('', part)[2:]}.", option)
-                    for member in members.values()
-                    for option, _ in self._parts(member)
-                }
+        flags = {option.flag for option in self._options}
+        for option in self._options:
+            for member in (option.components or {}).values():
+                flags |= {own.flag for own in options_of(member, f"{option.name}.")}
         return flags
 
-    def _parts(self, kind: type[Any]) -> list[tuple[Field[Any], Any]]:
-        hints = get_type_hints(kind)
-        return [(part, hints[part.name]) for part in fields(kind) if part.name not in self.omit]
 
-    def _members(self, kind: Any) -> Mapping[str, type[Any]] | None:
-        return self.axes.get(alternatives(kind)[0]) if len(alternatives(kind)) == 1 else None
+@dataclass(frozen=True)
+class _Filled:
+    """Reads the ``texts`` of a form, by flag, and collects the words of its command and its errors."""
 
-    def _field(self, part: Field[Any], kind: Any, owner: type[Any] | None = None, prefix: str = "") -> Json:
-        owner, default, flag = owner or self.kind, _default(part), _flag(prefix, part)
-        content: Json = {
-            "flag": flag,
-            "label": _words(part),
-            "about": field_help(owner, part.name, kind),
-            "default": _written(default),
-            "takes": takes(kind, part.name),
-        }
-        if members := self._members(kind):
-            options = [
-                {
-                    "name": name,
-                    "about": first_line(member),
-                    "fields": [self._field(one, hint, member, f"{flag[2:]}.") for one, hint in self._parts(member)],
-                }
-                for name, member in members.items()
-            ]
-            chosen = "" if default is None else default.name
-            return content | {"kind": "axis", "default": chosen, "options": options, "optional": default is None}
-        if kind is bool:
-            return content | {"kind": "switch", "default": default}
-        if choices := _choices(kind):
-            return content | {"kind": "choice", "choices": choices, "optional": default is None}
-        each = get_args(kind)[0] if get_origin(kind) is tuple else kind
-        families = [one.family for one in alternatives(each) if is_value(one)]
-        suggestions = [family.usage().split(", ") for family in families]
-        return content | {"kind": "text", "suggestions": [text for some in suggestions for text in some]}
+    texts: Mapping[str, str]
+    place: Callable[[str], str]
+    words: list[str] = field(default_factory=list)
+    errors: dict[str, str] = field(default_factory=dict)
 
-    def _values(
-        self, kind: type[Any], prefix: str, texts: Mapping[str, str], words: list[str], errors: dict[str, str]
-    ) -> dict[str, Any]:
-        """The values of the fields that can be read; appends to ``words`` and ``errors``."""
+    def values(self, options: Sequence[Option]) -> dict[str, Any]:
+        """The values of those options that are given and can be read."""
         values: dict[str, Any] = {}
-        for part, hint in self._parts(kind):
-            flag, default = _flag(prefix, part), _default(part)
-            if members := self._members(hint):
-                self._choose(part, flag, members, values, texts, words, errors)
-            elif flag in texts:
-                try:
-                    _check_words(flag, texts[flag])
-                    values[part.name] = _read(flag, hint, texts[flag])
-                except UserError as error:
-                    errors[flag] = str(error)
-                    continue
-                if values[part.name] == default:
-                    continue
-                given = texts[flag].split() if get_origin(hint) is tuple else [texts[flag]]
-                words += [flag, *([] if hint is bool else given)]
+        for option in options:
+            try:
+                if option.components and (chosen := self._component(option, option.components)):
+                    values[option.field.name] = chosen
+                elif not option.components and option.flag in self.texts:
+                    values[option.field.name] = self._value(option, self.texts[option.flag])
+            except UserError as error:
+                self.errors[option.flag] = str(error)
         return values
 
-    def _choose(
-        self,
-        part: Field[Any],
-        flag: str,
-        members: Mapping[str, type[Any]],
-        values: dict[str, Any],
-        texts: Mapping[str, str],
-        words: list[str],
-        errors: dict[str, str],
-    ) -> None:
-        """The chosen kind with its options; the options of other kinds do not count."""
-        default = _default(part)
-        name = texts.get(flag) or (default.name if default is not None else "")
-        if not name:
-            return
-        if name not in members:
-            errors[flag] = f"unknown {flag} '{name}': choose from {', '.join(members)}"
-            return
-        if default is None or name != default.name:
-            words += [flag, name]
-        options = self._values(members[name], f"{flag[2:]}.", texts, words, errors)
+    def _value(self, option: Option, text: str) -> Any:
+        if any(word.startswith("--") for word in text.split()):  # the command line would read them as other flags
+            raise UserError(f"{option.flag} cannot have words that begin with --")
+        given = text.split() if is_list(option.kind) else [text]
+        value = read_texts(option.flag, option.kind, given)
+        if option.kind is bool:  # the text says whether the flag is given, which may switch the option off
+            value, given = value != option.default, []
+        if value != option.default:
+            self.words.extend([option.flag, *given])
+        return value
+
+    def _component(self, option: Option, family: Family[Any]) -> Any:
+        """The chosen member with its options, or None; the options of other members do not count."""
+        usual = option.default.name if option.default else ""
+        if not (name := self.texts.get(option.flag, usual)):
+            return None
+        member = family.member(name, option.flag)
+        if name != usual:
+            self.words.extend([option.flag, name])
+        options = options_of(member, f"{option.name}.")
         try:
-            values[part.name] = members[name](**options)
+            return member(**self.values(options))
         except UserError as error:
             said = str(error)  # such as "momentum must be at least 0"
-            named = [
-                _flag(f"{flag[2:]}.", one) for one, _ in self._parts(members[name]) if said.startswith(_words(one))
-            ]
-            errors[self.place(said) or next(iter(named), flag)] = said
+            named = next((own.flag for own in options if said.startswith(_label(own))), option.flag)
+            self.errors[self.place(said) or named] = said
+            return None
 
 
-def _flag(prefix: str, part: Field[Any]) -> str:
-    no = "no-" if part.default is True else ""  # options that are on by default can be switched off
-    return f"--{prefix}{no}{part.name.rstrip('_').replace('_', '-')}"
+def _describe(option: Option) -> Json:
+    """A field for the page."""
+    default = option.default
+    content: Json = {
+        "flag": option.flag,
+        "label": _label(option),
+        "about": option.help,
+        "default": _written(default),
+        "takes": option.takes,
+    }
+    if option.components:
+        members = [
+            {
+                "name": name,
+                "about": first_line(member),
+                "fields": [_describe(own) for own in options_of(member, f"{option.name}.")],
+            }
+            for name, member in option.components.items()
+        ]
+        chosen = "" if default is None else default.name
+        return content | {"kind": "axis", "default": chosen, "options": members, "optional": default is None}
+    if option.kind is bool:
+        return content | {"kind": "switch", "default": default}
+    if choices := _choices(option.kind):
+        return content | {"kind": "choice", "choices": choices, "optional": default is None}
+    return content | {"kind": "text", "suggestions": [text for usage in option.usages for text in usage.split(", ")]}
 
 
-def _words(part: Field[Any]) -> str:
-    return part.name.rstrip("_").replace("_", " ").replace("lr", "learning rate")
+def _label(option: Option) -> str:
+    return option.field.name.rstrip("_").replace("_", " ").replace("lr", "learning rate")
 
 
-def _default(part: Field[Any]) -> Any:
-    if part.default is not MISSING:
-        return part.default
-    assert part.default_factory is not MISSING
-    return part.default_factory()
-
-
-def _read(flag: str, kind: Any, text: str) -> Any:
-    if kind is bool:
-        if text not in ("true", "false"):
-            raise UserError(f"{flag} must be true or false, not '{text}'")
-        return (text == "true") != flag.rpartition(".")[2].removeprefix("--").startswith("no-")
-    return read_texts(flag, kind, text.split() if get_origin(kind) is tuple else [text])
-
-
-def _fill(given: dict[str, str], flag: str, kind: Any, value: Any, default: Any) -> None:
-    text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
-    if value is None or text == _written(default):
-        return
-    if kind is bool:
-        text = "true" if value != default else ""
-    given[flag] = text
-
-
-def _check_words(flag: str, text: str) -> None:
-    """Raises UserError for words that the command line would read as other flags."""
-    if any(word.startswith("--") for word in text.split()):
-        raise UserError(f"{flag} cannot have words that begin with --")
+def _fill(options: Sequence[Option], values: Json) -> dict[str, str]:
+    given: dict[str, str] = {}
+    for option in options:
+        value = values.get(option.field.name)
+        if not option.components:
+            text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
+            if value is not None and text != _written(option.default):
+                given[option.flag] = "true" if option.kind is bool else text
+        elif isinstance(value, dict) and (member := option.components.get(str(value.get("name")))):
+            given |= {option.flag: member.name} | _fill(options_of(member, f"{option.name}."), value)
+    return given
 
 
 def _choices(kind: Any) -> list[str]:
     """The values of a field, if it has a fixed set of them."""
-    parts = [part for part in alternatives(kind) if part is not NoneType]
+    parts = alternatives(kind)
     if any(get_origin(part) is not Literal for part in parts):
         return []
     return [str(word) for part in parts for word in get_args(part)]

@@ -13,7 +13,7 @@ from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.collectives import COLLECTIVES, Collective, Native
 from manyhands.nodes.node import Node
 
-OWN = [kind() for name, kind in COLLECTIVES.members.items() if name != "native"]
+OWN = [kind() for name, kind in COLLECTIVES.items() if name != "native"]
 RING = COLLECTIVES.parse("ring")
 
 

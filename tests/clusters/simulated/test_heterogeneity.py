@@ -156,7 +156,7 @@ def test_servers_have_the_nominal_link(tmp_path: Path) -> None:
     assert ledger["seconds"] == pytest.approx(0.003 + 0.004 + 0.003)
 
 
-OWN = [kind() for name, kind in COLLECTIVES.members.items() if name != "native"]
+OWN = [kind() for name, kind in COLLECTIVES.items() if name != "native"]
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4, 6])

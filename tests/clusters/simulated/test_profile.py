@@ -151,7 +151,7 @@ def test_scaling_makes_everything_take_so_many_times_as_long(tmp_path: Path) -> 
 
 
 def test_the_shipped_profile_knows_how_long_every_compression_takes() -> None:
-    assert NOMINAL.compression.keys() == COMPRESSIONS.members.keys() - {"none"}
+    assert NOMINAL.compression.keys() == COMPRESSIONS.keys() - {"none"}
     for name in NOMINAL.compression:
         short, long = (NOMINAL.compression_ns(name, Use("mean", size)) for size in (60_000, 11_000_000))
         assert 10_000 < short < long / 20

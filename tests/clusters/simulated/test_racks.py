@@ -81,7 +81,7 @@ def test_uplinks_that_are_wide_enough_change_nothing(strategy: Strategy, tmp_pat
     assert racks == one
 
 
-@pytest.mark.parametrize("collective", [kind() for name, kind in COLLECTIVES.members.items() if name != "native"])
+@pytest.mark.parametrize("collective", [kind() for name, kind in COLLECTIVES.items() if name != "native"])
 def test_a_collective_as_a_whole_takes_what_its_messages_take(collective: Collective, tmp_path: Path) -> None:
     """In racks of different sizes, with uneven links."""
 
