@@ -27,7 +27,7 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 from manyhands import lab
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
@@ -95,7 +95,7 @@ CASES: dict[str, Callable[[Driver], FullySharded | Pipelined]] = {
 
 
 def take_turns(
-    place: Place, case: str, specification: Specification, task: Task, steps: int
+    place: ProcessRank, case: str, specification: Specification, task: Task, steps: int
 ) -> tuple[list[tuple[float, float]], list[tuple[float, float]]]:
     """The seconds and the losses of each step, ours and torch's. Runs in each process."""
     keep_freed_memory()

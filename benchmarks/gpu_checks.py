@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.wire import nccl_group
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.specification import Specification
@@ -243,7 +243,7 @@ def own_gpus() -> int:
     return count
 
 
-def connects(place: Place) -> bool:
+def connects(place: ProcessRank) -> bool:
     """Whether the workers average over NCCL. Runs in each of them."""
     device = torch.device("cuda", place.rank)
     torch.cuda.set_device(device)

@@ -11,17 +11,17 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands.clusters.emulated_hosts.hosts import here
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import UserError
 from manyhands.nodes.node import Node
 from manyhands.strategies import LocalSGD
 
 
-def whoami(place: Place, word: str) -> tuple[str, int, int, int]:
+def whoami(place: ProcessRank, word: str) -> tuple[str, int, int, int]:
     return word, place.rank, place.world, os.getpid()
 
 
-def total(place: Place, numbers: int) -> float:
+def total(place: ProcessRank, numbers: int) -> float:
     """The sum over all processes of their ranks, by an all-reduce of a vector."""
     vector = torch.full((numbers,), float(place.rank))
     dist.all_reduce(vector)
@@ -29,7 +29,7 @@ def total(place: Place, numbers: int) -> float:
     return float(vector[0])
 
 
-def total_and_bytes(place: Place, numbers: int) -> tuple[float, int, int]:
+def total_and_bytes(place: ProcessRank, numbers: int) -> tuple[float, int, int]:
     """The sum, and the bytes that this process's host sent and received for it."""
     host = here()
     assert host is not None
@@ -41,7 +41,7 @@ def total_and_bytes(place: Place, numbers: int) -> tuple[float, int, int]:
     return result, after[0] - before[0], after[1] - before[1]
 
 
-def surroundings(place: Place) -> dict[str, object]:
+def surroundings(place: ProcessRank) -> dict[str, object]:
     """What a process can see of the host that it lives on."""
     host = here()
     assert host is not None
@@ -57,28 +57,28 @@ def surroundings(place: Place) -> dict[str, object]:
     }
 
 
-def variable(_: Place, name: str) -> str | None:
+def variable(_: ProcessRank, name: str) -> str | None:
     return os.environ.get(name)
 
 
-def holdings(_: Place) -> tuple[int, int]:
+def holdings(_: ProcessRank) -> tuple[int, int]:
     """How many threads and open files this process has."""
     gc.collect()
     return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))
 
 
-def collector_visits_torch(_: Place) -> bool:
+def collector_visits_torch(_: ProcessRank) -> bool:
     return any(each is vars(torch) for each in gc.get_objects())
 
 
-def fail(place: Place, rank: int) -> None:
+def fail(place: ProcessRank, rank: int) -> None:
     """One fails; the others wait for it."""
     if place.rank == rank:
         raise ZeroDivisionError("a defect")
     dist.barrier()
 
 
-def refuse(place: Place, rank: int) -> None:
+def refuse(place: ProcessRank, rank: int) -> None:
     if place.rank == rank:
         raise UserError("--what is wrong: take another")
     dist.barrier()
@@ -92,7 +92,7 @@ class Deadlock(LocalSGD):
             await node.receive(1 - node.rank)  # here
 
 
-def die(place: Place, rank: int) -> None:
+def die(place: ProcessRank, rank: int) -> None:
     if place.rank == rank:
         os.kill(os.getpid(), 9)
     dist.barrier()

@@ -19,8 +19,6 @@ from manyhands.errors import RunError
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import NOTHING, Message
 from manyhands.nodes.node import Node
-from manyhands.nodes.state import note_loss, restore, saved_numbers, saved_tensors
-from manyhands.nodes.talking import TalkingNode
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine, Plan
 from manyhands.tasks.sampler import Sampler
@@ -79,9 +77,11 @@ def carry_out(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 @pytest.mark.parametrize("kind", [SimulatedNode, ProcessNode])
 def test_each_cluster_does_what_a_node_leaves_to_it(kind: type[Node]) -> None:
-    methods = {name: own for name, own in (vars(Node) | vars(TalkingNode)).items() if isfunction(own)}
-    left = {name for name, method in methods.items() if "NotImplementedError" in method.__code__.co_names}
-    assert {"_gradient", "send", "_end_round"} < left <= vars(kind).keys()
+    methods = {name: own for name, own in vars(Node).items() if isfunction(own)}
+    left = {
+        name for name, method in methods.items() if {"NotImplementedError", "missing"} & {*method.__code__.co_names}
+    }
+    assert {"_gradient", "send", "_end_round", "halt"} < left <= vars(kind).keys()
 
 
 def test_each_node_has_weights_of_its_own() -> None:
@@ -163,7 +163,7 @@ def test_a_resumed_node_goes_on_where_it_was() -> None:
         return [step async for step in node.steps()]
 
     node = make_node()
-    restore(node, saved_numbers(make_node()) | {"completed": 2}, {})
+    node.restore(make_node().saved_numbers() | {"completed": 2}, {})
     assert carry_out(loop(node)) == [4, 5]
     assert len(node.asked) == 1
 
@@ -238,19 +238,19 @@ def test_waiting_for_a_message_that_will_not_come_is_an_error() -> None:
 @pytest.mark.parametrize("loss", [float("nan"), float("inf"), -float("inf")])
 def test_a_loss_that_is_no_number_ends_the_run_and_names_step_and_worker(loss: float) -> None:
     with pytest.raises(RunError, match=rf"the loss is {loss} at step 7 of worker 2: .*--lr \(now 0.5\)"):
-        note_loss(make_node(2), loss, 8, step=7)
+        make_node(2).note_loss(loss, 8, step=7)
 
 
 def test_losses_add_up_by_samples() -> None:
     node = make_node()
-    note_loss(node, 1.0, 8, step=0)
-    note_loss(node, 4.0, 4, step=1)
+    node.note_loss(1.0, 8, step=0)
+    node.note_loss(4.0, 4, step=1)
     assert (node.account.samples, node.account.loss_sum / node.account.loss_samples) == (12, 2.0)
 
 
 def states(node: Node) -> tuple[Any, dict[str, list[float]]]:
-    tensors: dict[str, Tensor] = saved_tensors(node)
-    return saved_numbers(node), {name: tensor.tolist() for name, tensor in tensors.items()}
+    tensors: dict[str, Tensor] = node.saved_tensors()
+    return node.saved_numbers(), {name: tensor.tolist() for name, tensor in tensors.items()}
 
 
 def test_what_is_kept_makes_a_node_whole_again() -> None:
@@ -260,13 +260,13 @@ def test_what_is_kept_makes_a_node_whole_again() -> None:
     node.state["control"] = torch.tensor([3.0])
     node.completed, node.progress = 1, 0.3
     node.account.ledger.compute, node.account.ledger.bytes_sent = 5, 7
-    note_loss(node, 1.0, 2, step=0)
-    restore(copy, saved_numbers(node), saved_tensors(node))
+    node.note_loss(1.0, 2, step=0)
+    copy.restore(node.saved_numbers(), node.saved_tensors())
     assert states(copy) == states(node)
     node.state["control"].zero_()
     assert copy.state["control"] == 3
     node.keeps_weights = False
-    assert set(saved_tensors(node)) == {"state/control", "optimizer/momentum"}
+    assert set(node.saved_tensors()) == {"state/control", "optimizer/momentum"}
 
 
 def test_local_steps_are_passes_or_batches_of_the_stream() -> None:
@@ -314,6 +314,6 @@ def test_figures_add_up_and_are_kept() -> None:
     node.count(replies=3, late=0)
     node.count(replies=2, skipped=True)
     assert node.account.figures == {"replies": 5, "late": 0, "skipped": 1}
-    restore(other, json.loads(json.dumps(saved_numbers(node))), {})
+    other.restore(json.loads(json.dumps(node.saved_numbers())), {})
     assert other.account.figures == node.account.figures
     assert other.account.figures is not node.account.figures

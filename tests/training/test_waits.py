@@ -11,7 +11,7 @@ from emulated_gpu import emulated_gpu
 from manyhands import lab
 from manyhands.errors import RunError
 from manyhands.experiment.specification import Specification
-from manyhands.nodes.state import READ_TOGETHER, note_loss, read_losses
+from manyhands.nodes.node import READ_TOGETHER
 from manyhands.optim.optimizers import LAMB, LARS, OPTIMIZERS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.strategies import Single
 from manyhands.tasks.models import build
@@ -129,10 +129,10 @@ def test_steps_of_a_node_do_not_wait() -> None:
         for _ in range(steps):
             batch = node.next_batch()
             gradient, loss = learner.gradient(node.weights, batch, 0)
-            note_loss(node, loss, len(batch), batch.number)
+            node.note_loss(loss, len(batch), batch.number)
             node.step(gradient)
         assert node.account.samples == 8 * steps
-        read_losses(node)
+        node.read_losses()
         assert node.account.loss_samples == 8 * steps
 
     assert not waits(take)
@@ -145,9 +145,9 @@ def test_a_diverged_run_stops_when_its_losses_are_read(asked: bool) -> None:
     with emulated_gpu() as gpu:
         node = node.make_nodes(node.make_learner())(0)
         for step in range(READ_TOGETHER - 1):
-            note_loss(node, torch.tensor(float("nan") if step >= 7 else 1.0, device="cuda"), 8, step)
+            node.note_loss(torch.tensor(float("nan") if step >= 7 else 1.0, device="cuda"), 8, step)
         assert node.account.loss_sum == 0
         before = gpu.waits.total()
         with pytest.raises(RunError, match="the loss is nan at step 7 of worker 0"):
-            read_losses(node) if asked else note_loss(node, torch.tensor(1.0, device="cuda"), 8, READ_TOGETHER)
+            node.read_losses() if asked else node.note_loss(torch.tensor(1.0, device="cuda"), 8, READ_TOGETHER)
         assert gpu.waits.total() <= before + 2

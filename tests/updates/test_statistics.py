@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from manyhands import RunView, Specification, Task, lab
 from manyhands.errors import UserError
 from manyhands.nodes.faults import FAULTS
-from manyhands.nodes.talking import TalkingNode
+from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.training.lora import Lora
@@ -105,7 +105,7 @@ def test_attacks_are_on_updates(fault: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("aggregation", ["krum:1", "multi-krum:1,3", "geometric-median"])
 def test_a_robust_aggregation_compares_updates_and_takes_the_statistics_of_the_same_clients(aggregation: str) -> None:
     class Server:
-        vector_bytes, seed, average = 0, 0, TalkingNode.average
+        vector_bytes, seed, average = 0, 0, Node.average
 
     # The attacker has the most usual statistic.
     replies = [[torch.tensor(pair)] for pair in ([1.0, 1e6], [1.0, 2e6], [1.0, 3e6], [1.0, 9e6], [-50.0, 2.5e6])]

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from manyhands.bench.results import BenchFolder, Progress, ResultColumn, ResultTable, Spread, Value, number, percent
 from manyhands.bench.step_time import time_in_turns
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.config.units import bytes_per_second, format_seconds
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
@@ -209,14 +209,14 @@ def _conditions(limit: Limit, options: Processes, processes: int, repeats: int) 
 # ---- in the processes
 
 
-def time_operation(place: Place, operation: str, size: int, repeats: int) -> list[float]:
+def time_operation(place: ProcessRank, operation: str, size: int, repeats: int) -> list[float]:
     """Seconds of an operation on ``size`` bytes, one value per repeat."""
     act = _operation(operation, size, place)
     (times,) = time_in_turns({operation: act}, repeats, REPEAT_SECONDS, CPU).values()
     return [seconds / 2 for seconds in times] if operation == "send/receive" else times
 
 
-def _operation(name: str, size: int, place: Place) -> Callable[[], object]:
+def _operation(name: str, size: int, place: ProcessRank) -> Callable[[], object]:
     whole = torch.ones(size // NUMBER)
     part = torch.ones(size // NUMBER // place.world)
     parts = list(whole.chunk(place.world))
@@ -240,7 +240,7 @@ def _ping_pong(tensor: torch.Tensor, rank: int) -> None:
         dist.send(tensor, 0)
 
 
-def link_limit(place: Place, address: str) -> tuple[float, float]:
+def link_limit(place: ProcessRank, address: str) -> tuple[float, float]:
     """Speed of one TCP connection between the first two processes: bytes per second, and seconds one way.
 
     The first process listens at ``address`` and counts the payload that arrives in about a second.

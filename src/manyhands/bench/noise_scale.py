@@ -29,7 +29,6 @@ from torch import Tensor
 from manyhands import lab
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, Measure
-from manyhands.nodes.state import note_loss
 from manyhands.strategies import Single
 from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.tasks.task import Task
@@ -183,7 +182,7 @@ def train_reference(
             points.append(GradientNoise(node.account.samples, *noise_of(gradients, len(batches[0]))))
         batch = node.next_batch(step)
         gradient, loss = learner.gradient(node.weights, batch, 0)
-        note_loss(node, loss, len(batch), batch.number)
+        node.note_loss(loss, len(batch), batch.number)
         node.step(gradient)
         if place in evaluated:
             score = learner.evaluate(node.weights, experiment.placed_task.test).value(headline)

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.bench.results import Spread
 from manyhands.clusters.processes.wire import nccl_group
-from manyhands.clusters.processes.worker_process import Place, agree_on_hardware
+from manyhands.clusters.processes.worker_process import ProcessRank, agree_on_hardware
 from manyhands.experiment.experiment import Experiment
 from manyhands.system.device import synchronize
 
@@ -80,7 +80,7 @@ class Overlap:
         )
 
 
-def time_overlap(place: Place, experiment: Experiment, repeats: int) -> dict[str, list[float]]:
+def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> dict[str, list[float]]:
     """Time steps of all-reduce in DistributedDataParallel, as `Overlap` needs them. Runs in each process of a pool."""
     experiment = _on_device(place, experiment)
     group = nccl_group(experiment.device, range(place.world), None)
@@ -100,14 +100,14 @@ def time_overlap(place: Place, experiment: Experiment, repeats: int) -> dict[str
     return time_in_turns(actions, repeats, REPEAT_SECONDS, experiment.device)
 
 
-def time_alone(place: Place, experiment: Experiment, repeats: int) -> list[float]:
+def time_alone(place: ProcessRank, experiment: Experiment, repeats: int) -> list[float]:
     """Seconds per step while every worker computes on its own. Runs in each process of a pool."""
     experiment = _on_device(place, experiment)
     steps = Steps(experiment, place.rank)
     return time_in_turns({"step": steps.take}, repeats, REPEAT_SECONDS, experiment.device)["step"]
 
 
-def _on_device(place: Place, experiment: Experiment) -> Experiment:
+def _on_device(place: ProcessRank, experiment: Experiment) -> Experiment:
     # DistributedDataParallel needs PyTorch's backward pass, and steps without it are compared with its steps.
     experiment = replace(experiment, specification=replace(experiment.specification, kernels="torch"))
     return agree_on_hardware(experiment, place, dist.distributed_c10d._get_default_store())

@@ -145,10 +145,10 @@ def _patient(run: RunFolder, grace: float) -> Iterator[None]:
 
 def _speaks(specification: Specification) -> bool:
     """Whether this process shows the progress; under torchrun only the lead does."""
-    from manyhands.clusters.processes.worker_process import Place
+    from manyhands.clusters.processes.worker_process import ProcessRank
 
     workers, servers = range(specification.size), range(specification.size, specification.nodes)
-    place = Place.of_torchrun()
+    place = ProcessRank.of_torchrun()
     return place is None or place.rank == specification.strategy.coordinators(workers, servers)[0]
 
 

@@ -49,9 +49,9 @@ def carry_out(
     specification, place = experiment.specification, None
     if isinstance(specification.cluster, Processes):
         from manyhands.clusters.processes import launch
-        from manyhands.clusters.processes.worker_process import Place
+        from manyhands.clusters.processes.worker_process import ProcessRank
 
-        if place := Place.of_torchrun():
+        if place := ProcessRank.of_torchrun():
             launch.check_world(specification, place.world)
             if place.rank != experiment.coordinators[0]:
                 launch.join(experiment, place, observer)

@@ -397,8 +397,8 @@ class Experiment:
     @overload
     def make_nodes(self, learner: Learner) -> Callable[[int], Node]: ...
     @overload
-    def make_nodes(self, learner: Learner, kind: type[N]) -> Callable[[int], N]: ...
-    def make_nodes(self, learner: Learner, kind: type[Node] = Node) -> Callable[[int], Node]:
+    def make_nodes(self, learner: Learner, kind: Callable[..., N]) -> Callable[[int], N]: ...
+    def make_nodes(self, learner: Learner, kind: Callable[..., Node] = Node) -> Callable[[int], Node]:
         """A function that makes the node of a rank. All nodes start with the weights of ``learner``.
 
         By default the node belongs to no cluster: it can hold samples and weights, but not send or compute.

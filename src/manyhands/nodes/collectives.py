@@ -23,11 +23,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from manyhands.config.values import Family, Value
+from manyhands.nodes.message import Peer
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-    from manyhands.nodes.talking import TalkingNode
 
 
 class Traffic(NamedTuple):
@@ -57,7 +56,7 @@ class Collective(Value):
     because it is fast compared with the network.
     """
 
-    async def mean(self, node: "TalkingNode", vector: "Tensor") -> "Tensor":
+    async def mean(self, node: Peer, vector: "Tensor") -> "Tensor":
         """The mean of the workers' vectors, which are contiguous and have the same shape and type.
 
         Does not change the vector.
@@ -93,7 +92,7 @@ class RingAllReduce(Collective):
     have all sums (all-gather).
     """
 
-    async def mean(self, node: "TalkingNode", vector: "Tensor") -> "Tensor":
+    async def mean(self, node: Peer, vector: "Tensor") -> "Tensor":
         rank, workers = _place(node), len(node.workers)
         right, (before, after) = (rank + 1) % workers, _neighbours(node)
         total = vector.clone()
@@ -145,7 +144,7 @@ class TreeAllReduce(Collective):
     To get a worker's parent, clear the lowest bit of its rank that is set: 6 = 110 sends to 4 = 100, and 4 to 0.
     """
 
-    async def mean(self, node: "TalkingNode", vector: "Tensor") -> "Tensor":
+    async def mean(self, node: Peer, vector: "Tensor") -> "Tensor":
         place, ranks = _place(node), node.workers
         children = [ranks[child] for child in self.children(place, len(ranks))]
         mean = vector.clone()
@@ -184,7 +183,7 @@ class HalvingDoubling(Collective):
     beginning and receive the mean at the end.
     """
 
-    async def mean(self, node: "TalkingNode", vector: "Tensor") -> "Tensor":
+    async def mean(self, node: Peer, vector: "Tensor") -> "Tensor":
         ranks = node.workers
         rank, workers = ranks.index(node.rank), len(ranks)
         core = self.core(workers)
@@ -230,7 +229,7 @@ class HalvingDoubling(Collective):
 class StarAllReduce(Collective):
     """Worker 0 gathers all vectors and sends the mean to all."""
 
-    async def mean(self, node: "TalkingNode", vector: "Tensor") -> "Tensor":
+    async def mean(self, node: Peer, vector: "Tensor") -> "Tensor":
         centre, *others = node.workers
         if node.rank != centre:
             await node.send(centre, vector)
@@ -246,7 +245,7 @@ class StarAllReduce(Collective):
         return mean
 
 
-async def reduce_scatter(node: "TalkingNode", vector: "Tensor") -> "Tensor":
+async def reduce_scatter(node: Peer, vector: "Tensor") -> "Tensor":
     """One worker's part of the mean: each part travels once around the ring, and every worker adds its own numbers."""
     place, workers = _place(node), len(node.workers)
     before, after = _neighbours(node)
@@ -267,7 +266,7 @@ def mean_of_parts(parts: "Sequence[Tensor]", place: int) -> "Tensor":
     return total / len(parts)
 
 
-async def all_gather(node: "TalkingNode", tensor: "Tensor") -> "list[Tensor]":
+async def all_gather(node: Peer, tensor: "Tensor") -> "list[Tensor]":
     """The tensors of all workers, by rank. Each travels once around the ring; shapes and types can differ."""
     place, workers = _place(node), len(node.workers)
     before, after = _neighbours(node)
@@ -278,11 +277,11 @@ async def all_gather(node: "TalkingNode", tensor: "Tensor") -> "list[Tensor]":
     return tensors
 
 
-def _neighbours(node: "TalkingNode") -> tuple[int, int]:
+def _neighbours(node: Peer) -> tuple[int, int]:
     """The workers before and after this one in the ring."""
     place, workers = _place(node), node.workers
     return workers[place - 1], workers[(place + 1) % len(workers)]
 
 
-def _place(node: "TalkingNode") -> int:
+def _place(node: Peer) -> int:
     return node.workers.index(node.rank)

@@ -179,7 +179,7 @@ class NodeAccount:
     """training loss, summed over ``loss_samples`` samples since the last row"""
     loss_samples: int = 0
     unread: list[tuple[Any, int, int]] = field(default_factory=list)
-    """losses that are still on a GPU, each with its number of samples and its step; see `state.note_loss`"""
+    """losses that are still on a GPU, each with its number of samples and its step; see `Node.note_loss`"""
     figures: dict[str, float] = field(default_factory=dict)
     """numbers that a coordinator counts, by name, such as late replies"""
     ledger: Ledger = field(default_factory=Ledger)

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
+
+from manyhands.training.mesh import Ranks
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -24,3 +26,17 @@ class Message:
 
     def __iter__(self) -> "Iterator[Tensor]":
         return iter(self.tensors)
+
+
+class Peer(Protocol):
+    """A node, as far as collective operations use it."""
+
+    @property
+    def rank(self) -> int: ...
+
+    @property
+    def workers(self) -> Ranks: ...
+
+    async def send(self, to: int, *tensors: "Tensor") -> None: ...
+
+    async def receive(self, source: int) -> Message: ...

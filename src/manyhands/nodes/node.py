@@ -1,33 +1,132 @@
-"""The interface that strategies use; it is the same on every cluster.
+"""`Node`: all that a strategy may ask for. It is the same on every cluster.
 
-Calls that can be built from others are written here, once. Calls that raise NotImplementedError belong to the cluster:
-`simulated.node.SimulatedNode` answers them under a virtual clock, `processes.node.ProcessNode` in real time.
+The class has three parts: what a strategy may call, the calls that a cluster implements, and what a cluster sets and
+reads. Whatever can be built from other calls is written here, once.
 
 Shapes: a model has T trainable parameters and P numbers in all, with batch statistics and other float buffers.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
+from math import fsum, inf, isfinite
+from typing import Any, Literal, overload
 
 import numpy as np
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
 from manyhands import seeds
-from manyhands.nodes.collectives import NATIVE, Collective, Native
-from manyhands.nodes.layout import Ranges
+from manyhands.errors import RunError
+from manyhands.nodes import collectives
+from manyhands.nodes.calls import missing
+from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
+from manyhands.nodes.faults import Fault
+from manyhands.nodes.layout import Layout, Ranges
+from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.message import NOTHING, Message, Tensors
-from manyhands.nodes.talking import TalkingNode
+from manyhands.nodes.pending_all_reduce import PendingAllReduce
+from manyhands.nodes.trace import Kind
+from manyhands.optim.optimizers import Optimizer
+from manyhands.optim.schedule import Plan
+from manyhands.system.tensors import shard
+from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
+from manyhands.training.division import Chunk, Tie
 from manyhands.training.loss import Contrast, Objective
-from manyhands.updates.compression import Uncompressed
+from manyhands.training.mesh import Axis, Ranks
+from manyhands.training.stage import Of, Stage
+from manyhands.training.step import Outcome, naming_faults
+from manyhands.training.weighing import Weighing
+from manyhands.updates.compression import Coder, Compression, Uncompressed, Use, UseKind
+from manyhands.updates.statistics import attach, detach, join, split
+
+Role = Literal["worker", "server"]
+EVERYTHING = slice(None)
+READ_TOGETHER = 50
+"""losses of a node to read from a GPU at once"""
 
 
-class Node(TalkingNode):
+@dataclass(eq=False, kw_only=True, repr=False)
+class Node:
     """One participant, as its strategy sees it. Workers have ranks 0 … W-1, servers the ranks after that."""
 
+    # ======== What a strategy may call
+
+    # ---- who takes part
+
+    rank: int
+    """this node's number"""
+    role: Role
+    """which coroutine of the strategy this node runs"""
+    workers: Ranks
+    """workers with the same part of the model: all that are there, or with a mesh those on its axis "data"  """
+    servers: range
+    """the ranks of the servers"""
+    coordinators: Ranks = range(0)
+    """the nodes whose loops drive the training"""
+    groups: Mapping[Axis, Ranks] = field(default_factory=dict)
+    """if it has only a part of the model: the workers along each axis of the mesh, itself included; otherwise empty"""
+
+    @property
+    def server(self) -> int:
+        """The rank of the first server."""
+        return self.servers[0]
+
+    @property
+    def place(self) -> int:
+        """This worker's place among the workers, from 0; usually its rank."""
+        return self.workers.index(self.rank)
+
+    @property
+    def everybody(self) -> int:
+        """The number of workers, also of those that have crashed."""
+        return len(self.samples_per_worker)
+
+    def samples_of(self, worker: int) -> int:
+        """The number of training samples that a worker holds."""
+        return self.samples_per_worker[worker]
+
     # ---- what this node holds
+
+    layout: Layout
+    """where each tensor of the model is in the weights"""
+    initial_weights: Tensor
+    """the weights that all nodes began with, float32 [P]; do not change them"""
+    state: dict[str, Tensor] = field(default_factory=dict)
+    """all that is `kept`, by name"""
+
+    @property
+    def weights(self) -> Tensor:
+        """float32 [P]: the trainable parameters, then the float buffers."""
+        if self._weights is None:
+            self._weights = self.initial_weights.clone()
+        return self._weights
+
+    @weights.setter
+    def weights(self, value: Tensor) -> None:
+        if self._weights is None:
+            self._weights = torch.empty_like(self.initial_weights).copy_(value)
+        elif value is not self._weights:
+            self._weights.copy_(value)
+
+    @property
+    def parameters(self) -> Tensor:
+        """The trainable part of the weights, float32 [T], a view; if several servers share them, only this node's."""
+        return self.weights[: self.layout.parameters][self.shard]
+
+    @property
+    def buffers(self) -> Tensor:
+        """Batch statistics and other float buffers, float32 [P - T], a view; most small models have none."""
+        return self.weights[self.layout.parameters :]
+
+    @buffers.setter
+    def buffers(self, value: Tensor) -> None:
+        self.buffers.copy_(value)
 
     def shards(self, vector: Tensor) -> list[Tensor]:
         """Cut a vector over the parameters [T] into one part for each server: views."""
@@ -43,7 +142,42 @@ class Node(TalkingNode):
             self.state[name] = (self.initial_weights if initial is None else initial).clone()
         return self.state[name]
 
+    def forget(self, completed: int | None = None) -> None:
+        """Free a client's weights: it gets new ones when it is chosen again.
+
+        They stay if an evaluation follows after ``completed`` epochs or rounds, because that looks at clients' weights.
+        """
+        if not self.keeps_weights and (completed is None or not self.evaluates_after(completed)):
+            self._weights = None
+
+    @contextmanager
+    def statistics_aside(self) -> Iterator[Callable[[], None]]:
+        """Yields a function that undoes the changes of the statistics since the block began; its end adds them again.
+
+        Those of norm layers stay as they are: running means only become slower if they are diluted.
+        """
+        layout = self.layout
+        if not (places := layout.own_statistics):
+            yield lambda: None
+            return
+        before = layout.take(self.weights, places)
+        change = before * 0
+
+        def put_aside() -> None:
+            change.add_(layout.take(self.weights, places) - before)
+            layout.put(self.weights, places, before)
+
+        yield put_aside
+        layout.put(self.weights, places, layout.take(self.weights, places) + change)
+
     # ---- loops that drive the training; after each epoch or round the cluster evaluates and saves
+
+    plan: Plan
+    """the length of the training, and the learning rate during it"""
+    completed: int = 0
+    """epochs or rounds done"""
+    progress: float = 0.0
+    """share of the whole training that is done, 0 to 1; messages carry it from servers to workers"""
 
     async def epochs(self) -> AsyncIterator[int]:
         """The numbers of the remaining epochs. They end early if the run has reached the accuracy to train for."""
@@ -54,30 +188,12 @@ class Node(TalkingNode):
             if self.steps_done >= self.changes_at:
                 await self._stop_for_change()
             yield self.completed
-            await self._land_mean()
+            await self._finish_pending()
             self.completed += 1
             self.progress = self.completed / self.plan.total
             await self._end_round()
 
     rounds = epochs
-
-    async def _stop_for_change(self) -> None:
-        """Wait until all coordinators are here. Then workers crash or return, and the strategy starts again."""
-        raise NotImplementedError
-
-    async def stay_away(self) -> None:
-        """What a worker does from its crash until its return, instead of the strategy: nothing."""
-        async for _ in self.incoming(self.coordinators[0]):
-            pass
-
-    async def _end_round(self) -> None:
-        """Wait until all coordinators are here and the cluster has evaluated and saved the run, off the clock."""
-        raise NotImplementedError
-
-    @property
-    def steps_per_epoch(self) -> int:
-        """Steps of each worker in an epoch: ceil(all samples / (workers · batch size))."""
-        return self.plan.steps_per_epoch
 
     async def steps(self) -> AsyncIterator[int]:
         """The numbers of the remaining steps."""
@@ -86,16 +202,13 @@ class Node(TalkingNode):
                 step = epoch * self.steps_per_epoch + place
                 if step >= self.changes_at:
                     self.begun = place
-                    await self._land_mean()
+                    await self._finish_pending()
                     await self._stop_for_change()
                 self.advance(place / self.steps_per_epoch)
-                await self._travel()
+                if self._pending:
+                    await self._pending.step()
                 yield step
             self.begun = 0
-
-    def advance(self, share: float) -> None:
-        """Set the share of the current epoch or round that is done, 0 to 1; the learning rate follows."""
-        self.progress = (self.completed + share) / self.plan.total
 
     async def batches(self) -> AsyncIterator[Batch]:
         """A batch of the worker's own samples for each remaining step. The last one of an epoch may be smaller."""
@@ -119,11 +232,31 @@ class Node(TalkingNode):
             self.advance(number / limit)
         return number
 
-    async def next_number(self, pool: int, limit: int) -> int | None:
-        """The next of ``limit`` numbers from 0 that all workers share. Each pool has its own; None if none is left."""
-        raise NotImplementedError
+    def advance(self, share: float) -> None:
+        """Set the share of the current epoch or round that is done, 0 to 1; the learning rate follows."""
+        self.progress = (self.completed + share) / self.plan.total
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Steps of each worker in an epoch: ceil(all samples / (workers · batch size))."""
+        return self.plan.steps_per_epoch
+
+    @property
+    def lr(self) -> float:
+        """The current learning rate."""
+        return self.plan.lr_at(self.progress)
+
+    @property
+    def _epoch(self) -> int:
+        """The number of the current epoch or round, which workers know from the messages of their server."""
+        return int(self.progress * self.plan.total + 1e-9)
 
     # ---- batches and random choices
+
+    seed: int
+    """of the run"""
+    accumulated: int = 1
+    """batches whose gradients are accumulated for one step"""
 
     def next_batch(self, step: int | None = None) -> Batch:
         """The next batch of this worker's samples. In the last step of an epoch, it has the rest of them.
@@ -167,6 +300,11 @@ class Node(TalkingNode):
         """A batch of samples from a message, as `load` returns them; ``number``: the sender's count."""
         return Batch(np.empty(0, dtype=np.int64), number, tensors=tuple(tensors), epoch=self._epoch)
 
+    async def load(self, batch: Batch) -> Tensors:
+        """The samples of a batch, prepared for the model: the inputs [b, …], and last the targets [b, …]."""
+        await self._act_for(batch)
+        return await self._load(batch)
+
     def choose(
         self, candidates: Sequence[int], size: int, *purpose: int | str, shares: Sequence[float] | None = None
     ) -> list[int]:
@@ -177,7 +315,20 @@ class Node(TalkingNode):
         chosen = seeds.stream(self.seed, *purpose).choice(len(candidates), size, replace=False, p=shares)
         return [candidates[i] for i in sorted(chosen.tolist())]
 
+    def draw(self, size: int, shares: Tensor, *purpose: int | str) -> Tensor:
+        """Draw ``size`` places with replacement, each in proportion to its share [n]; every node draws the same."""
+        limits = shares.cpu().double().cumsum(0)
+        drawn = torch.from_numpy(seeds.stream(self.seed, *purpose).random(size)) * limits[-1]
+        return torch.searchsorted(limits, drawn, right=True).clamp(max=len(shares) - 1)
+
     # ---- computing
+
+    optimizer: Optimizer
+    """takes the steps of `step` and `train`"""
+    job: int = NOTHING
+    """the number by which its next local steps can be halted; NOTHING: they cannot be halted"""
+    vector_bytes: int = 0
+    """memory traffic of vector arithmetic since the last call, in bytes; the simulation turns it into time"""
 
     async def gradient(self, batch: Batch) -> Tensor:
         """The gradient of the loss on a batch at the node's weights, float32 [T]."""
@@ -186,10 +337,6 @@ class Node(TalkingNode):
             return await self.clip(await self.part_gradient(batch))
         self.note_memory()
         return await self._gradient(batch)
-
-    async def _gradient(self, batch: Batch) -> Tensor:
-        """The gradient if this node has the whole model."""
-        raise NotImplementedError
 
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """The mean over all workers of their gradients on their batches, float32 [T].
@@ -203,17 +350,21 @@ class Node(TalkingNode):
             return await self._overlapped_mean_gradient(batch)
         return await self.mean(await self.gradient(batch), collective)
 
-    async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
-        """The mean gradient; each part is averaged while the next one is computed."""
-        raise NotImplementedError
-
-    async def load(self, batch: Batch) -> Tensors:
-        """The samples of a batch, prepared for the model: the inputs [b, …], and last the targets [b, …]."""
-        await self._act_for(batch)
-        return await self._load(batch)
-
-    async def _load(self, batch: Batch) -> Tensors:
-        raise NotImplementedError
+    def step(self, gradient: Tensor, scale: float = 1.0) -> None:
+        """Take one step of the node's own optimizer; gradient float32 [T], learning rate times ``scale``."""
+        parameters = self.parameters
+        if not self.optimizer_state:
+            self.optimizer_state = self.optimizer.init(parameters)
+            self.note_memory(self.optimizer.state_like(parameters))
+        mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
+        self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
+        if self.uses_all:
+            self.optimizer.step(parameters, gradient, self.optimizer_state, self.lr * scale, mask, self.layout.shapes)
+        else:
+            shapes = self.layout.pieces(self.shard)
+            self.optimizer.step_used(parameters, gradient, self.optimizer_state, self.lr * scale, mask, shapes)
+        self.vector_bytes += 3 * gradient.nbytes + 2 * sum(state.nbytes for state in self.optimizer_state.values())
+        self.matrix_flops += self.optimizer.flops(self.layout.shapes)
 
     async def train(
         self,
@@ -246,36 +397,398 @@ class Node(TalkingNode):
             self.weights = before
         return done
 
-    async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
-        """Take the steps, which change the node's weights. False if ``job`` was halted before the last."""
-        raise NotImplementedError
-
-    @property
-    def _epoch(self) -> int:
-        """The number of the current epoch or round, which workers know from the messages of their server."""
-        return int(self.progress * self.plan.total + 1e-9)
-
     def reach(self, steps: int, pull: float = 0.0) -> float:
         """How far local steps go if every gradient is 1, in learning rates; with plain SGD, the number of steps."""
         return self.optimizer.reach(steps, self.lr * pull)
 
-    def step(self, gradient: Tensor, scale: float = 1.0) -> None:
-        """Take one step of the node's own optimizer; gradient float32 [T], learning rate times ``scale``."""
-        parameters = self.parameters
-        if not self.optimizer_state:
-            self.optimizer_state = self.optimizer.init(parameters)
-            self.note_memory(self.optimizer.state_like(parameters))
-        mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
-        self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
-        if self.uses_all:
-            self.optimizer.step(parameters, gradient, self.optimizer_state, self.lr * scale, mask, self.layout.shapes)
-        else:
-            shapes = self.layout.pieces(self.shard)
-            self.optimizer.step_used(parameters, gradient, self.optimizer_state, self.lr * scale, mask, shapes)
-        self.vector_bytes += 3 * gradient.nbytes + 2 * sum(state.nbytes for state in self.optimizer_state.values())
-        self.matrix_flops += self.optimizer.flops(self.layout.shapes)
+    def average(self, tensors: Sequence[Tensor], weights: Sequence[float] | None = None) -> Tensor:
+        """Σ wᵢ·tensorᵢ / Σ wᵢ, summed in the order given; equal weights by default. One tensor is returned as it is."""
+        if len(tensors) == 1:
+            return tensors[0]
+        shares = [1.0] * len(tensors) if weights is None else list(map(float, weights))
+        total = fsum(shares)
+        mean = torch.mul(tensors[0], shares[0] / total)
+        for tensor, share in zip(tensors[1:], shares[1:], strict=True):
+            mean.add_(tensor, alpha=share / total)
+        self.vector_bytes += 3 * len(tensors) * mean.nbytes
+        return mean
 
-    # ---- time and deadlines
+    async def outputs(self, inputs: Tensor, weights: Tensor | None = None) -> Tensor:
+        """What the model returns for inputs [b, …], with these weights or the node's own; without gradients."""
+        return await self._outputs(inputs, self.weights if weights is None else weights)
+
+    async def act(self) -> bool:
+        """Act now if the next batch needs it, and return whether it does."""
+        assert self.sampler, "servers do not act"
+        return await self._act_for(Batch(np.empty(0, np.int64), self.sampler.drawn, actor=self.sampler.actor))
+
+    async def _act_for(self, *batches: Batch) -> bool:
+        """Act if these batches need new experience, and return whether they do."""
+        if not isinstance(self.sampler, TurnSampler) or not (turns := self.sampler.new_turns(batches)):
+            return False
+        actor = self.sampler.actor
+        taken = await self._act(actor, batches[0].number, turns * actor.pieces)
+        self.sampler.taken = min(taken, actor.pieces)
+        self.account.environment_steps += taken * actor.algorithm.length * actor.copies
+        return True
+
+    # ---- messages, and collective operations of all workers
+
+    async def receive(self, source: int | None) -> Message:
+        """Wait for the next message from a node, or from any."""
+        message = await self._next_message(source)
+        if message is None:
+            raise RunError(f"node {self.rank} waits for a message that will not come: the coordinators have finished")
+        return message
+
+    @overload
+    async def receive_any(self) -> Message: ...
+    @overload
+    async def receive_any(self, until: float | None) -> Message | None: ...
+    async def receive_any(self, until: float | None = None) -> Message | None:
+        """Wait for the next message from any node; None if none came until a time, in seconds on the cluster's clock.
+
+        A message is in time if it has arrived. With backends that send on request, such as Gloo, it is enough that the
+        sender has offered it. Strategies that give a time need ``poll`` (`Strategy.needs`).
+        """
+        return await self.receive(None) if until is None else await self._next_message(None, until)
+
+    async def ask(self, sources: Iterable[int]) -> None:
+        """Start to receive the next message from each of these nodes without waiting; `receive` returns it later.
+
+        Backends such as Gloo send a message only when the receiver asks for it. With others, this changes nothing.
+        """
+
+    async def broadcast(self, to: Iterable[int], *tensors: Tensor, tag: int = 0) -> None:
+        """Send the same message to several nodes."""
+        for rank in to:
+            await self.send(rank, *tensors, tag=tag)
+
+    async def gather(self, sources: Iterable[int]) -> list[Message]:
+        """Wait for one message from each of the nodes, in the order given."""
+        return [await self.receive(source) for source in sources]
+
+    async def mix(self, mixing: Mapping[int, float]) -> Tensor:
+        """Exchange weights with neighbours, and return Σⱼ wⱼ·weightsⱼ; ``mixing`` has wⱼ by rank, also its own."""
+        others = [rank for rank in mixing if rank != self.rank]
+        await self.broadcast(others, self.weights)
+        received = {rank: (await self.receive(rank)).tensors[0] for rank in others} | {self.rank: self.weights}
+        return self.average([received[rank] for rank in mixing], list(mixing.values()))
+
+    async def all_reduce(self, tensor: Tensor, collective: Collective = NATIVE) -> Tensor:
+        """The mean over all workers of a vector that each of them has."""
+        return await (RingAllReduce() if isinstance(collective, Native) else collective).mean(self, tensor)
+
+    async def reduce_scatter(self, vector: Tensor) -> Tensor:
+        """This worker's part of the mean of a vector over all workers, who share it as in `Tensor.tensor_split`."""
+        return await collectives.reduce_scatter(self, vector)
+
+    async def all_gather(self, tensor: Tensor, sizes: Sequence[int] | None = None) -> list[Tensor]:
+        """The tensors of all workers, by rank. They have one shape, or are vectors of these sizes."""
+        return await collectives.all_gather(self, tensor)
+
+    async def all_combine(self, tensor: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
+        """What a function makes of the tensors of all workers, by rank; simulated workers all get the same object."""
+        return combine(await self.all_gather(tensor))
+
+    def number(self, value: float) -> Tensor:
+        """A single number as a tensor, float64 [1], to be sent or kept."""
+        return torch.tensor([value], dtype=torch.float64)
+
+    # ---- compressed messages; statistics at the end of a vector always travel as they are
+
+    compression: Compression = field(default_factory=Uncompressed)
+    """that of the strategy"""
+
+    def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
+        """The compressed form of an update. The error is added to the next update of the same stream.
+
+        ``statistics``: how many end the vector. Give it only for a part of the weights that has some.
+        """
+        if isinstance(self.compression, Uncompressed):
+            return vector
+        update, exact = split(vector, self._statistics(vector.numel(), statistics))
+        with self.compressing("compress", update.numel()):
+            return attach(self._coder(stream, update.numel()).encode(update), exact)
+
+    def decompress(self, payload: Tensor, size: int, *, statistics: int | None = None) -> Tensor:
+        """The vector that was sent as this payload, float32 [size]."""
+        if isinstance(self.compression, Uncompressed):
+            return payload
+        count = self._statistics(size, statistics)
+        with self.compressing("decompress", size - count):
+            if not count:
+                return self._coder("received", size).decode(payload)
+            payload, exact = detach(payload, count)
+            return join(self._coder("received", size - count).decode(payload), exact)
+
+    def encode(self, vector: Tensor) -> Tensor:
+        """The compressed form of a vector that is not an update, such as whole weights; without error feedback."""
+        if isinstance(self.compression, Uncompressed):
+            return vector
+        part, exact = split(vector, self._statistics(vector.numel()))
+        with self.compressing("encode", part.numel()):
+            return attach(self._coder("vector", part.numel()).encode(part, feedback=False), exact)
+
+    async def mean(
+        self, vector: Tensor, collective: Collective = NATIVE, stream: str = "update", decay: float = 1.0
+    ) -> Tensor:
+        """The mean over all workers of their updates, compressed on the way.
+
+        ``decay``: the share of the last error of compression that is added to this update.
+        """
+        if isinstance(self.compression, Uncompressed):
+            return await self.all_reduce(vector, collective)
+        vector, exact = split(vector, self._statistics(vector.numel()))
+
+        async def all_reduce(part: Tensor) -> Tensor:
+            if part.nbytes >= vector.nbytes:
+                self.count(uncompressed=1)
+            return await self.all_reduce(part, collective)
+
+        async def all_combine(part: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
+            self.compressions[Use("add", vector.numel())] += len(self.workers) - 1
+            return await self.all_combine(part, combine)
+
+        with self.compressing("mean", vector.numel()):
+            mean = await self._coder(stream, vector.numel(), decay).mean(vector, all_reduce, all_combine)
+        return join(mean, await self.all_reduce(exact, collective)) if len(exact) else mean
+
+    @contextmanager
+    def compressing(self, kind: UseKind, size: int) -> Iterator[None]:
+        """Book the arithmetic in this block as compression. It uses the compression for a vector [size]."""
+        self.lap()
+        self.arithmetic = "compression"
+        self.compressions[Use(kind, size)] += 1
+        try:
+            yield
+        finally:
+            self.lap()
+            self.arithmetic = "compute"
+
+    def _statistics(self, size: int, given: int | None = None) -> int:
+        return self.layout.statistics_in(size) if given is None else given
+
+    def _coder(self, stream: str, size: int, decay: float = 1.0) -> Coder:
+        return Coder(
+            self.compression,
+            self.layout.layers(size),
+            self.state,
+            stream=stream,
+            seed=self.seed,
+            rank=self.rank,
+            workers=len(self.workers),
+            decay=decay,
+        )
+
+    # ---- a mean that travels while the node computes
+
+    async def start_mean(self, vector: Tensor, steps: int, part: slice = EVERYTHING) -> None:
+        """Average updates over all workers during the next ``steps`` steps. `finish_mean` returns the result.
+
+        The vector must not change until then. ``part``: which parameters it is for. Only one part can travel at a time.
+        It leaves with the next step. At the end of an epoch, workers wait for it.
+        """
+        assert not self._pending, "another mean is on its way"
+        self._pending = PendingAllReduce(self, vector, steps, part)
+
+    @property
+    def mean_started(self) -> bool:
+        """Whether there is a mean for `finish_mean`."""
+        return self._pending is not None
+
+    async def finish_mean(self) -> tuple[slice, Tensor]:
+        """Wait for the mean that was started last; returns the part of the parameters with it."""
+        pending, self._pending = self._pending, None
+        assert pending, "no mean was started"
+        return pending.part, await pending.result()
+
+    async def _finish_pending(self) -> None:
+        """Wait for the mean if it has left, so that no message is on its way."""
+        if self._pending and self._pending.has_left:
+            await self._pending.result()
+
+    # ---- a part of the model. Its layers are in chunks; each computes a micro-batch forward, and later backward
+
+    part_gradient: Callable[[Batch], Awaitable[Tensor]] = field(init=False)
+    """the gradient of a batch for this part, float32 [T]; the workers that hold the copy must all call it"""
+    ties: Sequence[Tie] = ()
+    """the parameters that other workers of its pipeline have too"""
+    weighing: Weighing | None = None
+    """of the current batch, unless each of its samples counts the same"""
+
+    @property
+    def chunks(self) -> Sequence[Chunk]:
+        """The layers of this node, in the chunks that its strategy wants."""
+        return self.held.chunks
+
+    def micro_batches(self, batch: Batch, count: int | None = None) -> list[Batch]:
+        """Cut a batch into ``count`` micro-batches (default: one per accumulated batch) of at least one sample each."""
+        parts = batch.split(count or self.accumulated)
+        self.held.weighs = len(parts) > 1 and not self.held.traits.per_sample
+        self.weighing = Weighing(len(batch), len(parts)) if self.held.weighs else None
+        return parts
+
+    async def inputs_and_targets(self, part: Batch) -> Tensors:
+        """What the first layer of the model takes for a micro-batch, and what `compare` takes."""
+        return self.held.data(part) or await self.load(part)
+
+    async def forward(self, layer: nn.Module, part: Batch, inputs: Tensor) -> Tensor:
+        """The outputs of a layer for a micro-batch. The node keeps what the backward pass needs."""
+        compute = partial(self.held.forward, layer, part, inputs, partial(part.seed, self.seed, self.place))
+        outputs = await self._pass("F", layer, part, naming_faults(part, self.rank)(compute))
+        self.account.ledger.hold("activations", self.held.peak)
+        assert outputs is not None
+        return outputs
+
+    async def backward(
+        self, layer: nn.Module, part: Batch, gradient: Tensor | None = None, of: Of = "all"
+    ) -> Tensor | None:
+        """The gradient for a layer's inputs, from the gradient for its outputs. None if the inputs are training data.
+
+        With ``of="inputs"``, a later call with ``of="weights"`` computes the gradients of dense weights.
+        """
+        compute = naming_faults(part, self.rank)(partial(self.held.backward, layer, part.part, gradient, of))
+        return await self._pass("W" if of == "weights" else "B", layer, part, compute, of != "all")
+
+    def compare(self, part: Batch, outputs: Tensor, targets: Tensor, whole: Batch) -> Tensor:
+        """The gradient of the loss for the model's outputs on a part of a batch. Notes the loss."""
+        outcome, gradient = self._compare(part, outputs, targets)
+        notes = self.rank == self.groups["tensor"][0]  # all that share the layers have the same loss
+        if outcome is None:  # in a dry run
+            self.account.samples += len(part) * notes
+            return gradient(1.0)
+        if self.weighing is None:
+            if notes:
+                self.note_loss(outcome.loss.detach(), len(part), part.number)
+            return gradient(len(part) / len(whole))
+        share, losses = self.weighing.share(part, outcome), self.weighing.losses
+        if notes and len(losses) == self.weighing.parts:
+            self.note_loss(torch.stack(losses).sum() * self.weighing.correction, len(whole), part.number)
+        return gradient(share)
+
+    def _compare(
+        self, part: Batch, outputs: Tensor, targets: Tensor
+    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+        with naming_faults(part, self.rank):
+            return self.held.compare(outputs, targets, partial(part.seed, self.seed, self.place))
+
+    async def weigh(self, part: Batch, forward: Callable[[Batch], Awaitable[Tensors]]) -> None:
+        """Find out in advance how much a micro-batch counts, by a forward pass that changes nothing.
+
+        ``forward`` returns the outputs of the model, and the targets.
+        """
+        statistics = self.buffers.clone()
+        outcome, _ = self._compare(part, *await forward(part))
+        self.held.forget()
+        self.buffers = statistics
+        if outcome and self.weighing:
+            self.weighing.note(part, outcome)
+
+    @property
+    def correction(self) -> float:
+        """What to multiply the gradient of all micro-batches by. Only the workers that `compare` know it."""
+        return self.weighing.correction if self.weighing else 1.0
+
+    def no_gradient(self, size: int) -> Tensor:
+        """A vector of zeros to add gradients to, float32. The optimizer skips tensors to which nothing is added."""
+        return self.initial_weights.new_full((size,), self.held.zero)
+
+    def collect(self, number: int | None = None) -> Tensor:
+        """A vector of zeros, float32, to which backward passes will add the gradients of all chunks, or of one."""
+        numbers = range(len(self.chunks)) if number is None else [number]
+        sizes = [self.held.sizes[each] for each in numbers]
+        self.held.release()
+        gradient = self.no_gradient(sum(sizes))
+        for each, part in zip(numbers, torch.split(gradient, sizes), strict=True):
+            self.held.collect(each, part)
+        more = 0 if number is None else len(self.parameters) + (self.held.outer if number else 0)
+        self.account.ledger.hold("gradients", gradient.nbytes + more * gradient.element_size())
+        return gradient
+
+    def by_chunk(self, gradient: Tensor) -> Sequence[Tensor]:
+        """Split a gradient into one part for each chunk: views."""
+        return torch.split(gradient, self.held.sizes)
+
+    async def clip(self, gradient: Tensor) -> Tensor:
+        """The gradient of this part, scaled down if that of the whole model is longer than the optimizer allows."""
+        if self.optimizer.clip_norm is None or not self.groups:
+            return gradient  # of the whole model: the optimizer does it
+        squares = gradient.square()
+        squares = squares if self.counted is None else squares * self.counted
+        total = await self.add_up(squares.sum()[None], "model")
+        return gradient if total.is_meta else gradient * self.optimizer.clipping(float(total) ** 0.5)
+
+    def share(self, number: int) -> slice:
+        """Where this node's share of a chunk is in the node's own parameters."""
+        return self.held.shares[number]
+
+    async def gather_weights(self, number: int) -> None:
+        """Gather the weights of a chunk from the workers, which own a share each, unless this node has them already."""
+        if not self.held.has_weights(number):
+            size, workers = self.held.sizes[number], len(self.workers)
+            sizes = [each.stop - each.start for each in (shard(size, place, workers) for place in range(workers))]
+            self.held.set_weights(number, await self.all_gather(self.parameters[self.share(number)], sizes))
+            self.account.ledger.hold("weights", self.model_bytes + self.held.weights_held)
+
+    def free_weights(self, number: int) -> None:
+        """Free the gathered weights of a chunk, unless others still need them. This node keeps its own share."""
+        if not self.held.needs(number):
+            self.held.free_weights(number)
+
+    # ---- faults, and figures for the report
+
+    faults: tuple[Fault, ...] = ()
+    """what it does wrong on purpose"""
+
+    def corrupt(self, reply: Tensors) -> Tensors:
+        """What this worker sends instead of a reply: the reply itself, unless the worker attacks."""
+        for fault in self.faults:
+            if fault.touches == "reply":
+                assert self.sampler is not None, "servers do not attack"
+                reply = fault.corrupt(reply, self.seed, self.rank, self.sampler.drawn)  # another number each time
+        return reply
+
+    def drops_out(self, number: int) -> bool:
+        """Whether a fault keeps this worker out of a round."""
+        return any(fault.drops_out(self.seed, self.rank, number) for fault in self.faults)
+
+    def count(self, **figures: float) -> None:
+        """Add to figures that the report shows, by name, such as ``late=1`` for a reply that came too late."""
+        for name, more in figures.items():
+            self.account.figures[name] = self.account.figures.get(name, 0) + more
+
+    def count_staleness(self, versions: int) -> None:
+        """Record that an update was computed from weights this many versions old."""
+        self.account.ledger.note_staleness(versions)
+
+    # ======== What a cluster implements. Strategies may call the public ones, too
+
+    # ---- every cluster
+
+    async def send(self, to: int, *tensors: Tensor, tag: int = 0) -> None:
+        """Send a message; does not wait until it arrives. Messages between two nodes keep their order."""
+        raise NotImplementedError
+
+    async def _next_message(self, source: int | None, until: float | None = None) -> Message | None:
+        """Wait for a message from a node, or from any; None if none came in time, or the coordinators have finished."""
+        raise NotImplementedError
+
+    async def _gradient(self, batch: Batch) -> Tensor:
+        """The gradient if this node has the whole model."""
+        raise NotImplementedError
+
+    async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
+        """Take the steps, which change the node's weights. False if ``job`` was halted before the last."""
+        raise NotImplementedError
+
+    async def _load(self, batch: Batch) -> Tensors:
+        """See `load`."""
+        raise NotImplementedError
+
+    async def _end_round(self) -> None:
+        """Wait until all coordinators are here and the cluster has evaluated and saved the run, off the clock."""
+        raise NotImplementedError
 
     async def now(self) -> float:
         """The time on the cluster's clock, in seconds."""
@@ -285,9 +798,239 @@ class Node(TalkingNode):
         """Do nothing for a while."""
         raise NotImplementedError
 
+    # ---- if it offers the call (`manyhands.nodes.calls`)
+
+    async def poll(self) -> Message | None:
+        """The next message from any node if one is here already; does not wait."""
+        raise missing("poll")
+
     async def halt(self, ranks: Sequence[int], job: int) -> None:
         """Tell nodes to stop the local steps of a job (``Node.job``) after their current batch, or not to start them.
 
         Does not wait for them. Messages on their way still arrive. The command takes one latency and no bytes.
         """
-        raise NotImplementedError
+        raise missing("halt")
+
+    async def next_number(self, pool: int, limit: int) -> int | None:
+        """The next of ``limit`` numbers from 0 that all workers share. Each pool has its own; None if none is left."""
+        raise missing("next_number")
+
+    async def add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
+        """The sum over the workers along an axis of the mesh, all of which call this."""
+        raise missing("forward")
+
+    async def _pass(
+        self, kind: str, layer: nn.Module, part: Batch, compute: Callable[[], Tensor | None], half: bool = False
+    ) -> Tensor | None:
+        """Run a pass through a layer, and account for its time. ``half``: it is only half of the backward pass."""
+        raise missing("forward")
+
+    async def _act(self, actor: Actor, number: int, pieces: int) -> int:
+        """Take the steps of so many samples in each environment, from the batch of this number on.
+
+        Returns how many, at least one, if the node was told to halt ``job``.
+        """
+        raise missing("act")
+
+    async def _outputs(self, inputs: Tensor, weights: Tensor) -> Tensor:
+        """See `outputs`."""
+        raise missing("act")
+
+    async def _stop_for_change(self) -> None:
+        """Wait until all coordinators are here. Then workers crash or return, and the strategy starts again."""
+        raise missing("crash")
+
+    # ---- if it is faster that way: this one, `ask`, and the collective operations
+
+    async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
+        """The mean gradient. A cluster that can do so averages each part while it computes the next one."""
+        return await self.all_reduce(await self.gradient(batch))
+
+    # ======== What a cluster sets and reads. Strategies do not need it
+
+    # ---- given when the node is made
+
+    sampler: Sampler | None
+    """draws the batches; None if the node has no samples"""
+    samples_per_worker: Sequence[int]
+    decay_mask: Tensor | None
+    """the parameters that weight decay applies to; None if the optimizer does not ask"""
+    shard: slice = field(default_factory=lambda: EVERYTHING)
+    """the parameters that this node is responsible for: a part if several servers share them, otherwise all"""
+    keeps_weights: bool = True
+    """whether the weights belong to this node and go into checkpoints; a client that only answers a server has none"""
+    uses_all: bool = True
+    """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
+    reads_ahead: bool = False
+    """whether each batch names the one after it, so that a Dataset can be read in the meantime"""
+    activations: int = 0
+    """bytes that a forward pass of the whole model keeps for the backward pass; 0 for nodes that compute none"""
+    evaluates_after: Callable[[int], bool] = field(default=lambda completed: True)
+    """whether an evaluation follows after this many epochs or rounds"""
+    held: Stage = field(init=False)
+    """computes this node's part of the model"""
+    counted: Tensor | None = None
+    """for each parameter of such a part, one over the number of workers that have it, float32 [T]"""
+
+    def hold(self, stage: Stage, initial_weights: Tensor) -> None:
+        """Hold a part of the model, in place of all of it, and begin with its weights, float32 [P] of this part."""
+        self.held, self.initial_weights, self.layout = stage, initial_weights, Layout.of(stage.modules)
+        if stage.gathers:  # the weights with which it computes are gathered from all workers
+            shapes = tuple((size,) for size in stage.pieces)
+            self.layout = replace(self.layout, parameters=stage.shares[-1].stop, shapes=shapes)
+        else:
+            for number, weights in enumerate(self.by_chunk(self.parameters)):
+                stage.bind(number, weights)
+        self.layout = replace(self.layout, shapes=self.layout.shapes or ((0,),))
+        stage.bind_buffers(self.buffers)
+
+    # ---- how far the run is
+
+    begun: int = 0
+    """steps of the current epoch that were done when the workers of the cluster changed"""
+    changes_at: float = inf
+    """the step, counted from the start of the run, before which workers crash or return"""
+    over: bool = False
+    """whether the training has ended, perhaps before the last planned epoch or round; coordinators know it first"""
+    restored: bool = False
+    """whether it continues from a checkpoint"""
+
+    @property
+    def steps_done(self) -> int:
+        """Counted from the start of the run."""
+        return self.completed * self.plan.steps_per_epoch + self.begun
+
+    async def stay_away(self) -> None:
+        """What a worker does from its crash until its return, instead of the strategy: nothing."""
+        async for _ in self.incoming(self.coordinators[0]):
+            pass
+
+    # ---- the account
+
+    account: NodeAccount = field(default_factory=NodeAccount)
+    """what the cluster writes down about this node"""
+    matrix_flops: int = 0
+    """as `vector_bytes`, for the operations in the matrix products of its optimizer"""
+    compressions: Counter[Use] = field(default_factory=Counter)
+    """how often the compression was used since the last call; the simulation turns this into time, too"""
+    arithmetic: Kind = "compute"
+    """the kind of time that its own arithmetic counts as"""
+    lap: Callable[[], object] = field(default=lambda: None)
+    """on a real clock: book the time since the last call as arithmetic"""
+
+    def note_loss(self, loss: Tensor | float, samples: int, step: int) -> None:
+        """Record the loss of one batch; raises RunError if it is not finite.
+
+        To read a loss from a GPU, the processor must wait until the GPU has finished the step. So such losses are read
+        together: after some dozens of steps, and by `read_losses` at the end of an epoch or round.
+        """
+        self.account.samples += samples
+        if isinstance(loss, float) or loss.is_cpu:
+            self._add_loss(float(loss), samples, step)
+            return
+        self.account.unread.append((loss, samples, step))
+        if len(self.account.unread) == READ_TOGETHER:
+            self.read_losses()
+
+    def read_losses(self) -> None:
+        """Record the losses that are still on a GPU; raises RunError if one is not finite."""
+        if unread := self.account.unread:
+            self.account.unread = []
+            losses = torch.stack([loss for loss, _, _ in unread]).tolist()
+            for loss, (_, samples, step) in zip(losses, unread, strict=True):
+                self._add_loss(loss, samples, step)
+
+    def _add_loss(self, loss: float, samples: int, step: int) -> None:
+        if not isfinite(loss):
+            raise RunError(
+                f"the loss is {loss} at step {step} of worker {self.rank}: the training diverged; "
+                f"a smaller --lr (now {self.lr:g}) or --optimizer.clip-norm may help"
+            )
+        self.account.loss_sum += loss * samples
+        self.account.loss_samples += samples
+
+    def note_memory(self, optimizer: Mapping[str, Tensor] | None = None) -> None:
+        """Note how much memory the training needs at this node; these amounts stay the same."""
+        ledger = self.account.ledger
+        if optimizer is None and "gradients" in ledger.memory:
+            return
+        if optimizer is not None:
+            ledger.hold("optimizer", sum([state.nbytes for state in optimizer.values()]))
+        for what, size in {"weights": self.model_bytes, "gradients": self.parameters.nbytes}.items():
+            if what not in ledger.memory:
+                ledger.hold(what, size)
+        if self.activations:
+            ledger.hold("activations", self.activations)
+
+    @property
+    def model_bytes(self) -> int:
+        """The memory for the weights, also for those that are frozen."""
+        return self.weights.nbytes + self.weights.element_size() * self.layout.frozen
+
+    # ---- checkpoints
+
+    optimizer_state: dict[str, Tensor] = field(default_factory=dict)
+    _weights: Tensor | None = None
+    _pending: PendingAllReduce | None = None
+
+    @property
+    def holds_weights(self) -> bool:
+        """Whether it has weights now. A client has none before its first round, or after `forget`."""
+        return self._weights is not None
+
+    def saved_numbers(self) -> dict[str, Any]:
+        """The scalar part of this node's state, for JSON."""
+        return {
+            "completed": self.completed,
+            "begun": self.begun,
+            "over": self.over,
+            "progress": self.progress,
+            "samples": self.account.samples,
+            "loss": [self.account.loss_sum, self.account.loss_samples],
+            "environment_steps": self.account.environment_steps,
+            "sampler": self.sampler.state() if self.sampler else None,
+            "ledger": self.account.ledger.state(),
+            "figures": dict(self.account.figures),
+        }
+
+    def saved_tensors(self) -> dict[str, Tensor]:
+        """The vectors of this node's state."""
+        saved = {f"state/{key}": value for key, value in self.state.items()}
+        saved |= {f"optimizer/{key}": value for key, value in self.optimizer_state.items()}
+        if self._pending:
+            saved |= {f"state/{key}": value for key, value in self._pending.state().items()}
+        if self.sampler and self.sampler.actor:
+            saved |= {f"actor/{key}": value for key, value in self.sampler.actor.state().items()}
+        return saved | {"weights": self.weights} if self.keeps_weights else saved
+
+    def restore(self, numbers: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> None:
+        """Take on the state that a checkpoint saved."""
+        self.restored = True
+        self.completed, self.progress = numbers["completed"], numbers["progress"]
+        self.over = numbers.get("over", False)
+        self.begun = numbers.get("begun", 0)
+        self.account.loss_sum, self.account.loss_samples = numbers.get("loss", (0.0, 0))
+        if self.sampler:
+            self.sampler.restore(numbers["sampler"])
+            for step in range(self.sampler.drawn, numbers.get("drawn", 0)):
+                self.next_batch(step)  # the worker was away
+        self.account.samples = numbers["samples"]
+        self.account.environment_steps = numbers.get("environment_steps", 0)
+        self.account.ledger = Ledger(**numbers["ledger"])
+        self.account.figures = dict(numbers.get("figures", {}))
+        experience: dict[str, Tensor] = {}
+        for key, value in tensors.items():
+            kind, _, name = key.partition("/")
+            if kind == "weights":
+                self.weights = value
+            elif kind == "optimizer":
+                self.optimizer_state[name] = value.to(self.initial_weights.device, copy=True)
+            elif kind == "actor":
+                experience[name] = value
+            else:
+                # Vectors belong on the device. Counts and `number` are of other types, and stay on the processor.
+                device = self.initial_weights.device if value.dtype == torch.float32 else "cpu"
+                self.state[name] = value.to(device, copy=True)
+        self._pending = PendingAllReduce.take_from(self.state, self)
+        if self.sampler and self.sampler.actor:
+            self.sampler.actor.restore(experience, self.initial_weights.device)

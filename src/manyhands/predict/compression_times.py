@@ -8,7 +8,7 @@ from typing import get_args
 import torch
 from torch import Tensor
 
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.clusters.simulated.profile import SIZES
 from manyhands.updates.compression import COMPRESSIONS, Coder, Compression, UseKind
 
@@ -19,7 +19,7 @@ PAUSE = 0.002
 """seconds before a use, because caches are cold after a node has computed a gradient or waited for messages"""
 
 
-def time_compressions(place: Place | None, repeats: int) -> Times:
+def time_compressions(place: ProcessRank | None, repeats: int) -> Times:
     """The processor seconds of each use of each compression with its usual options; the shortest of the repeats.
 
     Long vectors get only a seventh of the repeats.

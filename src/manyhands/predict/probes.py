@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.clusters.processes.wire import Kind, Wire
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import Backend
 from manyhands.config.json_files import Json
@@ -42,7 +42,9 @@ PAUSE = 0.015
 # ---- in the processes
 
 
-def time_steps(place: Place, experiment: Experiment, sizes: Sequence[int], blocks: int, block: float) -> list[Json]:
+def time_steps(
+    place: ProcessRank, experiment: Experiment, sizes: Sequence[int], blocks: int, block: float
+) -> list[Json]:
     """Time training steps of a node on its own. For each batch size, the result has one value per block:
 
     - ``step``: wall-clock seconds of the mean step in a block of ``block`` seconds
@@ -63,7 +65,7 @@ def time_steps(place: Place, experiment: Experiment, sizes: Sequence[int], block
     return results
 
 
-def time_one_size(place: Place, experiment: Experiment, size: int, block: float) -> float:
+def time_one_size(place: ProcessRank, experiment: Experiment, size: int, block: float) -> float:
     """Wall-clock seconds of the mean training step of a node on its own, in a block after one warm-up step."""
     learner, node = _node_of(place, experiment)
     draw = _batches(node, size)
@@ -72,7 +74,7 @@ def time_one_size(place: Place, experiment: Experiment, size: int, block: float)
     return _steps(learner, node, draw, block)[0]
 
 
-def _node_of(place: Place, experiment: Experiment) -> tuple[Learner, Node]:
+def _node_of(place: ProcessRank, experiment: Experiment) -> tuple[Learner, Node]:
     learner = experiment.make_learner()
     return learner, experiment.make_nodes(learner)(place.rank)
 
@@ -111,7 +113,7 @@ def _block(learner: Learner, node: Node, draw: Callable[[], Batch], block: float
     return {"step": step, **parts, "jitter": stdev(map(log, each))}
 
 
-def time_messages(place: Place, sizes: Sequence[int], repeats: int) -> list[Json]:
+def time_messages(place: ProcessRank, sizes: Sequence[int], repeats: int) -> list[Json]:
     """Send messages between nodes 0 and 1 and back. For each size in bytes, the result has one value per repeat:
 
     - ``one_way``: half of the seconds there and back
@@ -142,7 +144,7 @@ def time_messages(place: Place, sizes: Sequence[int], repeats: int) -> list[Json
     return results
 
 
-def time_all_reduce(place: Place, sizes: Sequence[int], repeats: int) -> list[Json]:
+def time_all_reduce(place: ProcessRank, sizes: Sequence[int], repeats: int) -> list[Json]:
     """Time the backend's all-reduce. For each size in bytes, the result has one value per repeat:
 
     - ``spans``: when this node started and finished, in seconds on the clock that all processes of a machine share
@@ -163,7 +165,7 @@ def time_all_reduce(place: Place, sizes: Sequence[int], repeats: int) -> list[Js
 
 
 def time_overlap(
-    place: Place, experiment: Experiment, batch: int, size: int, blocks: int, block: float
+    place: ProcessRank, experiment: Experiment, batch: int, size: int, blocks: int, block: float
 ) -> dict[str, list[float]]:
     """Time gradients and all-reduces of ``size`` bytes, alone and at the same time. The result has one value per block:
 

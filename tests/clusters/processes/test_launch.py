@@ -18,7 +18,7 @@ from safetensors.torch import load
 
 from manyhands import lab
 from manyhands.clusters.processes.launch import check_world
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
@@ -206,11 +206,11 @@ def test_a_port_in_use_is_refused_before_anything_is_written(tmp_path: Path) -> 
 
 def test_the_place_of_a_process_is_what_torchrun_says(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TORCHELASTIC_RUN_ID", raising=False)
-    assert Place.of_torchrun() is None
+    assert ProcessRank.of_torchrun() is None
     given = {"TORCHELASTIC_RUN_ID": "x", "RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
     for name, value in given.items():
         monkeypatch.setenv(name, value)
-    assert Place.of_torchrun() == Place(rank=3, world=4, local_rank=1, local_world=2)
+    assert ProcessRank.of_torchrun() == ProcessRank(rank=3, world=4, local_rank=1, local_world=2)
 
 
 def test_torchrun_must_start_a_process_for_each_node() -> None:

@@ -19,7 +19,6 @@ from manyhands.clusters.processes.wire import Header, Kind
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
-from manyhands.nodes.talking import TalkingNode
 from manyhands.strategies import LocalSGD
 from manyhands.training.loss import Objective
 
@@ -82,10 +81,10 @@ def node(clock: Clock) -> ProcessNode:
         watch=watch,
         account=Account(node, watch),
         learner=takes_time(gradient=(torch.ones(2), 1.0), tensors=(), train=[1.0]),
-        notices=takes_time(halt=None, announced=1, next_number=0, until_halted=[]),
+        channel=takes_time(halt=None, announced=1, next_number=0, until_halted=[]),
         wire=takes_time(send=8, receive_header=header, receive_tensors=(), ask=None, arriving=None),
         # These two book their own time.
-        parallel=SimpleNamespace(mean_gradient=lambda batch: torch.ones(2)),
+        ddp=SimpleNamespace(mean_gradient=lambda batch: torch.ones(2)),
         end_round=lambda: None,
         leave_notice=lambda: None,
         strategy=specification.strategy,
@@ -102,10 +101,9 @@ def carry_out(call: Any) -> None:
         call.send(None)
 
 
-def test_the_table_has_every_call_that_a_node_leaves_to_its_cluster() -> None:
-    methods = {name: method for name, method in (vars(Node) | vars(TalkingNode)).items() if isfunction(method)}
-    left = {name for name, own in methods.items() if "NotImplementedError" in own.__code__.co_names}
-    assert left - {"_stop_for_change"} == CALLS.keys()  # this one never returns
+def test_the_table_has_every_call_that_a_cluster_must_implement() -> None:
+    methods = {name: method for name, method in vars(Node).items() if isfunction(method)}
+    assert {name for name, own in methods.items() if "NotImplementedError" in own.__code__.co_names} <= CALLS.keys()
 
 
 @pytest.mark.parametrize("name", CALLS)

@@ -12,7 +12,7 @@ import pytest
 
 from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import Place
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
@@ -114,7 +114,13 @@ def test_what_does_not_fit_a_pool_is_refused(pool: ProcessPool, tmp_path: Path) 
 
 
 def test_places_on_hosts() -> None:
-    assert [Place.on_hosts(rank, 3, 0) for rank in range(3)] == [Place(rank, 3, rank, 3) for rank in range(3)]
-    assert [Place.on_hosts(rank, 5, 2) for rank in range(5)] == [
-        Place(0, 5, 0, 3), Place(1, 5, 0, 2), Place(2, 5, 1, 3), Place(3, 5, 1, 2), Place(4, 5, 2, 3),
-    ]  # fmt: skip
+    assert [ProcessRank.on_hosts(rank, 3, 0) for rank in range(3)] == [
+        ProcessRank(rank, 3, rank, 3) for rank in range(3)
+    ]
+    assert [ProcessRank.on_hosts(rank, 5, 2) for rank in range(5)] == [
+        ProcessRank(0, 5, 0, 3),
+        ProcessRank(1, 5, 0, 2),
+        ProcessRank(2, 5, 1, 3),
+        ProcessRank(3, 5, 1, 2),
+        ProcessRank(4, 5, 2, 3),
+    ]

@@ -1,26 +1,26 @@
-"""Notices between nodes in the store."""
+"""StoreChannel between nodes in the store."""
 
 from threading import Timer
 
 import pytest
 import torch.distributed as dist
 
-from manyhands.clusters.processes.store import Notices
+from manyhands.clusters.processes.store import StoreChannel
 from manyhands.nodes.message import NOTHING
 from manyhands.tasks.sampler import Batch
 
 
 @pytest.fixture
-def pair() -> tuple[Notices, Notices]:
+def pair() -> tuple[StoreChannel, StoreChannel]:
     store = dist.PrefixStore("job", dist.HashStore())
-    return Notices(store, 0), Notices(store, 1)
+    return StoreChannel(store, 0), StoreChannel(store, 1)
 
 
 def batches(count: int) -> list[Batch]:
     return [Batch(None, number) for number in range(count)]  # type: ignore[arg-type]
 
 
-def test_a_message_is_announced_to_its_receiver_alone(pair: tuple[Notices, Notices]) -> None:
+def test_a_message_is_announced_to_its_receiver_alone(pair: tuple[StoreChannel, StoreChannel]) -> None:
     one, other = pair
     assert one.announced() == other.announced() == 0
     one.announce(1)
@@ -28,7 +28,7 @@ def test_a_message_is_announced_to_its_receiver_alone(pair: tuple[Notices, Notic
     assert (one.announced(), other.announced()) == (0, 2)
 
 
-def test_a_wait_ends_with_an_announcement_or_its_time(pair: tuple[Notices, Notices]) -> None:
+def test_a_wait_ends_with_an_announcement_or_its_time(pair: tuple[StoreChannel, StoreChannel]) -> None:
     one, other = pair
     assert not other.wait(0, 0.0)
     one.announce(1)
@@ -39,7 +39,7 @@ def test_a_wait_ends_with_an_announcement_or_its_time(pair: tuple[Notices, Notic
     assert other.wait(1, 60.0)
 
 
-def test_local_steps_end_when_the_node_is_halted(pair: tuple[Notices, Notices]) -> None:
+def test_local_steps_end_when_the_node_is_halted(pair: tuple[StoreChannel, StoreChannel]) -> None:
     one, other = pair
     seen = []
     for batch in other.until_halted(batches(5), job=7):
@@ -54,7 +54,7 @@ def test_local_steps_end_when_the_node_is_halted(pair: tuple[Notices, Notices]) 
     assert len(list(other.until_halted(batches(5), job=8))) == 5
 
 
-def test_what_has_no_number_is_never_left(pair: tuple[Notices, Notices]) -> None:
+def test_what_has_no_number_is_never_left(pair: tuple[StoreChannel, StoreChannel]) -> None:
     one, other = pair
     one.halt([1], job=NOTHING)
     assert len(list(other.until_halted(batches(3), NOTHING))) == 3

@@ -14,18 +14,15 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from manyhands.clusters.processes.wire import (
-    DTYPES,
-    MAX_DIMENSIONS,
-    MAX_TENSORS,
     SMALL,
     Kind,
     PeerLost,
     Wire,
     _decode,
+    _describe,
     _encode,
 )
 from manyhands.clusters.processes.worker_process import loopback_interface
-from manyhands.errors import RunError
 
 LIMIT = timedelta(seconds=120)
 ECHO = """
@@ -44,9 +41,10 @@ while (header := wire.receive_header(0)).kind != Kind.CLOSE:
 """
 
 
-def test_a_message_with_too_many_tensors() -> None:
-    with pytest.raises(RunError, match="a message between processes holds at most 7 tensors, not 8"):
-        _encode(Kind.DATA, 0.0, 0, [torch.zeros(1)] * 8)
+DTYPES = [
+    *(torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64),
+    *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
+]
 
 
 @pytest.fixture(scope="module")
@@ -88,8 +86,10 @@ def test_every_dtype_crosses_intact(wire: Wire, dtype: torch.dtype) -> None:
     assert_same(sent, there_and_back(wire, *sent, progress=1 / 3))
 
 
-def test_a_message_may_hold_as_much_as_its_header_can_say(wire: Wire) -> None:
-    sent = tuple(torch.randn([2] * (i % (MAX_DIMENSIONS + 1))) for i in range(MAX_TENSORS))
+@pytest.mark.parametrize(("count", "numbers"), [(7, 1), (8, 1), (40, 1), (40, SMALL // 16)])
+def test_a_message_may_hold_any_number_of_tensors_as_in_the_simulation(wire: Wire, count: int, numbers: int) -> None:
+    shapes = [[numbers, *[1] * (place % 9)] for place in range(count - 2)]
+    sent = tuple(torch.randn(shape).to(DTYPES[place % 5]) for place, shape in enumerate([[], [0, 2], *shapes]))
     assert_same(sent, there_and_back(wire, *sent))
 
 
@@ -153,16 +153,14 @@ def test_a_peer_that_goes_away_is_named(wire: Wire) -> None:
     kind=st.sampled_from(Kind),
     progress=st.floats(0, 1),
     tag=st.integers(-(2**63), 2**63 - 1),
-    specs=st.lists(
-        st.tuples(st.sampled_from(DTYPES), st.lists(st.integers(0, 3), max_size=MAX_DIMENSIONS)), max_size=MAX_TENSORS
-    ),
+    specs=st.lists(st.tuples(st.sampled_from(DTYPES), st.lists(st.integers(0, 3), max_size=6)), max_size=7),
 )
 def test_a_header_says_what_follows(
     kind: Kind, progress: float, tag: int, specs: list[tuple[torch.dtype, list[int]]]
 ) -> None:
-    devices = ["cpu", "meta"] * MAX_TENSORS
+    devices = ["cpu", "meta"] * 7
     tensors = [torch.empty(shape, dtype=dtype, device=devices.pop()) for dtype, shape in specs]
-    code = _encode(kind, progress, tag, tensors)
+    code = _encode(kind, progress, tag, _describe(tensors), packed=False)
     header = _decode(code, source=5)
     assert (header.kind, header.source, header.progress, header.tag) == (kind, 5, progress, tag)
     assert header.specs == tuple((each.dtype, each.shape, each.device.type == "cpu") for each in tensors)

@@ -13,13 +13,12 @@ from manyhands.clusters.processes.account import Account, Moment, Transfer
 from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.collectives import NATIVE, HalfRing, Native
 from manyhands.nodes.node import Node
-from manyhands.nodes.state import note_loss
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
 from manyhands.training.mesh import Ranks
 
 
-class Parallel:
+class DdpGradient:
     """One worker's part of it; ``group``: all workers."""
 
     def __init__(self, learner: Learner, node: Node, account: Account, group: dist.ProcessGroup | None) -> None:
@@ -55,7 +54,7 @@ class Parallel:
             self.account.operate(transfers[-1].start, transfers, end.before(now), "gradient")
 
         self.account.later(book)
-        note_loss(node, loss, len(batch), batch.number)
+        node.note_loss(loss, len(batch), batch.number)
         return self.gradient
 
     def _wrap(self, batch: Batch) -> DistributedDataParallel:
@@ -72,7 +71,7 @@ class Parallel:
                 find_unused_parameters=unused,
             )
         # The wrapper holds a reference that the garbage collector cannot see, so it must be a weak one.
-        parallel.register_comm_hook(weakref.proxy(self), Parallel._reduce_bucket)
+        parallel.register_comm_hook(weakref.proxy(self), DdpGradient._reduce_bucket)
         # The first backward pass rearranges the buckets, which changes the order of sums. We do it here and ignore its
         # result, so that resumed and uninterrupted runs give the same sums.
         with expecting():

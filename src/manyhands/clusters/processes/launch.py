@@ -11,7 +11,7 @@ from torch._C._distributed_c10d import Store
 
 from manyhands.clusters.processes.pool import GRACE, ProcessPool
 from manyhands.clusters.processes.wire import PeerLost
-from manyhands.clusters.processes.worker_process import BACKEND, Place, options_of, run_node, set_threads
+from manyhands.clusters.processes.worker_process import BACKEND, ProcessRank, options_of, run_node, set_threads
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.recorder import Observer
@@ -40,7 +40,7 @@ def check_world(specification: Specification, world: int) -> None:
 
 def join(
     experiment: Experiment,
-    place: Place,
+    place: ProcessRank,
     observer: Observer | None,
     folder: RunFolder | None = None,
     stage: Stage | None = None,
@@ -89,7 +89,7 @@ def launch(experiment: Experiment, folder: RunFolder, observer: Observer | None,
         pool.run(experiment, folder, observer, resume=resume)
 
 
-def _name_the_dead(error: PeerLost, store: Store, place: Place) -> RunError:
+def _name_the_dead(error: PeerLost, store: Store, place: ProcessRank) -> RunError:
     """Find out which node has died. torchrun does not tell: all that are alive write it to the store."""
     try:
         store.set(f"alive/{place.rank}", "yes")

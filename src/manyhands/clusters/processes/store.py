@@ -24,7 +24,7 @@ PERIOD = 0.2
 PROGRESS = "progress"
 
 
-class Notices:
+class StoreChannel:
     """The notices that a node leaves and finds. ``rank``: its own."""
 
     def __init__(self, store: Store, rank: int) -> None:

@@ -47,7 +47,7 @@ BACKEND = "gloo"
 
 
 @dataclass(frozen=True)
-class Place:
+class ProcessRank:
     """The place of a process among all: torchrun's RANK, WORLD_SIZE, LOCAL_RANK and LOCAL_WORLD_SIZE."""
 
     rank: int
@@ -56,7 +56,7 @@ class Place:
     local_world: int
 
     @classmethod
-    def of_torchrun(cls) -> "Place | None":
+    def of_torchrun(cls) -> "ProcessRank | None":
         """The place of this process, if torchrun started it."""
         if "TORCHELASTIC_RUN_ID" not in os.environ:
             return None
@@ -64,7 +64,7 @@ class Place:
         return cls(*(int(os.environ[name]) for name in names))
 
     @classmethod
-    def on_hosts(cls, rank: int, world: int, hosts: int) -> "Place":
+    def on_hosts(cls, rank: int, world: int, hosts: int) -> "ProcessRank":
         """The place of a node if node r is on host r % hosts; with 0 hosts, all nodes are on this machine."""
         hosts = hosts or 1
         return cls(rank, world, rank // hosts, len(range(rank % hosts, world, hosts)))
@@ -125,14 +125,14 @@ def serve(
         host.enter()
     while True:
         if call:
-            pipe.send(_carry_out(call, Place.on_hosts(rank, call.world, pool.hosts), store, pipe))
+            pipe.send(_carry_out(call, ProcessRank.on_hosts(rank, call.world, pool.hosts), store, pipe))
         try:
             call = pipe.recv()
         except EOFError:
             return
 
 
-def _carry_out(call: Call, place: Place, store: Store, pipe: Connection) -> Shipment:
+def _carry_out(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> Shipment:
     """The result of a call. If it fails, this process ends, and the others notice it when they wait for this one."""
     try:
         function, arguments = call.work.open()
@@ -168,13 +168,13 @@ def _carry_out(call: Call, place: Place, store: Store, pipe: Connection) -> Ship
     os._exit(status)  # does not wait for the broken process group
 
 
-def run_function(place: Place, _: Store, function: Callable[..., Any], *arguments: Any) -> Any:
+def run_function(place: ProcessRank, _: Store, function: Callable[..., Any], *arguments: Any) -> Any:
     """Run any function that needs no store."""
     return function(place, *arguments)
 
 
 def train(
-    place: Place, store: Store, experiment: Experiment, path: Path, resume: bool, watched: bool
+    place: ProcessRank, store: Store, experiment: Experiment, path: Path, resume: bool, watched: bool
 ) -> tuple[int, int] | None:
     """One node's part of a run; returns what `Driver.run` does.
 
@@ -187,7 +187,7 @@ def train(
 
 def run_node(
     experiment: Experiment,
-    place: Place,
+    place: ProcessRank,
     store: Store,
     folder: RunFolder | None,
     resume: bool,
@@ -209,7 +209,7 @@ def run_node(
         return Driver(experiment, place.rank, store, recorder).run(checkpoint, resume)
 
 
-def agree_on_hardware(experiment: Experiment, place: Place, store: Store) -> Experiment:
+def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) -> Experiment:
     """The experiment on the device of this process. Node 0 chooses the device, precision and kernels for all.
 
     The processes of a machine take its GPUs in turn, and share them if there are more processes than GPUs.
@@ -238,7 +238,7 @@ def agree_on_hardware(experiment: Experiment, place: Place, store: Store) -> Exp
     return experiment
 
 
-def set_threads(options: Processes, place: Place) -> None:
+def set_threads(options: Processes, place: ProcessRank) -> None:
     """Divide the cores of a host among its processes; an emulated host has fewer cores than the machine."""
     torch.set_num_threads(options.threads or max(1, available_cores() // place.local_world))
 

@@ -6,13 +6,19 @@ Events have a total order (time, priority, sequence). So a simulation gives the 
 import heapq
 from collections.abc import Callable, Generator
 from types import coroutine
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 
 @coroutine
 def resumed() -> Generator[None, Any, Any]:
     """Suspend a node's strategy until an event resumes the node; returns what it is resumed with."""
     return (yield)
+
+
+class Resume(Protocol):
+    """Lets the strategy of a node continue from `resumed`, with an answer, until it waits again."""
+
+    def __call__(self, rank: int, answer: Any = None, /) -> None: ...
 
 
 class Clock:
@@ -79,7 +85,7 @@ class EventQueue:
         self._heap, self._pending = [], set()
 
     def run(self, clock: Clock) -> None:
-        """Carry out events, each at its time, until none is pending."""
+        """Run the events, each at its time, until none is pending."""
         while self._pending:
             event = self.pop()
             clock.advance(event.time)

@@ -4,24 +4,21 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
-from manyhands.clusters.simulated.clock import EventQueue, resumed
+from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
 from manyhands.clusters.simulated.costs import Costs, time_ns, traffic
 from manyhands.clusters.simulated.devices import Devices
 from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, mean_of_parts
 from manyhands.nodes.ledger import Ledger
-from manyhands.nodes.state import note_loss
+from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.training.mesh import Ranks
-
-if TYPE_CHECKING:
-    from manyhands.clusters.simulated.node import SimulatedNode
 
 T = TypeVar("T")
 
@@ -51,7 +48,7 @@ class Computation:
 class Arrival:
     """A worker that has called a collective operation."""
 
-    node: "SimulatedNode"
+    node: Node
     ready: int
     """when its own computation, if any, is done (ns)"""
     brings: Vector[Any] | Computation
@@ -61,7 +58,7 @@ class Arrival:
             return self.brings.tensor
         gradient, loss = self.brings.pending.result()
         if loss is not None:
-            note_loss(self.node, loss, len(self.brings.batch), self.brings.batch.number)
+            self.node.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
         return gradient
 
 
@@ -98,7 +95,9 @@ class CollectiveCalls:
         devices: Devices,
         buckets: Sequence[tuple[int, float]],
         queue: EventQueue,
+        resume: Resume,
     ) -> None:
+        self._resume = resume
         self._workers, self._costs, self._profile, self._buckets = workers, costs, profile, buckets
         self._devices, self._queue = devices, queue
         self._simulated, self._alike = simulated, len(workers) // simulated
@@ -205,7 +204,7 @@ class CollectiveCalls:
         brings = arrivals[0].brings
         result = brings.combine(brought) if isinstance(brings, Vector) else mean(brought)
         for arrival in arrivals:
-            arrival.node.resume(result)
+            self._resume(arrival.node.rank, result)
 
 
 def schedule(parcels: Sequence[Parcel], times: Sequence[int], last: int, slowdown: float) -> list[tuple[int, int]]:

@@ -114,7 +114,7 @@ def traffic(collective: Collective, workers: int, numbers: float) -> list[Traffi
 def exchange(collective: Collective, workers: int, numbers: int, itemsize: int) -> list[list[list[Any]]]:
     """What each worker does in a collective operation: ``["send", to, bytes]`` and ``["receive", from, None]``."""
     run = _Run(Network.star(1, 1.0), [0] * workers, itemsize)
-    run.carry_out(collective, numbers)
+    run.run(collective, numbers)
     return [peer.operations for peer in run.peers]
 
 
@@ -134,7 +134,7 @@ def _run(
 ) -> tuple[int, list[Traffic]]:
     """Run a collective operation alone on the network: its time (ns), and the traffic of each worker."""
     run = _Run(network, hosts, itemsize)
-    run.carry_out(collective, numbers)
+    run.run(collective, numbers)
     return run.clock.now, [Traffic(peer.sent, peer.received, peer.messages) for peer in run.peers]
 
 
@@ -186,7 +186,7 @@ class _Run:
         self._channels: defaultdict[tuple[int, int], deque[Tensor]] = defaultdict(deque)
         self.peers = [_Peer(self, rank, range(len(hosts))) for rank in range(len(hosts))]
 
-    def carry_out(self, collective: Collective, numbers: int) -> None:
+    def run(self, collective: Collective, numbers: int) -> None:
         """Average a vector of this many numbers from each worker."""
         vector = torch.empty(numbers, device="meta")
         for peer in self.peers:

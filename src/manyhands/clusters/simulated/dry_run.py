@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from math import lcm
 from typing import Any, NamedTuple
 
@@ -350,13 +350,16 @@ def dry_loop(
 ) -> Loop:
     """The simulation of an experiment, ready to run without learning; ``at_end`` and ``profile`` as in `Loop`."""
     learner, cost, example = model
-    make, untraced = experiment.make_nodes(learner, kind), Trace(0)
+    untraced = Trace(0)
     weights = as_meta(
         learner.initial_weights.to(experiment.numbers if isinstance(experiment, Outline) else torch.float32)
     )
 
-    def make_node(rank: int) -> SimulatedNode:
-        node = make(rank)
+    def nodes_of(loop: Loop) -> Callable[[int], Node]:
+        make = experiment.make_nodes(learner, partial(kind, loop=loop))
+        return lambda rank: without_values(make(rank))
+
+    def without_values(node: Node) -> Node:
         if not node.groups:
             node.initial_weights = weights
         if not traced:
@@ -368,7 +371,7 @@ def dry_loop(
         return node
 
     computing = _NoComputing(weights[: learner.parameters], example, learner.module)
-    return Loop(experiment, make_node, cost, computing, at_end, profile=profile)
+    return Loop(experiment, nodes_of, cost, computing, at_end, profile=profile)
 
 
 def dry_run(

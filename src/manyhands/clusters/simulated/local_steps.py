@@ -3,22 +3,18 @@
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from manyhands.clusters.simulated.clock import Event, EventQueue, resumed
+from manyhands.clusters.simulated.clock import Event, EventQueue, Resume, resumed
 from manyhands.clusters.simulated.devices import Devices, Mark
+from manyhands.clusters.simulated.order import Order
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.node import Node
-from manyhands.nodes.state import note_loss
+from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Batch
 from manyhands.training.loss import Contrast, Objective
-
-if TYPE_CHECKING:
-    from manyhands.clusters.simulated.loop import Order
-    from manyhands.clusters.simulated.node import SimulatedNode
-    from manyhands.tasks.acting.actor import Actor
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -43,7 +39,7 @@ class Computing(Protocol):
     ) -> Pending[list[float]]:
         """Take local steps, which change the node's weights; the losses, if there are any."""
 
-    def act(self, node: Node, actor: "Actor", number: int, pieces: int) -> None: ...
+    def act(self, node: Node, actor: Actor, number: int, pieces: int) -> None: ...
 
     def load(self, node: Node, batch: Batch) -> Tensors: ...
 
@@ -54,7 +50,7 @@ class Computing(Protocol):
 class _UnderWay:
     """Local steps that a node can be told to stop."""
 
-    node: "SimulatedNode"
+    node: Node
     job: int
     start: int
     """ns"""
@@ -80,14 +76,17 @@ class LocalSteps:
     weights are of no use. ``order``: that of a run that is repeated; it says how many steps were done.
     """
 
-    def __init__(self, queue: EventQueue, devices: Devices, computing: Computing, order: "Order | None") -> None:
+    def __init__(
+        self, queue: EventQueue, devices: Devices, computing: Computing, order: Order | None, resume: Resume
+    ) -> None:
         self._queue, self._devices, self._computing, self._order = queue, devices, computing, order
+        self._resume = resume
         self._under_way: dict[int, _UnderWay] = {}  # by rank: those that can be halted
         self._halted: dict[int, tuple[int, int]] = {}  # by rank: the last job to stop, and when the order arrives (ns)
 
     async def run(
         self,
-        node: "SimulatedNode",
+        node: Node,
         batches: Sequence[Batch],
         objective: Objective,
         contrast: Contrast | None,
@@ -107,12 +106,12 @@ class LocalSteps:
         done = batches[: len(steps.ends)]
         losses = pending.result() if pending else []
         for batch, loss in zip(done, losses, strict=False):
-            note_loss(node, loss, len(batch), batch.number)
+            node.note_loss(loss, len(batch), batch.number)
         if not losses:  # in a dry run
             node.account.samples += sum([len(batch) for batch in done])
         return len(done) == len(batches)
 
-    async def act(self, node: "SimulatedNode", start: int, nominals: Sequence[int]) -> int:
+    async def act(self, node: Node, start: int, nominals: Sequence[int]) -> int:
         """Act for samples that take this long by the profile (ns), until the node is halted; returns for how many."""
         steps = self._plan(node, start, nominals)
         await self._until_end(steps)
@@ -120,11 +119,11 @@ class LocalSteps:
         return len(steps.ends)
 
     async def _until_end(self, steps: _UnderWay) -> None:
-        steps.event = self._queue.push(steps.end, steps.node.resume)
+        steps.event = self._queue.push(steps.end, self._resume, steps.node.rank)
         await resumed()
         self._under_way.pop(steps.node.rank, None)
 
-    def _plan(self, node: "SimulatedNode", start: int, nominals: Sequence[int]) -> _UnderWay:
+    def _plan(self, node: Node, start: int, nominals: Sequence[int]) -> _UnderWay:
         """When each step ends, as far as is known at the start."""
         rank, devices, can_halt = node.rank, self._devices, node.job != NOTHING
         steps = _UnderWay(node, node.job, start, ends=[], marks=[devices.mark(rank)] if can_halt else [])
@@ -152,7 +151,7 @@ class LocalSteps:
             if steps and steps.job == job and self._shorten(steps, steps.done_by(word)):
                 assert steps.event is not None
                 self._queue.cancel(steps.event)
-                steps.event = self._queue.push(steps.end, steps.node.resume)
+                steps.event = self._queue.push(steps.end, self._resume, steps.node.rank)
 
     def _shorten(self, steps: _UnderWay, done: int) -> bool:
         """Stop after ``done`` steps, and free the device from then on; returns whether that changes anything."""

@@ -1,0 +1,42 @@
+"""How much each micro-batch counts in the loss of its batch."""
+
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from manyhands.tasks.sampler import Batch
+from manyhands.training.step import Outcome
+
+
+@dataclass
+class Weighing:
+    """Gives the micro-batches of a batch the shares that they have in its loss, for example by their tokens."""
+
+    samples: int
+    """in the batch"""
+    parts: int
+    weights: dict[int, float] = field(default_factory=dict)
+    """what the loss of each micro-batch is a mean over"""
+    whole: float | None = None
+    """what the shares are relative to: the sum of all weights, or the samples if that was not known in time"""
+    losses: list[Tensor] = field(default_factory=list)
+    """each times its share"""
+
+    def note(self, part: Batch, outcome: Outcome) -> None:
+        if not outcome.summed:
+            self.weights.setdefault(part.part, len(part) if outcome.weight is None else outcome.weight)
+
+    def share(self, part: Batch, outcome: Outcome) -> float:
+        self.note(part, outcome)
+        if self.whole is None:
+            self.whole = (len(self.weights) == self.parts and sum(self.weights.values())) or self.samples
+        share = 1.0 if outcome.summed else self.weights[part.part] / self.whole
+        reported = 1 / self.samples if outcome.summed else share  # a mean, also of a loss that is a sum
+        self.losses.append(outcome.loss.detach() * reported if share else outcome.loss.new_zeros(()))
+        return share
+
+    @property
+    def correction(self) -> float:
+        """The factor that makes the shares add up to 1."""
+        total = sum(self.weights.values())
+        return self.whole / total if self.whole and total else 1.0
