@@ -353,9 +353,9 @@ USES = (["train", "--resume", "out"], ["train", "--from", "out/run.json", "--out
 
 @pytest.mark.parametrize("argv", [*USES, ["report", "out"]], ids=" ".join)
 def test_a_run_of_a_newer_format(argv: list[str], stopped: RunFolder, refused: Refused) -> None:
-    edit(stopped, format=2)
+    edit(stopped, format=3)
     before = tree(Path("out"))
-    refused(argv, "format 2", "formats up to 1" if argv[0] != "report" else "up to 1")
+    refused(argv, "format 3", "up to 2")
     assert tree(Path("out")) == before
     assert not Path("new").exists()
 
@@ -427,11 +427,16 @@ def test_a_checkpoint_of_another_number_of_nodes(stopped: RunFolder, refused: Re
 
 @pytest.mark.parametrize("file", ["state.json", "tensors.safetensors"])
 @pytest.mark.parametrize("content", [None, b"", b"{}", b"[1]", b"\xff\x00" * 50])
-def test_a_damaged_checkpoint(file: str, content: bytes | None, stopped: RunFolder) -> None:
-    """The run goes on from the one before."""
+def test_a_damaged_checkpoint(
+    file: str, content: bytes | None, stopped: RunFolder, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The run goes on from the one before, and keeps the damaged one."""
     path = stopped.path / "checkpoints" / "000001" / file
     path.unlink() if content is None else path.write_bytes(content)
+    damaged = {file.name: file.read_bytes() for file in path.parent.iterdir()}
     assert goes_on(stopped)
+    assert "000001 is damaged" in capsys.readouterr().err
+    assert {file.name: file.read_bytes() for file in stopped.path.glob("checkpoints/damaged-000001/*")} == damaged
 
 
 def goes_on(run: RunFolder) -> bool:
@@ -445,19 +450,35 @@ def goes_on(run: RunFolder) -> bool:
     return [file.read_bytes() for file in results] == before
 
 
-def test_no_checkpoint(stopped: RunFolder) -> None:
-    """The run begins anew, also without its history."""
+def test_a_run_that_was_killed_before_its_first_checkpoint(stopped: RunFolder) -> None:
+    """It begins anew, and your own files stay."""
     shutil.rmtree(stopped.path / "checkpoints")
+    stopped.cut_rows("history.jsonl", 1)
+    (stopped.path / "notes.txt").write_text("mine")
     assert goes_on(stopped)
-    edit(stopped, status="running")
-    (stopped.path / "history.jsonl").unlink()
-    assert goes_on(stopped)
+    assert (stopped.path / "notes.txt").read_text() == "mine"
 
 
-def test_a_damaged_history(stopped: RunFolder) -> None:
-    history = stopped.path / "history.jsonl"
-    history.write_text('{"completed": 0\n' + history.read_text())
-    assert goes_on(stopped)
+@pytest.mark.parametrize(
+    ("pattern", "content", "words"),
+    [
+        ("checkpoints/*/tensors.safetensors", "", "its checkpoints are damaged"),
+        ("checkpoints/*/state.json", '{"format": 3}', "update manyhands"),
+        ("checkpoints/000001/state.json", '{"format": 3}', "update manyhands"),
+        ("checkpoints", None, "it has no checkpoint"),
+        ("history.jsonl", '{"completed": 0\n', "history.jsonl is damaged"),
+        ("history.jsonl", "", "its history.jsonl is incomplete"),
+    ],
+)
+def test_a_run_that_cannot_continue_is_left_as_it_is(
+    pattern: str, content: str | None, words: str, stopped: RunFolder, refused: Refused
+) -> None:
+    for path in stopped.path.glob(pattern):
+        shutil.rmtree(path) if content is None else path.write_text(content)
+    before = tree(stopped.path)
+    refused(["train", "--resume", "out"], words)
+    refused(["train", "--from", "out", "--out", "out"], words)
+    assert tree(stopped.path) == before
 
 
 def test_a_run_without_its_history(stopped: RunFolder, refused: Refused) -> None:

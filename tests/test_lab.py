@@ -75,7 +75,7 @@ def test_the_run_is_described(tmp_path: Path) -> None:
     specification = specify(strategy=FedAvg(), partition=PARTITIONS.parse("portions:0.5,0.3,0.2"))
     folder = RunFolder(lab.train(specification, task=make_task(), out=tmp_path / "run"))
     run = folder.read_run()
-    assert (run["format"], run["name"], run["status"], run["error"]) == (1, "run", "finished", None)
+    assert (run["format"], run["name"], run["status"], run["error"]) == (2, "run", "finished", None)
     assert run["specification"]["task"] == "custom/net"
     assert Specification.from_json(run["specification"]).strategy == FedAvg()
     assert run["model"] == {"parameters": 58, "buffers": 0}

@@ -1,6 +1,5 @@
 """What becomes of stored runs and studies when manyhands has changed."""
 
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -43,6 +42,7 @@ def stopped(specification: Specification, out: Path) -> RunFolder:
 def as_of_a_release(run: RunFolder) -> None:
     """With digests of the package's files, and without revisions and some options."""
     record = run.read_run()
+    record["format"] = 1
     record["source"] |= {"manyhands": "0.0.9", "files": {"manyhands/config/values.py": "108bae641c738f26"}}
     del record["source"]["revisions"], record["specification"]["warm_up"], record["specification"]["faults"]
     del record["specification"]["strategy"]["compression"], record["specification"]["cluster"]["jitter"]
@@ -82,21 +82,6 @@ def test_a_stopped_run_of_a_release_continues(
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
     for lines in (capsys.readouterr().err.splitlines(), run.read_run()["warnings"]):
         assert ["although manyhands now mixes better" in line for line in lines] == [True] * concerned
-
-
-def test_a_stopped_run_of_the_first_release_continues(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It recorded no source, and its checkpoints had no checksum."""
-    specification = replace(ALL_REDUCE, epochs=3)
-    whole, run = lab.train(specification, out=tmp_path / "whole"), stopped(specification, tmp_path / "run")
-    record = run.read_run()
-    del record["source"], record["specification"]["evaluate_untrained"]
-    run.write_json("run.json", record)
-    for state in run.path.glob("checkpoints/*/state.json"):
-        state.write_text(json.dumps({k: v for k, v in json.loads(state.read_text()).items() if k != "checksum"}))
-    lab.train(specification, out=run.path)
-    assert run.read_run()["resumed"]
-    assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
-    assert "an earlier version of manyhands" in capsys.readouterr().err
 
 
 def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Path) -> None:

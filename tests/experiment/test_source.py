@@ -9,7 +9,7 @@ import pytest
 
 from manyhands import lab
 from manyhands.config.own_code import run_file
-from manyhands.experiment.source import changes, identity, source_of
+from manyhands.experiment.source import identity, own_changes, source_of
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import STRATEGIES, Gossip, Strategy
 
@@ -99,7 +99,7 @@ def test_what_counts_as_a_change(file: str, old: str, new: str, changed: str, so
     now = source()
     assert (identity({}, now) != identity({}, before)) == bool(changed)
     if changed:
-        assert changes(before, now) == f"{changed} changed"
+        assert own_changes(before, now) == f"{changed} changed"
 
 
 def test_a_renamed_file_is_the_same_code(source: Source) -> None:
@@ -111,7 +111,7 @@ def test_a_renamed_file_is_the_same_code(source: Source) -> None:
 def test_the_version_and_the_files_of_the_package_do_not_count() -> None:
     now = of(Specification(task="mnist-mini/logistic", strategy=Gossip(), workers=2, samples=100))
     assert (now["own"], now["files"]) == ([], {})
-    before = now | {"manyhands": "0.0.9", "files": {"manyhands/strategies/base.py": "a5a0cffc450e26e5"}}
+    before = now | {"manyhands": "0.0.9"}
     del before["revisions"]
     assert identity({}, before) == identity({}, now)
 
@@ -264,7 +264,7 @@ def test_names_from_a_star_or_another_folder_count(
     mine.write_text(MINE.replace("import helper_of_mine", start).replace("helper_of_mine.one()", "one()"))
     before = source()
     file.write_text("def one():\n    return 2\n")
-    assert changes(before, source()) == f"{file.name} changed"
+    assert own_changes(before, source()) == f"{file.name} changed"
 
 
 def test_cells_that_are_functions_of_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

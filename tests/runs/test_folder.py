@@ -74,9 +74,9 @@ def test_a_damaged_row_is_an_error(folder: RunFolder) -> None:
 def test_the_last_two_checkpoints_are_kept(folder: RunFolder) -> None:
     for completed in (1, 2, 10):
         folder.write_checkpoint({"completed": completed}, bytes([completed]))
-        assert next(folder.read_checkpoints()) == ({"completed": completed}, bytes([completed]))
+        assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": completed}, bytes([completed]))
     folder.write_checkpoint({"completed": 10, "again": True}, b"x")
-    assert next(folder.read_checkpoints()) == ({"completed": 10, "again": True}, b"x")
+    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 10, "again": True}, b"x")
     assert [path.name for path in folder.checkpoints()] == ["000002", "000010"]
     assert len(files(folder)) == 5
 
@@ -106,16 +106,16 @@ def test_a_checkpoint_that_fails_leaves_the_one_before(folder: RunFolder, monkey
     monkeypatch.setattr(os, "fsync", second_fails)
     with pytest.raises(RunError, match="free some space"):
         folder.write_checkpoint({"completed": 2}, b"better")
-    assert next(folder.read_checkpoints()) == ({"completed": 1}, b"good")
+    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 1}, b"good")
     assert [path.name for path in (folder.path / "checkpoints").iterdir()] == ["000001"]
 
 
 def test_what_was_being_written_when_the_machine_died_is_no_checkpoint(folder: RunFolder) -> None:
     folder.write_checkpoint({"completed": 1}, b"good")
     (folder.path / "checkpoints" / ".000002.new").mkdir()
-    assert next(folder.read_checkpoints()) == ({"completed": 1}, b"good")
+    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 1}, b"good")
     folder.write_checkpoint({"completed": 2}, b"better")
-    assert next(folder.read_checkpoints()) == ({"completed": 2}, b"better")
+    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 2}, b"better")
 
 
 def test_no_checkpoint(folder: RunFolder) -> None:

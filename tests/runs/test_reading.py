@@ -109,7 +109,7 @@ def test_a_whole_run_has_no_problems(tmp_path: Path) -> None:
     )
     assert len(run.history) == 3
     assert run.history[0]["train_loss"] is None
-    assert run.partition == PARTITION
+    assert run.partition == PARTITION | {"format": 2}
     assert run.evaluation == EVALUATION
     assert run.nodes == [{"rank": 0, "role": "worker", "samples": 3}]
 
@@ -187,7 +187,7 @@ def test_a_damaged_part_is_named_and_left_out(tmp_path: Path, name: str, content
         ("3", "must hold one JSON object"),
         ("{}", "'format' must be there"),
         ('{"format": true}', "'format' must be a whole number, not True"),
-        ('{"format": 2}', "update manyhands"),
+        ('{"format": 3}', "update manyhands"),
         ('{"format": 1}', "its 'specification' must be there"),
         ('{"format": 1, "specification": []}', "its 'specification' must be an object, not"),
         (

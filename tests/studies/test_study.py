@@ -389,21 +389,25 @@ def test_an_interrupted_study_continues_as_if_it_had_never_stopped(rows: int, tm
 
 
 @pytest.mark.parametrize("damage", ["{", None, "checkpoint"])
-def test_a_run_that_was_killed_early_or_damaged_starts_again(damage: str | None, tmp_path: Path) -> None:
+def test_a_damaged_run_is_trained_again_and_kept(damage: str | None, tmp_path: Path) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
     run = runs_of(out)[1]
     run.update_run(status="running")
     if damage == "checkpoint":
-        (run.checkpoints()[-1] / "state.json").write_text("{")
+        for checkpoint in run.checkpoints():
+            (checkpoint / "state.json").write_text("{")
     elif damage:
         (run.path / "run.json").write_text(damage)
     else:
         (run.path / "run.json").unlink()
-    shown = Shown()
-    carry_out(PLANNED[:2], out, shown)
+    stored, shown = {file: file.read_bytes() for file in run.path.rglob("*.*")}, Shown()
+    for _ in range(2):
+        carry_out(PLANNED[:2], out, shown)
     assert shown.labels == ["gossip"]
-    assert runs_of(out)[1].path == run.path
-    assert run.read_run()["status"] == "finished"
+    assert runs_of(out)[1].path.name == f"{run.path.name}-2"
+    assert runs_of(out)[1].is_finished()
+    assert {file: file.read_bytes() for file in run.path.rglob("*.*")} == stored
+    assert not damage or any("damaged: the study leaves that folder as it is" in line for line in shown.told)
 
 
 def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path) -> None:

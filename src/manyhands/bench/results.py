@@ -18,7 +18,6 @@ from typing import Any
 from manyhands.errors import UserError
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, disk_errors
-from manyhands.runs.format import FORMAT
 from manyhands.runs.statistics import estimate
 
 RESULT = "result.json"
@@ -186,7 +185,6 @@ def bench_folder(path: Path, result: Result, command: str) -> Iterator[BenchFold
     Raises UserError if the folder is not empty. A benchmark that fails before its first result leaves no folder.
     """
     head = {
-        "format": FORMAT,
         "status": "running",
         "error": None,
         "created": datetime.now(UTC).isoformat(timespec="seconds"),

@@ -20,13 +20,12 @@ from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.recorder import Checkpoint, Observer, Recorder, Starter
 from manyhands.experiment.records import partition_json
 from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
-from manyhands.experiment.source import new_behaviour, own_changes, source_of, updated
+from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, own_code, with_defaults
 from manyhands.experiment.stability import warnings
 from manyhands.nodes.layout import Layout
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, Stage, new_run_path
-from manyhands.runs.format import FORMAT
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.system import terminal
 from manyhands.system.cores import available_cores
@@ -67,7 +66,7 @@ def carry_out(
             if place:  # the other processes wait for this one
                 launch.join(experiment, place, observer, folder, stage)
             return folder.path
-        resume = stage == "stopped"
+        resume, begun = stage == "stopped", folder.is_begun()
         if resume:
             experiment = replace(experiment, specification=as_chosen(folder, specification))
         if isinstance(specification.cluster, Simulated):
@@ -77,10 +76,10 @@ def carry_out(
             choose_executor(experiment)
         if not resume:
             files = {"run.json": _description(experiment, folder.path), "partition.json": partition_json(experiment)}
-            folder.fill(files)  # and nothing else: a command may have been killed before the first checkpoint
+            folder.fill(files)
             if observer is None:  # which would show them
                 terminal.warn(experiment.task.notes)
-        with _outcome(folder, resume, observer):
+        with _outcome(folder, resume, begun, observer):
             if place:
                 launch.join(experiment, place, observer, folder, stage)
             elif isinstance(specification.cluster, Simulated):
@@ -130,25 +129,28 @@ def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
 
 
 def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
-    """How far the run is; without a usable checkpoint, it begins anew."""
+    """How far the run is. Raises UserError, and changes nothing, if it has made progress but cannot go on."""
     if not folder.is_begun():
         return "new"
     if folder.is_finished():
         return "finished"
-    try:
-        checkpoint = Checkpoint.load(folder)
-    except UserError:
+    if not folder.has_progress():
         return "new"
+    checkpoint = Checkpoint.load(folder)
     layout, division = Layout.of(experiment.meta_module()), experiment.division
     whole, nodes = layout.parameters + layout.buffers, range(experiment.specification.nodes)
     checkpoint.check([len(division.all_places(rank)) if division else whole for rank in nodes])
+    for path in folder.checkpoints():
+        if int(path.name) > checkpoint.completed:
+            kept = folder.set_aside(path)
+            terminal.warn([f"{path} is damaged: the run continues from the one before, and keeps it as {kept.name}"])
     return "stopped"
 
 
 def _warn_of_revisions(folder: RunFolder, experiment: Experiment, stage: Stage) -> None:
     """Say so if manyhands would not give the stored results of a run any more. A run that continues keeps the line."""
     record = folder.read_run()
-    if not (change := new_behaviour(record.get("source"), _source(experiment))):
+    if not (change := new_behaviour(record, _source(experiment))):
         return
     if stage == "finished":
         terminal.warn([f"{folder.path} has finished, but {change}: a new run may give other results"])
@@ -177,7 +179,6 @@ def _description(experiment: Experiment, path: Path) -> dict[str, Any]:
     learning = {"algorithm": experiment.task.acting.algorithm.name} if experiment.task.acting else {}
     arranged = {"mesh": str(experiment.mesh)} if experiment.mesh.holders > 1 else {}
     record = {
-        "format": FORMAT,
         "name": path.name,
         "status": "running",
         "error": None,
@@ -212,8 +213,8 @@ def command_for(record: Mapping[str, Any], option: str, value: Path | str) -> st
 
 
 @contextmanager
-def _outcome(folder: RunFolder, resume: bool, observer: Observer | None) -> Iterator[None]:
-    """Record how the run ended; if it could not even start, delete its folder."""
+def _outcome(folder: RunFolder, resume: bool, begun: bool, observer: Observer | None) -> Iterator[None]:
+    """Record how the run ended; if it could not even start, delete its folder, unless it was ``begun`` before."""
     if resume:
         folder.update_run(status="running", error=None, resumed=True, host=socket.gethostname())
     if isinstance(observer, Starter):
@@ -224,7 +225,7 @@ def _outcome(folder: RunFolder, resume: bool, observer: Observer | None) -> Iter
         folder.update_run(status="stopped", error="interrupted")
         raise KeyboardInterrupt(str(folder.path)) from None
     except Exception as error:  # also defects: a run that has ended must not look as if it were running
-        if not resume and isinstance(error, UserError) and not folder.read_history():
+        if not begun and isinstance(error, UserError) and not folder.read_history():
             folder.discard()
         else:
             with suppress(UserError, RunError):  # the disk may be the reason for the failure
@@ -235,9 +236,9 @@ def _outcome(folder: RunFolder, resume: bool, observer: Observer | None) -> Iter
 
 def check_same(folder: Path, experiment: Experiment) -> None:
     """Raise UserError if the folder has another run."""
-    derived = {"evaluate_untrained": experiment.specification.evaluate_untrained}  # the first release did not store it
-    saved = with_defaults(derived | RunFolder(folder).read_run()["specification"])
-    before, now = (flatten(json.loads(json.dumps(each))) for each in (saved, experiment.specification.to_json()))
+    wanted = experiment.specification.to_json()
+    saved = with_defaults(stored_options(RunFolder(folder).read_run(), wanted))
+    before, now = (flatten(json.loads(json.dumps(each))) for each in (saved, wanted))
     if different := [name for name in now | before if before.get(name) != now.get(name)]:
         names = ", ".join(f"--{name.replace('_', '-')}" for name in different[:3])
         raise UserError(f"{folder} has a run with other options ({names}): choose another --out")

@@ -18,6 +18,7 @@ from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace, encode
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
 from manyhands.runs.format import OrderRow
+from manyhands.runs.migrations import migrated
 from manyhands.runs.statistics import spread, worst_decile
 from manyhands.training.evaluation import Evaluation
 
@@ -103,17 +104,15 @@ class Checkpoint:
     @classmethod
     def load(cls, folder: RunFolder) -> "Checkpoint":
         """Read the newest checkpoint from which the run can go on; raises UserError if there is none."""
-        rows = len(folder.read_history())
-        for data, tensors in folder.read_checkpoints():
-            if data["rows"] <= rows:
-                return cls(
-                    completed=data["completed"],
-                    rows=data["rows"],
-                    cluster=data["cluster"],
-                    nodes={int(rank): numbers for rank, numbers in data["nodes"].items()},
-                    tensors=load(tensors),
-                )
-        raise UserError(f"{folder.path} has no checkpoint from which the run could go on")
+        state, tensors = folder.read_last_checkpoint()
+        data = migrated("checkpoint", state | {"tensors": load(tensors)}, folder.path / "checkpoints")
+        return cls(
+            completed=data["completed"],
+            rows=data["rows"],
+            cluster=data["cluster"],
+            nodes={int(rank): numbers for rank, numbers in data["nodes"].items()},
+            tensors=data["tensors"],
+        )
 
     def check(self, weights: Sequence[int]) -> None:
         """Raise UserError unless the checkpoint has as many nodes, each with this number of weights."""

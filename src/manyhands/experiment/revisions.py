@@ -138,10 +138,13 @@ def revisions_of(specification: Specification, task: "Task", model: "nn.Module")
     return [number for number, revision in REVISIONS.items() if revision.concerns(specification, task, model)]
 
 
-def revised(before: Iterable[int], now: Iterable[int]) -> str:
-    """What has changed for a run that began with the revisions ``before``; empty if nothing has."""
+def revised(before: Iterable[int], now: Iterable[int], corrections: Iterable[str] = ()) -> str:
+    """What has changed for a run that began with the revisions ``before``; empty if nothing has.
+
+    ``corrections`` are the changes from before the first revision that concern it (`manyhands.runs.migrations`).
+    """
     before, now = set(before), set(now)
     if before - REVISIONS.keys():
         return "a later version of manyhands began it"
-    changes = [REVISIONS[number].change for number in sorted(now - before)]
+    changes = [*corrections, *(REVISIONS[number].change for number in sorted(now - before))]
     return f"manyhands now {', and '.join(changes)}" if changes else ""

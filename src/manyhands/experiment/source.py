@@ -131,18 +131,21 @@ def identity(specification: Json | None, source: Json | None) -> str:
     """
     if source is None:
         return ""
-    parts = [source.get("revisions", []), source["data"], source["model"], sorted(_files(source).values())]
+    parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
     return _digest(json.dumps([specification and with_defaults(specification), parts], sort_keys=True))
 
 
-def changes(before: Json | None, now: Json) -> str:
-    """Why a run with the source ``now`` is not the one with the source ``before``: ``mine.py changed``."""
-    return (before and own_changes(before, now)) or new_behaviour(before, now)
+def stored_options(record: Json, specification: Json) -> Json:
+    """The specification of a stored run, to compare it with one of today."""
+    stored: Json = record["specification"]
+    if "source" in record:
+        return stored
+    return stored | {"evaluate_untrained": specification["evaluate_untrained"]}  # no choice then; it changes no result
 
 
 def own_changes(before: Json, now: Json) -> str:
     """What has changed of your code, the data and the model: ``mine.py and the data changed``; empty if nothing has."""
-    old, new = _files(before), _files(now)
+    old, new = before["files"], now["files"]
     files = [name for name, digest in new.items() if digest not in old.values()]
     if not files and sorted(old.values()) != sorted(new.values()):
         files = ["its code"]
@@ -150,16 +153,13 @@ def own_changes(before: Json, now: Json) -> str:
     return f"{' and '.join(parts)} changed" if parts else ""
 
 
-def new_behaviour(before: Json | None, now: Json) -> str:
-    """What manyhands does differently for a run than when it began; empty if nothing."""
-    if before is None:
+def new_behaviour(record: Json, now: Json) -> str:
+    """What manyhands does differently for a stored run, which would have the source ``now`` today; empty if nothing."""
+    change = revised(record.get("source", {}).get("revisions", ()), now["revisions"], record.get("corrections", ()))
+    is_own = now["files"] or record["specification"]["task"].startswith("custom/")
+    if not change and is_own and "source" not in record:
         return "an earlier version of manyhands did not record its code"
-    return revised(before.get("revisions", ()), now["revisions"])
-
-
-def _files(source: Json) -> dict[str, str]:
-    """The digests of the files that count; version 0.1.0 also recorded those of the package."""
-    return {name: digest for name, digest in source["files"].items() if not name.startswith("manyhands/")}
+    return change
 
 
 def _parts(value: Any) -> Iterator[Any]:

@@ -18,6 +18,7 @@ from manyhands.nodes.faults import Fault, check_faults
 from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
 from manyhands.runs.folder import RunFolder
+from manyhands.runs.migrations import migrated_specification
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
@@ -204,7 +205,8 @@ class Specification(Training, Variables):
 
     @classmethod
     def from_json(cls, data: Any) -> "Specification":
-        """The inverse of ``to_json``; raises UserError that names a wrong field."""
+        """The inverse of ``to_json``, also that of earlier versions; raises UserError that names a wrong field."""
+        data = migrated_specification(data) if isinstance(data, dict) else data
         specification: Specification = _from_json(cls, data, "the specification")
         return specification
 

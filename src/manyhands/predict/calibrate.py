@@ -24,6 +24,7 @@ from manyhands.predict.compression_times import time_compressions
 from manyhands.predict.probes import Nodes
 from manyhands.runs.environment import hardware
 from manyhands.runs.folder import RunFolder
+from manyhands.runs.migrations import stamped
 from manyhands.strategies import AllReduce, Gossip, Strategy
 from manyhands.strategies.topology import Ring
 from manyhands.tasks.registry import load_task, plain_name
@@ -245,7 +246,7 @@ def write_profile(profile: DeviceProfile, path: Path) -> None:
     """Raises UserError if the file cannot be written."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(json.dumps(profile.to_json(), indent=1) + "\n")
+        path.write_text(json.dumps(stamped(profile.to_json()), indent=1) + "\n")
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; name another file with --out") from None
 

@@ -13,6 +13,7 @@ from manyhands.report.numbers import number
 from manyhands.report.series import prefixes
 from manyhands.report.tables import for_terminal
 from manyhands.report.target import aim
+from manyhands.runs.migrations import migrated
 from manyhands.system import terminal
 
 PREDICTION = "prediction.json"
@@ -149,9 +150,9 @@ def is_prediction(folder: Path) -> bool:
 
 
 def read_prediction(folder: Path) -> Json:
-    """Raises UserError if ``prediction.json`` is damaged."""
+    """Raises UserError if ``prediction.json`` is damaged or of a newer format."""
     file = folder / PREDICTION
-    content: Json = read_json(file)
+    content = migrated("prediction", read_json(file), file)
     try:
         _render(content)
     except (ValueError, KeyError, TypeError, AttributeError):

@@ -25,6 +25,7 @@ from manyhands.runs.format import (
     UnplayableRecord,
     WorkersRow,
 )
+from manyhands.runs.migrations import Kind, NewerFormatError, migrated
 
 _BASE64 = re.compile("[A-Za-z0-9+/]+=*")
 
@@ -100,14 +101,23 @@ def workers_row(row: Json) -> Json:
     return {"completed": row["completed"], "train_loss": [finite(value) for value in row["train_loss"]]}
 
 
-def read_part(file: Path, check: Callable[[Json], object], problems: list[str]) -> Json | None:
-    """The content of another JSON file in the folder; None if it is missing or damaged, which ``problems`` says."""
+def read_part(
+    file: Path, check: Callable[[Json], object], problems: list[str], kind: Kind | None = None
+) -> Json | None:
+    """The content of another JSON file in the folder; None if it is missing or damaged, which ``problems`` says.
+
+    ``kind``: that of a file with a format of its own.
+    """
     if not file.exists():
         problems.append(f"{file.name} is missing")
         return None
     try:
         content: Json = read_json(file)
+        content = migrated(kind, content, file) if kind else content
         check(content)
+    except NewerFormatError as error:
+        problems.append(str(error).removeprefix(f"{file.parent}/"))
+        return None
     except UserError:
         problems.append(f"{file.name} is damaged and ignored")
         return None

@@ -5,16 +5,19 @@ import errno
 import fcntl
 import json
 import os
+import re
 import shutil
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
+from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from manyhands.config.json_files import Json, check_type, read_bytes, read_json, read_json_lines
 from manyhands.errors import BusyError, RunError, UserError
-from manyhands.runs.format import FORMAT, HistoryRow, RunRecord
+from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
+from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -30,6 +33,9 @@ TUNING = "tuning"
 LOCK = ".lock"
 CHECKPOINTS = 2
 """how many are kept: if the newest is damaged, a run goes on from the one before"""
+
+_BEFORE_A_CHECKPOINT = (HISTORY, ORDER, CLIENTS, WORKERS, "trace.json")
+"""what a run adds to its folder before its first checkpoint"""
 
 Stage = Literal["new", "stopped", "finished"]
 """how far a run is: it begins, it can go on from a checkpoint, or nothing is left to do"""
@@ -64,13 +70,20 @@ class RunFolder:
         return folder
 
     def fill(self, files: Mapping[str, Any]) -> None:
-        """Replace everything in the folder by these JSON files; if that fails, it is empty."""
-        self.clear()
+        """Begin with these JSON files, which get the number of the format. If that fails in a new folder, it is empty.
+
+        If a run was killed here before its first checkpoint, its rows are deleted. Other files stay.
+        """
+        new = not (self.path / "run.json").exists()
         try:
+            with disk_errors(self.path):
+                for name in _BEFORE_A_CHECKPOINT:
+                    (self.path / name).unlink(missing_ok=True)
             for name, data in files.items():
-                self.write_json(name, data)
+                self.write_json(name, stamped(data))
         except BaseException:
-            self.clear()
+            if new:
+                self.clear()
             raise
 
     def clear(self) -> None:
@@ -169,6 +182,12 @@ class RunFolder:
     def update_run(self, **changes: Any) -> None:
         self.write_json("run.json", self.read_run() | changes)
 
+    def set_aside(self, path: Path) -> Path:
+        """Rename a file or checkpoint that cannot be read, so that nothing replaces it; returns its new path."""
+        aside = free_path(path.with_name(f"damaged-{path.name}"))
+        with disk_errors(self.path):
+            return path.rename(aside)
+
     def append_row(self, name: str, row: dict[str, Any]) -> None:
         """Add a line to a file of JSON lines."""
         with disk_errors(self.path), (self.path / name).open("a") as file:
@@ -211,7 +230,7 @@ class RunFolder:
 
         A checksum of both is in ``state.json``.
         """
-        name = f"{data['completed']:06d}"
+        name, data = f"{data['completed']:06d}", stamped(data)
         folder = self.path / "checkpoints"
         with disk_errors(self.path):
             scratch = folder / f".{name}.new"
@@ -228,48 +247,65 @@ class RunFolder:
                 raise
             kept = [path.name for path in self.checkpoints() if path.name <= name][-CHECKPOINTS:]
             for other in folder.iterdir():
-                if other.name not in kept:
+                if other.name not in kept and re.fullmatch(r"\d+|\.\d+\.new", other.name):
                     shutil.rmtree(other)
 
     def checkpoints(self) -> list[Path]:
         """The complete checkpoints, the newest last."""
-        return sorted((self.path / "checkpoints").glob("[0-9]*"))
+        return sorted(path for path in (self.path / "checkpoints").glob("[0-9]*") if path.name.isdecimal())
 
     def newest_checkpoint(self) -> tuple[str, int] | None:
         """Its name, and when it was written; None if there is none."""
         return next(((path.name, path.stat().st_mtime_ns) for path in reversed(self.checkpoints())), None)
 
     def read_checkpoints(self) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """The checkpoints that are not damaged, the newest first."""
+        """The checkpoints that are not damaged, the newest first. Raises NewerFormatError."""
         for path in reversed(self.checkpoints()):
-            with contextlib.suppress(UserError):
-                state, tensors = read_json(path / "state.json"), read_bytes(path / "tensors.safetensors")
-                if "checksum" in state:
-                    if state.pop("checksum") == _checksum(state, tensors):
-                        yield state, tensors
-                elif "source" not in self.read_run() and _is_whole(state, tensors):  # the first release had neither
-                    yield state, tensors
+            if checkpoint := _read_checkpoint(path):
+                yield checkpoint
+
+    def has_progress(self) -> bool:
+        """Whether the run has come as far as its first checkpoint, which follows its first row."""
+        return bool(self.checkpoints()) or len(self.read_history()) > 1
+
+    def read_last_checkpoint(self) -> tuple[dict[str, Any], bytes]:
+        """The newest checkpoint from which the run can go on; raises UserError if there is none."""
+        rows = len(self.read_history())
+        why = "its checkpoints are damaged" if self.checkpoints() else "it has no checkpoint"
+        for state, tensors in self.read_checkpoints():
+            if state["rows"] <= rows:
+                return state, tensors
+            why = f"its {HISTORY} is incomplete"
+        raise UserError(
+            f"{self.path} cannot continue, because {why}: restore a copy, or start again with --from {self.path}"
+        )
 
 
-def _is_whole(state: Any, tensors: bytes) -> bool:
-    """Whether a checkpoint without a checksum has all its parts."""
+def _read_checkpoint(path: Path) -> tuple[dict[str, Any], bytes] | None:
+    """Its state, in the format in which it is stored, and its tensors; None if it is damaged."""
     from safetensors import SafetensorError, deserialize
 
     try:
-        deserialize(tensors)  # type: ignore[no-untyped-call]
-    except SafetensorError:
-        return False
-    return isinstance(state, dict) and {"completed", "rows", "cluster", "nodes"} <= state.keys()
+        state = read_json(path / "state.json")
+        format_of(state, path / "state.json")
+        tensors = read_bytes(path / "tensors.safetensors")
+        if had_no_checksum(state):
+            deserialize(tensors)  # type: ignore[no-untyped-call]
+            return check_type(CheckpointRecord, state), tensors
+    except NewerFormatError:
+        raise
+    except (UserError, SafetensorError):
+        return None
+    return (state, tensors) if state.pop("checksum", None) == _checksum(state, tensors) else None
 
 
-def read_record(file: Path, what: str, kind: Any) -> dict[str, Any]:
-    """The main file of the folder of a run, or of ``what`` else; raises UserError if it is damaged or too new."""
-    folder = file.parent
-    record: dict[str, Any] = read_json(file, missing=f": {folder} is not the folder of a {what}, or is incomplete")
-    if type(record.get("format")) is int and record["format"] > FORMAT:
-        raise UserError(
-            f"{file} has format {record['format']}, but this manyhands reads formats up to {FORMAT}: update manyhands"
-        )
+def read_record(file: Path, what: Kind, kind: Any) -> dict[str, Any]:
+    """The main file of the folder of a run, or of ``what`` else, in today's format.
+
+    Raises UserError if it is damaged or too new.
+    """
+    stored = read_json(file, missing=f": {file.parent} is not the folder of a {what}, or is incomplete")
+    record = migrated(what, stored, file) if "format" in stored else stored
     try:
         check_type(kind, record)
     except UserError as error:
@@ -304,9 +340,13 @@ def _checksum(state: dict[str, Any], tensors: bytes) -> int:
 
 def new_run_path(parent: Path, name: str) -> Path:
     """A path in ``parent`` that does not exist yet: the time, the name of the run and, if necessary, a number."""
-    stem = f"{datetime.now():%Y%m%d-%H%M%S}-{name}"
-    candidates = (parent / (stem if number == 0 else f"{stem}-{number + 1}") for number in range(10_000))
-    return next(path for path in candidates if not path.exists())
+    return free_path(parent / f"{datetime.now():%Y%m%d-%H%M%S}-{name}")
+
+
+def free_path(path: Path, is_free: Callable[[Path], bool] = lambda path: not path.exists()) -> Path:
+    """The path itself, or else the first that is free with a number after its name."""
+    numbered = (path.with_name(f"{path.name}-{number}") for number in count(2))
+    return next(filter(is_free, chain([path], numbered)))
 
 
 @contextlib.contextmanager

@@ -7,8 +7,8 @@ from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.bounds import Count, Finite, NotNegative, Whole, WithinOne
 
-FORMAT = 1
-"""version of the format of run folders; newer ones are refused"""
+FORMAT = 2
+"""of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
 
 
 class Formatted(TypedDict):
@@ -118,6 +118,7 @@ class RunRecord(Formatted):
     kernels: NotRequired[KernelsRecord]
     model: NotRequired[dict[str, Any]]
     source: NotRequired[SourceRecord]
+    corrections: NotRequired[list[str]]
     metrics: NotRequired[list[MetricRecord]]
     nodes: NotRequired[list[NodeRecord]]
     method: NotRequired[dict[str, Any]]
@@ -127,6 +128,51 @@ class RunRecord(Formatted):
     networks: NotRequired[list[ElsewhereRecord]]
     host: NotRequired[str]
     kept: NotRequired[Whole]
+
+
+class SavedLedger(TypedDict):
+    compute: Whole
+    exposed: Whole
+    hidden: Whole
+    waiting: Whole
+    compression: Whole
+    evaluation: Whole
+    bytes_sent: Whole
+    bytes_received: Whole
+    messages_sent: Whole
+    segments_sent: Whole
+    segments_received: Whole
+    to: dict[int, Whole]
+    staleness: dict[int, Whole]
+    measured: Any
+    measured_why: Any
+
+
+class SavedSampler(TypedDict):
+    passes: Whole
+    offset: Whole
+    drawn: Whole
+
+
+class SavedNode(TypedDict):
+    completed: Whole
+    progress: NotNegative
+    samples: Whole
+    sampler: SavedSampler | None
+    ledger: SavedLedger
+
+
+class SavedCluster(TypedDict):
+    now: Whole
+
+
+class CheckpointRecord(TypedDict):
+    """``state.json`` of a checkpoint. It is checked only if it has no checksum."""
+
+    completed: Whole
+    rows: Whole
+    cluster: SavedCluster
+    nodes: dict[int, SavedNode]
 
 
 class TrialRecord(TypedDict):

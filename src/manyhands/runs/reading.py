@@ -74,7 +74,7 @@ class RunView:
             clients=read_optional_rows(folder / CLIENTS, clients_row, problems),
             worker_losses=read_optional_rows(folder / WORKERS, workers_row, problems),
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
-            partition=read_part(folder / "partition.json", check_partition, problems),
+            partition=read_part(folder / "partition.json", check_partition, problems, "partition"),
             evaluation=evaluation if evaluation and "classes" in evaluation else None,
             problems=tuple(problems),
         )

@@ -1,5 +1,6 @@
 """Runs a study: several runs in one folder, of which only those are computed that are not there yet."""
 
+import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -12,10 +13,11 @@ from manyhands import lab
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.recorder import Observer
-from manyhands.experiment.source import changes, identity, source_of, updated
+from manyhands.experiment.source import identity, new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, with_defaults
-from manyhands.runs.folder import RunFolder, disk_errors
-from manyhands.runs.format import FORMAT
+from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
+from manyhands.runs.format import StudyRecord
+from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, label
 from manyhands.studies.jobs import side_by_side, usual_jobs
 from manyhands.tasks.registry import load_task, plain_name
@@ -48,7 +50,7 @@ def run_study(
     A run is known by its content: its specification, and its data and code (`manyhands.experiment.source`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
     again if a fix of manyhands concerns it (`manyhands.experiment.revisions`). Runs that no longer belong to the study
-    stay in the folder, but reports leave them out.
+    stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
     because their times are measured.
@@ -66,11 +68,12 @@ def run_study(
         one.task.metrics[0].check_target(study.target, "--target")
     planned = list({one.identity: one for one in wanted}.values())
     folder, differ = RunFolder(out), factors(study.specifications)
-    folder.is_begun("study")
+    begun = folder.is_begun("study")
     kept = _Kept.read(out, planned)
-    pairs = [(one, kept.runs.get(one.identity) or RunFolder(out / one.name)) for one in planned]
+    if begun:
+        _keep_if_damaged(folder, tell)
+    pairs = [(one, kept.runs.get(one.identity) or kept.new_folder(out / one.name)) for one in planned]
     record: dict[str, Any] = {
-        "format": FORMAT,
         "name": study.name,
         "created": datetime.now(UTC).isoformat(timespec="seconds"),
         "command": command,
@@ -85,7 +88,7 @@ def run_study(
     with disk_errors(out):
         out.mkdir(parents=True, exist_ok=True)
     try:
-        folder.write_json("study.json", record)
+        folder.write_json("study.json", stamped(record))
     except (UserError, RunError):
         if new:
             folder.discard()
@@ -93,10 +96,13 @@ def run_study(
     missing = [one for one, run in pairs if not run.is_finished()]
     if finished := len(planned) - len(missing):
         tell(f"{finished} of {len(planned)} runs are already in {out}")
+    for problem in kept.damaged.values():
+        tell(problem)
     for one in missing:
         if reason := kept.why_again(one):
             tell(f"{label(one.specification, differ)}: again, because {reason}")
-    if others := len({file.parent for file in out.glob("*/run.json")} - {run.path for _, run in pairs}):
+    known = {*(run.path for _, run in pairs), *kept.damaged}
+    if others := len({file.parent for file in out.glob("*/run.json")} - known):
         some = "1 other run" if others == 1 else f"{others} other runs"
         tell(f"the report does not show {some} in {out} (other options or earlier code)")
 
@@ -138,6 +144,17 @@ def run_study(
     return folder
 
 
+def _keep_if_damaged(folder: RunFolder, tell: Callable[[str], None]) -> None:
+    """Set ``study.json`` aside if it cannot be read. Raises UserError if it has a newer format."""
+    file = folder.path / "study.json"
+    try:
+        read_record(file, "study", StudyRecord)
+    except NewerFormatError:
+        raise
+    except UserError:
+        tell(f"{file} is damaged: the study writes a new one, and keeps it as {folder.set_aside(file).name}")
+
+
 @dataclass(frozen=True, kw_only=True)
 class _Planned:
     """A run that belongs to the study."""
@@ -154,13 +171,21 @@ class _Planned:
         """Raises UserError if the specification is impossible."""
         experiment = lab.prepare(specification, task)
         source = source_of(experiment.specification, experiment.task, experiment.meta_module())
-        content = experiment.specification.to_json()
+        content = json.loads(json.dumps(experiment.specification.to_json()))
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
         return cls(specification=specification, content=content, source=source, task=used)
 
     @property
     def identity(self) -> str:
         return identity(self.content, self.source)
+
+    def has_options_of(self, record: dict[str, Any]) -> bool:
+        return stored_options(record, self.content) == self.content
+
+    def why_not(self, record: dict[str, Any]) -> str:
+        """Why a stored run with the same options is not this one: ``mine.py changed``; empty if it is."""
+        before = updated(record.get("source"), self.source, self.task)
+        return (before and own_changes(before, self.source)) or new_behaviour(record, self.source)
 
     @property
     def name(self) -> str:
@@ -177,38 +202,53 @@ class _Kept:
     runs: Mapping[str, RunFolder]
     records: Sequence[dict[str, Any]]
     """their ``run.json``, the latest last"""
+    damaged: Mapping[Path, str]
+    """the folders of runs that cannot be read or cannot continue, each with a line that says so"""
 
     @classmethod
     def read(cls, out: Path, planned: Sequence[_Planned]) -> "_Kept":
-        runs, records = {}, []
+        """Raises UserError if a run has a newer format."""
+        runs, records, damaged = {}, [], {}
         for file in sorted(out.glob("*/run.json"), key=lambda file: file.stat().st_mtime_ns):
             run = RunFolder(file.parent)
             try:
                 record = run.read_run()
-            except UserError:
-                continue  # damaged: it is no run that could be used
-            content = with_defaults(record["specification"])
-            if one := next((one for one in planned if one.content == content), None):
-                record["source"] = updated(record.get("source"), one.source, one.task)
-            runs[identity(record.get("specification"), record.get("source"))] = run
+                if not run.is_finished() and not run.is_busy() and run.has_progress():
+                    run.read_last_checkpoint()
+            except NewerFormatError:
+                raise
+            except UserError as error:
+                damaged[run.path] = f"{str(error).partition(': ')[0]}: the study leaves that folder as it is"
+                continue
+            record["specification"] = with_defaults(record["specification"])
+            for one in planned:
+                if one.has_options_of(record) and not one.why_not(record):
+                    runs[one.identity] = run
             records.append(record)
-        return cls(runs=runs, records=records)
+        return cls(runs=runs, records=records, damaged=damaged)
+
+    def new_folder(self, path: Path) -> RunFolder:
+        """For a run that is not there yet. All commands that share the study choose the same."""
+
+        def is_free(path: Path) -> bool:
+            try:
+                RunFolder(path).is_begun()
+            except UserError:  # what is left of a run without its run.json
+                return False
+            return path not in self.damaged
+
+        return RunFolder(free_path(path, is_free))
 
     def why_again(self, planned: _Planned) -> str:
         """Why a run is repeated that the folder has already; empty if it is new, or continues."""
         if run := self.runs.get(planned.identity):
             return "it failed" if run.read_run().get("status") == "failed" else ""
-        same = [record for record in self.records if with_defaults(record["specification"]) == planned.content]
-        return changes(same[-1].get("source"), planned.source) if same else ""
+        same = list(filter(planned.has_options_of, self.records))
+        return planned.why_not(same[-1]) if same else ""
 
 
 def _carry_out(specification: Specification, run: RunFolder, task: Task, observer: Observer | None) -> None:
     """Train, or continue from the last checkpoint. A run that fails says so in its folder."""
-    with run.locked():
-        try:
-            run.read_run()
-        except UserError:
-            run.clear()
     try:
         lab.train(specification, task=task, out=run.path, observer=observer)
     except RunError:

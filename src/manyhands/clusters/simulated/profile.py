@@ -15,6 +15,7 @@ from typing import Any, get_args
 from manyhands.bounds import NotNegative, Positive, check_bounds
 from manyhands.config.json_files import make, read_json
 from manyhands.errors import UserError
+from manyhands.runs.migrations import migrated
 from manyhands.updates.compression import Use, UseKind
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)
@@ -107,7 +108,7 @@ class DeviceProfile:
     def load(cls, name: str) -> "DeviceProfile":
         """Read a shipped profile (``nominal``) or a JSON file with this class's fields (``my/laptop.json``).
 
-        Raises UserError if there is none, or if it is damaged or has other fields.
+        Raises UserError if there is none, or if it is damaged, has other fields or a newer format.
         """
         file: Traversable = Path(name)
         if not name.endswith(".json"):
@@ -117,7 +118,8 @@ class DeviceProfile:
                 names = ", ".join(sorted(shipped))
                 raise UserError(f"unknown device profile '{name}': choose from {names}, or name a .json file")
             file = shipped[name]
-        content = read_json(file)
+        content = migrated("profile", read_json(file), name)
+        del content["format"]
         try:
             return make(cls, content, "the profile")
         except UserError as error:
