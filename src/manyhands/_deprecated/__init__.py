@@ -7,7 +7,7 @@ The tables are in `modules`, `node`, `strategies`, `values`, `results` and `comm
 `imports`, `members` and `warning`.
 """
 
-from manyhands._deprecated import modules, node  # noqa: F401  (they register their names)
+from manyhands._deprecated import commands, modules, node, results, strategies, values  # noqa: F401  (the tables)
 from manyhands._deprecated.imports import install, uninstall
 
 __all__ = ["install", "uninstall"]

@@ -23,6 +23,8 @@ CHANGES: dict[str, list[Change]] = {}
 def moved(old: str, *homes: str) -> None:
     """Serve a module under its old path. All paths are written without ``manyhands.``, here and below."""
     HOMES[f"manyhands.{old}"] = [f"manyhands.{home}" for home in homes]
+    if parent := old.rpartition(".")[0]:
+        after_import(parent)(_allow_submodules)
 
 
 def renamed(module: str, **paths: str) -> None:
@@ -95,6 +97,11 @@ class _OldModuleLoader:
         name = module.__name__
         warn(name, " or ".join(HOMES[name]))
         vars(module).update(__getattr__=partial(_look_up, name), __dir__=partial(_public_names, name))
+
+
+def _allow_submodules(module: ModuleType) -> None:
+    """Python looks only into packages, and one may have become a single file."""
+    vars(module).setdefault("__path__", [])
 
 
 def _add_old_names(module: ModuleType) -> None:

@@ -1,8 +1,155 @@
-"""Old paths of modules, and old names in modules."""
+"""Old paths of modules, and old names in modules.
 
-from manyhands._deprecated.imports import moved
+Internal modules are here too if they have a successor. Their names lead to today's objects, whatever these take now.
+"""
 
-# ---- Until 0.1.0
+from manyhands._deprecated.imports import moved, renamed
+
+# ---- The first release: values
+
+for _old in ("aggregation", "aggregation.base", "aggregation.coordinates", "aggregation.distances"):
+    moved(_old, "updates.aggregation")
+for _old in ("privacy", "privacy.base", "privacy.differential", "privacy.masks"):
+    moved(_old, "updates.privacy")
+
+moved("compression", "updates.compression", "updates.quantisation", "updates.powersgd")
+moved("compression.base", "updates.compression")
+moved("compression.bits", "updates.quantisation")
+moved("compression.feedback", "updates.compression")
+moved("compression.powersgd", "updates.powersgd")
+moved("compression.quantise", "updates.quantisation")
+moved("compression.sparsify", "updates.compression")
+for _old in ("compression", "compression.base"):
+    renamed(_old, Memory="updates.compression.Stream")
+
+moved("clusters.collectives", "nodes.collectives")
+renamed(
+    "clusters.collectives",
+    Ring="nodes.collectives.RingAllReduce",
+    Star="nodes.collectives.StarAllReduce",
+    Tree="nodes.collectives.TreeAllReduce",
+)
+moved("clusters.faults", "nodes.faults")
+moved("clusters.spread", "experiment.heterogeneity")
+renamed(
+    "clusters.spread",
+    Listed="experiment.heterogeneity.FactorsFromFile",
+    SPREADS="experiment.heterogeneity.HETEROGENEITIES",
+    Spread="experiment.heterogeneity.Heterogeneity",
+    UniformSpread="experiment.heterogeneity.UniformFactors",
+)
+
+# ---- The first release: tasks
+
+for _old in ("tasks.partition", "tasks.partition.sizes"):
+    renamed(
+        _old,
+        Exponential="tasks.partition.ExponentialSizes",
+        Linear="tasks.partition.LinearSizes",
+        Quantity="tasks.partition.QuantitySkew",
+        Square="tasks.partition.SquareSizes",
+    )
+renamed("tasks.partition.base", Concentrated="tasks.partition.base.DirichletShares")
+moved("tasks.augmentation", "tasks.task")
+moved("tasks.datasets.card", "tasks.datasets.catalogue")
+moved("tasks.datasets.cifar", "tasks.datasets.formats")
+moved("tasks.datasets.idx", "tasks.datasets.formats")
+moved("tasks.datasets.inspection", "tasks.datasets.registry")
+moved("tasks.models.dropout", "tasks.models.simple")
+moved("tasks.partition.groups", "tasks.partition.features")
+moved("tasks.partition.held_out", "tasks.partition.base")
+moved("tasks.pictures", "tasks.images")
+
+# ---- The first release: strategies
+
+moved("strategies.adasum", "strategies.all_reduce")
+moved("strategies.consistency", "strategies.parameter_server")
+moved("strategies.neighbourhood", "strategies.gossip")
+renamed("strategies.neighbourhood", Neighbourhood="strategies.gossip.Decentralised")
+moved("strategies.periodic", "strategies.local_sgd")
+moved("strategies.personal", "strategies.fedper")
+moved("strategies.replies", "strategies.federated")
+renamed("strategies.replies", Replies="strategies.federated.Federated")
+moved("strategies.rounds", "strategies.federated")
+renamed("strategies.rounds", Rounds="strategies.federated.Federated")
+moved("strategies.server_optimizer", "strategies.fedopt")
+moved("strategies.staleness", "strategies.asynchronous")
+renamed(
+    "strategies.staleness",
+    Constant="strategies.asynchronous.ConstantDiscount",
+    Hinge="strategies.asynchronous.HingeDiscount",
+    Polynomial="strategies.asynchronous.PolynomialDiscount",
+    Staleness="strategies.asynchronous.Discount",
+)
+renamed("strategies.asynchronous", Arrival="strategies.asynchronous.ClientUpdate")
+moved("strategies.availability", "strategies.cohort")
+renamed("strategies.availability", Trace="strategies.cohort.AvailabilityTrace")
+moved("strategies.topology.base", "strategies.topology")
+moved("strategies.topology.basic", "strategies.topology")
+moved("strategies.topology.drawn", "strategies.graphs")
+moved("strategies.topology.graphs", "strategies.graphs")
+renamed(
+    "strategies.topology",
+    Edges="strategies.graphs.Edges",
+    Networkx="strategies.graphs.Networkx",
+    RandomRegular="strategies.graphs.RandomRegular",
+)
+
+# ---- The first release: nodes, training and runs
+
+moved("clusters.appraisal", "experiment.evaluator")
+moved("clusters.effects", "nodes.message")
+moved("clusters.layout", "nodes.layout")
+moved("clusters.node", "nodes.node")
+moved("clusters.processes.fleet", "clusters.processes.pool")
+renamed("clusters.processes.fleet", Fleet="clusters.processes.pool.ProcessPool")
+for _old in ("cgroups", "counters", "hosts", "namespaces"):
+    moved(f"clusters.processes.{_old}", f"clusters.emulated_hosts.{_old}")
+moved("clusters.processes.janitor", "clusters.emulated_hosts.cleanup")
+moved("clusters.processes.member", "clusters.processes.worker_process")
+moved("clusters.processes.parallel", "clusters.processes.ddp")
+moved("clusters.quantities", "config.units")
+moved("clusters.simulated.blank", "clusters.simulated.meta_tensors")
+moved("clusters.simulated.rehearsal", "clusters.simulated.dry_run")
+renamed(
+    "clusters.simulated.rehearsal",
+    Rehearsal="clusters.simulated.dry_run.DryRun",
+    rehearse="clusters.simulated.dry_run.dry_run",
+)
+moved("clusters.simulated.rendezvous", "clusters.simulated.collective_calls")
+renamed("lab", rehearse="lab.dry_run")
+moved("runs.ledger", "nodes.ledger")
+moved("runs.trace", "nodes.trace")
+moved("training.contrast", "training.loss")
+moved("training.objective", "training.loss")
+moved("training.plan", "optim.schedule")
+
+# ---- The first release: studies, measurements and reports
+
+moved("cli.progress", "progress")
+moved("grid", "studies.grid")
+moved("study", "studies.study")
+moved("study_file", "studies.grid")
+renamed("study_file", StudyFile="studies.grid.StudyPlan")
+moved("measure", "bench", "predict")
+for _old in ("batch_size", "communication", "large_batch", "noise_scale", "results", "runner", "scaling"):
+    moved(f"measure.{_old}", f"bench.{_old}")
+moved("measure.scaling_tables", "bench.scaling_tables")
+for _old in ("accuracy", "advise", "calibrate", "probes", "retime", "validate"):
+    moved(f"measure.{_old}", f"predict.{_old}")
+moved("measure.equivalence", "runs.statistics")
+moved("measure.fitting", "predict.probes")
+moved("measure.networks", "predict.configurations")
+moved("measure.overlap", "bench.step_time")
+moved("measure.predict", "predict.predictor", "predict.configurations")
+moved("measure.validity", "predict.accuracy")
+moved("report.figure", "report.charts.figure")
+renamed("report.figure", Table="report.tables.Table")
+moved("report.lanes", "report.charts.timeline")
+renamed("report.lanes", lanes_figure="report.charts.timeline.timeline_figures")
+moved("ui.serve", "ui.server")
+
+# ---- The second release
 
 moved("clusters.checks", "experiment.checks")
 moved("clusters.cluster", "experiment.cluster")

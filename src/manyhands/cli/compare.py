@@ -65,8 +65,8 @@ class Compared:
     strategy: tuple[str, ...] = ()
     """training strategies, with options as in gossip:topology=complete, or all; default: six very different ones"""
     cluster: tuple[str, ...] = ()
-    """where the workers run: simulated, processes, or FILE.py:NAME; with several, the report says whether they end with
-    the same weights; default: simulated"""
+    """where the workers run: simulated, processes, or FILE.py:NAME; with several (formerly: mixed), the report says
+    whether they end with the same weights; default: simulated"""
     workers: tuple[Count, ...] = ()
     """numbers of workers; default: 8 simulated, 2 processes"""
     mesh: tuple[Mesh, ...] = ()
@@ -128,27 +128,33 @@ class Compare(Training, Compared):
 def run(argv: Sequence[str]) -> int:
     options = parse(Compare, argv, "manyhands compare", DESCRIPTION)
     check(options)
-
-    from manyhands.cli.export import export
-    from manyhands.comparison import carry_out
-
     check_tools(options.export)
-    output = options.output
-    out = output.out or Path("runs") / (options.from_.stem if options.from_ else "compare")
     if options.print:
         print(_job(options, argv), end="")
         return 0
-    command = shlex.join(["manyhands", "compare", *argv])
     if options.ray:
-        own = [] if output.out else ["--out", str(out)]
+        own = [] if options.output.out else ["--out", str(_folder(options))]
         _use_ray([*(word for word in argv if word != "--ray"), *own])
+    train_and_show(study_of(options, argv), options, shlex.join(["manyhands", "compare", *argv]))
+    return 0
+
+
+def train_and_show(plan: StudyPlan, options: Compare, command: str) -> None:
+    """Compute what is missing of a study, and print its results."""
+    from manyhands.cli.export import export
+    from manyhands.comparison import carry_out
+
+    out, output = _folder(options), options.output
     try:
-        study = carry_out(study_of(options, argv), out, command=command, data_dir=output.data_dir, jobs=options.jobs)
+        study = carry_out(plan, out, command=command, data_dir=output.data_dir, jobs=options.jobs)
     except KeyboardInterrupt:
         raise KeyboardInterrupt("run the same command again to continue") from None
     viewers = export([run.folder for run in study.runs], options.export, out.parent)
     _show(study, output, viewers)
-    return 0
+
+
+def _folder(options: Compare) -> Path:
+    return options.output.out or Path("runs") / (options.from_.stem if options.from_ else "compare")
 
 
 def _use_ray(argv: Sequence[str]) -> None:

@@ -1,0 +1,42 @@
+"""Old fields of figures, of the live page's routes and of ``--json``. Those in JSON cannot warn."""
+
+from functools import wraps
+from types import ModuleType
+from typing import Any
+
+from manyhands._deprecated.imports import after_import
+from manyhands._deprecated.members import OldMembers
+
+OldMembers("report.charts.figure.Figure").renamed(
+    alt="chart.alt", header="chart.header", rows="chart.rows", spec="chart.spec", wide="chart.wide"
+)
+
+
+@after_import("ui.index")
+def _add_accuracy_to_runs(module: ModuleType) -> None:
+    """``runs[].accuracy`` in ``/api/runs`` and ``/api/compare`` is ``score`` now, which can be any metric."""
+    from manyhands.report.numbers import percent
+
+    progress = module._progress
+
+    @wraps(progress)
+    def with_accuracy(path: Any, *args: Any) -> Any:
+        row = module.last_row(path) or {}
+        return progress(path, *args) | {"accuracy": module._told(row, "test_accuracy", percent)}
+
+    vars(module)["_progress"] = with_accuracy
+
+
+@after_import("predict.advise")
+def _add_accuracy_to_advice(module: ModuleType) -> None:
+    """So is ``reference.accuracy`` of ``manyhands advise``."""
+    to_json = module.Advice.to_json
+
+    @wraps(to_json)
+    def with_accuracy(self: Any) -> Any:
+        content = to_json(self)
+        reference = content["reference"]
+        reference["accuracy"] = reference["score"] if reference["metric"]["name"] == "accuracy" else None
+        return content
+
+    module.Advice.to_json = with_accuracy
