@@ -260,7 +260,7 @@ def processes(strategy: str, count: Callable[[], int] = gpus_and_one_more) -> Ca
         if count is own_gpus and not all(own.call(connects, nodes=workers)):
             raise Failed("the workers do not use NCCL")
         real = train(replace(specification, cluster=CLUSTER), task, pool=own)
-        if parse_strategy(strategy).synchronous:
+        if not parse_strategy(strategy).order_matters:
             simulated = train(specification, task)
         else:  # repeated with the messages in the same order
             simulated = Run(lab.replay(real.folder, task=task, out=real.folder.parent / "replay"))

@@ -30,7 +30,7 @@ def main() -> int:
                 folder = Path(scratch) / "run"
                 killed = train(specification, task, folder, number) is None
                 again = train(specification, task, folder)
-                same = parse_strategy(name).asynchronous or not differences(whole, folder)
+                same = parse_strategy(name).evaluates_while_training or not differences(whole, folder)
                 if not (killed and again and RunFolder(folder).is_finished() and same):
                     wrong.append(number)
                 RunFolder(folder).discard()

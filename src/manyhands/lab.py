@@ -120,7 +120,7 @@ def replay(
             f"{folder} has no {ORDER}: only runs of asynchronous strategies on processes, or with workers that crash, "
             "can be replayed"
         )
-    if saved.get("resumed") and specification.strategy.asynchronous:
+    if saved.get("resumed") and specification.strategy.evaluates_while_training:
         raise UserError(f"{folder} cannot be replayed, because it was resumed: its workers began again then")
     experiment = prepare(replace(specification, cluster=Simulated()), task, data_dir)
     if changes:

@@ -74,7 +74,7 @@ ON_DATA = [name for name, strategy in STRATEGIES.items() if not strategy.algorit
 VARIANTS = [*ON_DATA, *(f"{name}:{options}" for name, several in EXTRA.items() for options in several)]
 RARE = {variant for variant in VARIANTS if ":" in variant and not variant.startswith("parameter-server")}
 """those that take too long for the usual tests"""
-SYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).synchronous]
+SYNCHRONOUS = [variant for variant in VARIANTS if not parse_strategy(variant).order_matters]
 LOOSE = {"all-reduce:compression=bf16": 1e-2, "all-reduce:compression=powersgd:2": 1e-3}
 """synchronous variants of which the last bit depends on the backend's order of summing: how far apart they may end"""
 CRAFT = SGD(momentum=0.9, nesterov=True, weight_decay=1e-2, clip_norm=0.5)

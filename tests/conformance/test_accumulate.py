@@ -17,7 +17,7 @@ SENT = {"zero": (1 + 3) / 2}
 """how many times as much a strategy sends: here, gradients after each micro-batch, but weights once in a step"""
 
 
-@pytest.mark.parametrize("name", [name for name in STRATEGIES if parse_strategy(name).synchronous])
+@pytest.mark.parametrize("name", [name for name in STRATEGIES if not parse_strategy(name).order_matters])
 def test_micro_batches_end_where_whole_batches_do(name: str, tmp_path: Path) -> None:
     whole = train(specify(name, workers=3, optimizer=OPTIMIZER, batch_size=8), task_of(name), tmp_path / "whole")
     parts = train(

@@ -28,7 +28,7 @@ REFUSED = {
 }
 """why they cannot learn from actions: actor and critic have a last layer each, and one model chooses the actions"""
 NAMES = [name for name in STRATEGIES if not isinstance(parse_strategy(name), DividedModel) and name not in REFUSED]
-SYNCHRONOUS = [name for name in NAMES if parse_strategy(name).synchronous]
+SYNCHRONOUS = [name for name in NAMES if not parse_strategy(name).order_matters]
 HALTING = "fedavg:over_selection=0.5,fraction=0.6"
 """the server stops one of three clients in each round"""
 ASYNCHRONOUS = [name for name in NAMES if name not in SYNCHRONOUS] + ["parameter-server:consistency=async", HALTING]

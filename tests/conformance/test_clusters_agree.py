@@ -65,7 +65,9 @@ def assert_same_accounts(ours: Run, theirs: Run) -> None:
         counts = ("rank", "role", "bytes_sent", "bytes_received", "messages_sent", "to")
         assert {count: our[count] for count in counts} == {count: their[count] for count in counts}
         assert our.get("staleness") == their.get("staleness")
-    pauses = not strategy_of(ours).asynchronous  # otherwise, how far workers are at an evaluation depends on the clock
+    pauses = not strategy_of(
+        ours
+    ).evaluates_while_training  # otherwise, how far workers are at an evaluation depends on the clock
     last = ours.history[-1]["completed"]
     for row, other in zip(ours.history, theirs.history, strict=True):
         exact = ["round", "completed", "test_accuracy"]
@@ -109,9 +111,9 @@ def assert_same_clients(ours: Run, theirs: Run) -> None:
     strategy = strategy_of(ours)
     for row, other in zip(ours.clients, theirs.clients, strict=True):
         assert row["completed"] == other["completed"]
-        if strategy.synchronous:
+        if not strategy.order_matters:
             assert row["ranks"] == other["ranks"]
-        for key in (*settled, *own) if strategy.synchronous else settled:
+        for key in settled if strategy.order_matters else (*settled, *own):
             assert row[key] == [value if value is None else pytest.approx(value, abs=2e-5) for value in other[key]]
 
 

@@ -68,7 +68,7 @@ def test_the_server_goes_on_without_a_client(name: str, tmp_path: Path) -> None:
     assert run.weights.isfinite().all()
 
 
-SYNCHRONOUS = [name for name in NAMES if parse_strategy(name).synchronous and name not in FEDERATED]
+SYNCHRONOUS = [name for name in NAMES if not parse_strategy(name).order_matters and name not in FEDERATED]
 
 
 @pytest.mark.parametrize("name", SYNCHRONOUS)
@@ -85,7 +85,7 @@ def test_processes_go_on_as_the_simulation_does(name: str, pool: GetPool, tmp_pa
     assert [row["test_accuracy"] for row in simulated.history] == [row["test_accuracy"] for row in real.history]
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if not parse_strategy(name).synchronous])
+@pytest.mark.parametrize("name", [name for name in NAMES if parse_strategy(name).order_matters])
 def test_an_asynchronous_run_is_replayed_with_its_crashes(name: str, pool: GetPool, tmp_path: Path) -> None:
     specification = crashing(name)
     real = pool(specification.nodes).train(specification, task_of(name), tmp_path / "real")

@@ -61,7 +61,7 @@ NEVER_ONE = {"ad-psgd", "decoupled-diloco", "eager-diloco", "elastic-averaging",
 def test_every_strategy_states_when_it_is_large_batch_sgd() -> None:
     assert AS_ONE.keys() | NEVER_ONE == {*ON_DATA}
     late_or_in_pairs = {"eager-diloco", "noloco"}
-    assert {name for name in NEVER_ONE if parse_strategy(name).synchronous} == late_or_in_pairs
+    assert {name for name in NEVER_ONE if not parse_strategy(name).order_matters} == late_or_in_pairs
 
 
 @pytest.mark.parametrize("name", AS_ONE)

@@ -211,7 +211,7 @@ def test_bytes(variant: str, tmp_path: Path) -> None:
         assert 0 < sum(sent) <= 2 * case.model_bytes * case.steps * WORKERS
         return
     expected = [EXPECTED[name](case, rank) for rank in range(specification.nodes)]
-    if specification.strategy.synchronous:
+    if not specification.strategy.order_matters:
         assert sent == expected
     else:  # who sends how often depends on who is fast
         assert sum(sent[:WORKERS]) == pytest.approx(sum(expected[:WORKERS]), rel=1e-12)

@@ -1,6 +1,7 @@
 """With adapters, only these are trained and sent, and the run ends with a plain model."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,12 @@ from torch import Tensor, nn
 from toys import Plain, toy
 
 from manyhands import StartingPoint, lab
-from manyhands.errors import UserError
+from manyhands.errors import RunError, UserError
 from manyhands.experiment.specification import Specification
+from manyhands.nodes.message import Tensors
+from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
+from manyhands.strategies import FedAvg, FedOpt
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.training.lora import Lora
 
@@ -138,3 +142,30 @@ def test_processes_and_resumed_runs_end_with_the_same_weights(
 def test_adapters_that_break_personal_models_are_refused(strategy: str, lora: Lora, words: str) -> None:
     with pytest.raises(UserError, match=words):
         lab.prepare(specify(strategy, workers=3, lora=lora), TASK)
+
+
+class Counting(FedAvg):
+    def update(self, node: Node, mean: Tensors, clients: Sequence[int]) -> None:
+        node.count(updates=1)
+        super().update(node, mean, clients)
+
+
+class LaterSlower(FedAvg):
+    def update(self, node: Node, mean: Tensors, clients: Sequence[int]) -> None:
+        super().update(node, (mean[0].mul_(0.999 if node.completed else 1),), clients)
+
+
+class OwnServer(LaterSlower):
+    async def server(self, node: Node) -> None:
+        raise NotImplementedError
+
+
+def test_exact_adapters_depend_on_what_a_server_does(base: Path, tmp_path: Path) -> None:
+    plain = tuned("fedavg", base, exact=True)
+    ours = train(replace(plain, strategy=Counting()), TASK, tmp_path / "counting")
+    assert ours.files()["model.safetensors"] == train(plain, TASK, tmp_path / "plain").files()["model.safetensors"]
+    with pytest.raises(RunError, match="the update of later-slower does something else"):
+        train(replace(plain, strategy=LaterSlower()), TASK, tmp_path / "slower")
+    for strategy in (FedOpt(), OwnServer(), FedAvg(secure=True)):
+        with pytest.raises(UserError, match="a server that adds the mean change"):
+            lab.prepare(replace(plain, strategy=strategy), TASK)

@@ -31,7 +31,7 @@ def harsh(variant: str) -> Specification:
     )
 
 
-ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).asynchronous]
+ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evaluates_while_training]
 
 
 @pytest.mark.parametrize("variant", [variant for variant in VARIANTS if variant not in ASYNCHRONOUS])

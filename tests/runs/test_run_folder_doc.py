@@ -86,5 +86,5 @@ def test_strategies_that_do_not_resume_exactly_are_named() -> None:
     page = (DOCS / "checkpoints.md").read_text()
     named = re.search(r"Asynchronous servers are the exception:\s(.*?)\.", page, re.DOTALL)
     assert named
-    exceptions = {name for name in STRATEGIES if parse_strategy(name).asynchronous} | {"parameter-server"}
+    exceptions = {name for name in STRATEGIES if parse_strategy(name).evaluates_while_training} | {"parameter-server"}
     assert exceptions == set(re.findall("`([^`]+)`", named[1])) - {"async", "ssp"}

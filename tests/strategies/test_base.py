@@ -7,6 +7,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import (
     STRATEGIES,
+    AllReduce,
     FedAvg,
     FedBuff,
     FedOpt,
@@ -15,6 +16,7 @@ from manyhands.strategies import (
     ParameterServer,
     Single,
     Strategy,
+    Zero,
     parse_strategy,
 )
 from manyhands.strategies.asynchronous import HingeDiscount
@@ -110,3 +112,31 @@ def test_local_steps_need_rounds() -> None:
     with pytest.raises(UserError, match=r"fedavg with --strategy.local-steps needs --rounds"):
         Specification(strategy=strategy, epochs=3)
     assert Specification(strategy=strategy, rounds=3).total == 3
+
+
+def test_an_ability_can_depend_on_the_options() -> None:
+    assert not Zero.divisible
+    assert Zero(stage=1).divisible
+    assert AllReduce.symmetric
+    assert not AllReduce(combine="adasum").symmetric
+
+
+def test_the_flags_of_earlier_releases_still_count() -> None:
+    with pytest.deprecated_call():
+
+        class Eager(Strategy):
+            synchronous = False
+            asynchronous = True
+
+        @dataclass(frozen=True, kw_only=True)
+        class Impatient(FedAvg):
+            hurry: bool = False
+
+            @property
+            def synchronous(self) -> bool:
+                return super().synchronous and not self.hurry
+
+        assert (Eager().order_matters, Eager().evaluates_while_training) == (True, True)
+        strategies = Impatient(), Impatient(hurry=True), Impatient(deadline="1s")
+        assert [one.order_matters for one in strategies] == [False, True, True]
+        assert [FedAvg().synchronous, FedBuff().synchronous, FedBuff().asynchronous] == [True, False, True]

@@ -28,10 +28,21 @@ if TYPE_CHECKING:
 strategy = OldMembers("strategies.base.Strategy")
 strategy.renamed(
     admits="supported_faults",
+    asynchronous="evaluates_while_training",
     conductors="coordinators",
     followers_keep_weights="workers_keep_weights",
     quantities="symbols",
 )
+
+
+@strategy.attribute("synchronous", use="order_matters, which is its opposite")
+def _synchronous(self: Any) -> bool:
+    return not inherited(self, "synchronous").order_matters
+
+
+@strategy.bridged_attribute("order_matters", "synchronous")
+def _order_matters(self: Any) -> bool:
+    return not self.synchronous
 
 
 @strategy.method("fit", use="check_model(layout)")

@@ -1,7 +1,5 @@
 """Checks that the parts of an experiment work together, before anything is written. All of them raise UserError."""
 
-from math import prod
-
 from torch import Tensor, nn
 
 from manyhands.errors import UserError
@@ -11,24 +9,14 @@ from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import LabelFlip
 from manyhands.nodes.layout import NORMS, Layout
 from manyhands.optim.optimizers import FromTask
-from manyhands.strategies.ape_x import ApeX
-from manyhands.strategies.base import DividedModel, Strategy
-from manyhands.strategies.ditto import Ditto
-from manyhands.strategies.fedavg import FedAvg
-from manyhands.strategies.fednova import FedNova
-from manyhands.strategies.fedper import FedPer
-from manyhands.strategies.fedrep import FedRep
-from manyhands.strategies.moon import Moon
-from manyhands.strategies.pipeline import Pipeline
+from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline_timeline import check_schedule
-from manyhands.strategies.scaffold import Scaffold
-from manyhands.strategies.slow_momentum import SlowMomentum
 from manyhands.system.device import read_device
-from manyhands.system.machine_memory import check_memory
 from manyhands.system.tensors import floating, statistics_of
 from manyhands.tasks.batches import leaves
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.partition import Iid
+from manyhands.tasks.task import Task
 from manyhands.training.lightning import trainer_of
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.route import changing
@@ -42,47 +30,26 @@ from manyhands.training.trial import skeleton, try_model
 def check_task(experiment: Experiment) -> None:
     """Options and strategies that do not suit the task, for example because it has no classes or no dataset."""
     spec, task = experiment.specification, experiment.task
-    if spec.strategy.algorithm and not task.acting:
+    if task.acting:
+        _check_acting(spec, task)
+    elif spec.strategy.algorithm:
         raise UserError(
             f"{spec.strategy.name} learns from actions: use it with a task that has an environment, such as "
             "--task cartpole/mlp"
         )
-    if task.acting and (isinstance(spec.strategy, DividedModel) or (spec.mesh and spec.mesh.of(spec.size).holders > 1)):
-        raise UserError(
-            f"the workers of {task.name} need the whole model to choose their actions: use a strategy that does not "
-            "divide it, such as all-reduce, without --mesh"
-        )
-    if task.acting and isinstance(spec.strategy, FedPer | FedRep | Moon):
-        raise UserError(
-            f"{spec.strategy.name} needs a model with one last layer, but models for {task.name} have two, for the "
-            "actions and for the value of a state: use fedavg"
-        )
-    if task.acting and isinstance(spec.strategy, Ditto):
-        raise UserError(
-            f"the clients of {spec.strategy.name} train two models, but only one of them can choose the actions in "
-            f"{task.name}: use fedavg"
-        )
+    spec.strategy.check_task(task)
     if spec.lora and experiment.divided:
         raise UserError(
             "--lora needs the whole model at each worker: use a strategy that does not divide it, such as all-reduce, "
             "without --mesh"
         )
-    if spec.lora and spec.lora.exact and not (spec.strategy.averages_gradients or _adds_mean(spec.strategy)):
+    if spec.lora and spec.lora.exact and not (spec.strategy.averages_gradients or spec.strategy.adds_mean):
         raise UserError(
             "--lora exact=true needs gradients that workers average, or a server that adds the mean change of its "
             "clients: use all-reduce, or fedavg, fedprox or moon with --strategy.aggregation mean or uniform, without "
             "--strategy.privacy and --strategy.secure"
         )
-    if spec.lora and spec.lora.exact and isinstance(spec.strategy, Ditto):
-        raise UserError("--lora exact=true corrects only the shared model of ditto, not the clients' own: remove exact")
     task.metrics[0].check_target(spec.until, "--until")
-    if task.acting and spec.samples:
-        raise UserError(f"--samples shortens a dataset, but the workers of {task.name} make their own data: remove it")
-    if task.acting and spec.partition != Iid():
-        raise UserError(
-            f"partition '{spec.partition}' divides a dataset, but the workers of {task.name} make their own data: "
-            "remove --partition"
-        )
     if spec.loss != CrossEntropy() and (task.loss is not None or (task.traits and task.traits.own_loss)):
         raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
     if task.classes:
@@ -93,11 +60,23 @@ def check_task(experiment: Experiment) -> None:
         raise UserError(f"label-flip changes classes, but {task.name} has none")
 
 
-def _adds_mean(strategy: Strategy) -> bool:
-    """Whether a server knows the changes of all clients, and adds their mean to its weights."""
-    if not isinstance(strategy, FedAvg) or type(strategy).update is not FedAvg.update:
-        return False
-    return strategy.aggregation.linear and not (strategy.secure or strategy.privacy.private)
+def _check_acting(spec: Specification, task: Task) -> None:
+    """Options and strategies that need a dataset, or another model than one that chooses actions."""
+    if isinstance(spec.strategy, DividedModel) or (spec.mesh and spec.mesh.of(spec.size).holders > 1):
+        raise UserError(
+            f"the workers of {task.name} need the whole model to choose their actions: use a strategy that does not "
+            "divide it, such as all-reduce, without --mesh"
+        )
+    if spec.strategy.needs_last_layer:
+        raise UserError(
+            f"{spec.strategy.name} needs a model with one last layer, but models for {task.name} have two, for the "
+            "actions and for the value of a state: use fedavg"
+        )
+    own_data = f"a dataset, but the workers of {task.name} make their own data"
+    if spec.samples:
+        raise UserError(f"--samples shortens {own_data}: remove it")
+    if spec.partition != Iid():
+        raise UserError(f"partition '{spec.partition}' divides {own_data}: remove --partition")
 
 
 def check_strategy(experiment: Experiment) -> None:
@@ -115,10 +94,6 @@ def check_strategy(experiment: Experiment) -> None:
         raise UserError(
             f"{optimizer.name} needs {needs}, but each server has only a part of it: use --strategy.servers 1"
         )
-    if task.acting and isinstance(strategy, ApeX):
-        numbers = 2 * prod(task.acting.environment.shape) + 5  # the states before and after, and the targets
-        purpose = f"{strategy.capacity:,} steps in {task.name} need"
-        check_memory(4 * numbers * strategy.capacity, purpose, "--strategy.capacity")
     check_division(experiment)
     if spec.kernels == "native":
         experiment.choose_kernels()
@@ -136,12 +111,12 @@ def _check_own_optimizer(experiment: Experiment) -> None:
         raise UserError(f"the optimizer of {task.name} needs the whole model, but {name} divides it here: {instead}")
     optimizer = experiment.optimizer
     assert isinstance(optimizer, TorchOptimizer)
-    if isinstance(spec.strategy, Scaffold | FedNova | SlowMomentum) and (task.scheduler or not optimizer.has_one_rate):
+    if spec.strategy.divides_by_lr and (task.scheduler or not optimizer.has_one_rate):
         raise UserError(
             f"{name} divides steps by their learning rate, but the optimizer of {task.name} has several, from its "
             f"groups or its scheduler: {instead}"
         )
-    if experiment.follows and spec.strategy.asynchronous:
+    if experiment.follows and spec.strategy.evaluates_while_training:
         raise UserError(
             f"ReduceLROnPlateau needs workers that wait for each evaluation, unlike those of {name}: {instead}"
         )
@@ -188,14 +163,14 @@ def _check_messages(experiment: Experiment) -> None:
 def check_division(experiment: Experiment) -> None:
     """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
     spec, divided = experiment.specification, experiment.divided
-    if isinstance(divided, Pipeline):
+    if divided and divided.divided_axis == "pipeline":
         most = divided.micro_batches * spec.accumulate
         for parts in {min(samples, most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
     if not (division := experiment.division):
         return
     division.check(spec.chosen_optimizer, spec.strategy.compression)
-    if isinstance(divided, Pipeline) and divided.micro_batches > 1:
+    if divided and divided.micro_batches > 1:
         _check_micro_batches(division.skeleton)
     traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
     if traits and (traits.touches_gradients or trainer_of(division.skeleton)):
@@ -205,9 +180,11 @@ def check_division(experiment: Experiment) -> None:
     if traits is None or (traits.known and not (traced or renormalises)):
         return
     route = experiment.tracer.route
-    for name in (*route.assigned, *(route.changed if traced or division.shared_by > 1 else ())):
+    lost = [*route.assigned, *route.changed] if traced or division.shared_by > 1 else list(route.assigned)
+    if lost:
         raise UserError(
-            f"the model changes its parameter '{name}' itself, which workers that divide it would lose: use all-reduce"
+            f"the model changes its parameter '{lost[0]}' itself, which workers that divide it would lose: "
+            "use all-reduce"
         )
     if (
         isinstance(division, TracedDivision)

@@ -194,7 +194,9 @@ class Evaluator:
 
     def _has_own(self, node: Node) -> bool:
         """Whether a client has weights from its own local steps."""
-        meant = self._strategy.steps_locally and not self._strategy.asynchronous  # there it may have begun new steps
+        meant = (
+            self._strategy.steps_locally and not self._strategy.evaluates_while_training
+        )  # there it may have begun new steps
         return bool(node.account.loss_samples) and node.holds_weights and meant
 
     def _given(self, node: Node, weights: Tensor, mask: Tensor) -> Tensor:

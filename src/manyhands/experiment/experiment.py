@@ -289,7 +289,7 @@ class Experiment:
         """The most steps that an optimizer takes in an epoch or round."""
         spec, strategy = self.specification, self.specification.strategy
         if strategy.unit == "epoch":
-            return self.plan.steps_per_epoch * (spec.size if strategy.asynchronous else 1)
+            return self.plan.steps_per_epoch * (spec.size if strategy.evaluates_while_training else 1)
         passes = getattr(strategy, "local_epochs", 1) * ceil(max(map(len, self.parts)) / spec.samples_per_step)
         return (getattr(strategy, "local_steps", 0) or passes) if strategy.steps_locally else 1
 

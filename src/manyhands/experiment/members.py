@@ -159,7 +159,7 @@ class Members:
         peers = self._peers(sorted(before - set(self.away)))
         if peers:
             change["state_from"] = {str(rank): peer for rank, peer in peers.items()}
-        if self.specification.strategy.asynchronous:
+        if self.specification.strategy.evaluates_while_training:
             checkpoint = self._restarted(checkpoint)
             change["samplers"] = {str(rank): checkpoint.nodes[rank]["sampler"] for rank in self._followers(checkpoint)}
         self.changes.append(change)
@@ -173,7 +173,7 @@ class Members:
         """
         strategy, nodes = self.specification.strategy, dict(checkpoint.nodes)
         samplers = {rank: nodes[rank]["sampler"] for rank in self.present if rank in nodes}
-        if strategy.unit == "epoch" and not strategy.asynchronous:
+        if strategy.unit == "epoch" and not strategy.evaluates_while_training:
             drawn = max((sampler["drawn"] for sampler in samplers.values() if sampler), default=0)
             nodes |= {rank: nodes[rank] | {"drawn": drawn} for rank in returned}
         return replace(checkpoint, nodes=nodes)

@@ -38,7 +38,7 @@ FORMULAS = {
 
 def averages_gradients(strategy: Strategy) -> bool:
     """Whether each step uses the exact mean of all workers' gradients at the same weights, as the theory assumes."""
-    exact = isinstance(strategy, Single) or (strategy.averages_gradients and strategy.synchronous)
+    exact = isinstance(strategy, Single) or (strategy.averages_gradients and not strategy.order_matters)
     return exact and isinstance(strategy.compression, Uncompressed)
 
 

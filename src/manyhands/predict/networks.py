@@ -32,7 +32,7 @@ def add_networks(
             continue  # the study was repeated
         specification = read_specification(run, trust=True)  # the caller has just trained it
         cluster, ends = specification.cluster, run.read_last_row()["completed"]
-        if not isinstance(cluster, Simulated) or not specification.strategy.synchronous:
+        if not isinstance(cluster, Simulated) or specification.strategy.order_matters:
             continue
         found, history = [], run.read_history()
         for kind in networks:

@@ -337,7 +337,7 @@ class EpochPredictor:
         whole, cycle = ShortEpochs(0, 0, True), self.outline.cycle
         if strategy.unit == "round":
             return whole
-        if not strategy.synchronous or cluster.jitter or cluster.cpus:
+        if strategy.order_matters or cluster.jitter or cluster.cpus:
             long = max(LONG_EPOCH, MOST_STEPS // specification.size)
             first = self._aligned(long // 3, cycle)
             second = first + cycle * math.ceil((long - first) / cycle)

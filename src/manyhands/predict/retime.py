@@ -54,7 +54,7 @@ def retime(
     if record.get("status") != "finished":
         raise UserError(f"{run} is not finished (its status is {record.get('status')}), so it cannot be retimed")
     specification = read_specification(original, trust=trust)
-    if not specification.strategy.synchronous:
+    if specification.strategy.order_matters:
         raise UserError(
             f"{run} cannot be retimed: {specification.strategy} is asynchronous, so what it learns depends on the "
             "speed of each node. Train it again on the other network"

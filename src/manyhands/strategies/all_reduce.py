@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Literal
 
 from manyhands.errors import UserError
 from manyhands.nodes.collectives import Collective, Native
-from manyhands.strategies.base import Strategy, register
+from manyhands.strategies.base import Strategy, from_options, register
 from manyhands.system.tensors import to_float64
 from manyhands.updates.compression import Uncompressed
 
@@ -34,9 +34,6 @@ class AllReduce(Strategy):
 
     paper = "Li et al. 2020, PyTorch Distributed: Experiences on Accelerating Data Parallel Training"
     url = "https://arxiv.org/abs/2006.15704"
-    divisible = property(lambda self: self.combine == "mean")
-    averages_gradients = property(lambda self: self.combine == "mean")
-    symmetric = property(lambda self: self.combine == "mean")
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
@@ -46,6 +43,12 @@ class AllReduce(Strategy):
                 node.parameters.copy_(before + await adasum(node, node.parameters - before))
             else:
                 node.step(await node.mean_gradient(batch, self.collective))
+
+    @from_options
+    def averages_gradients(self) -> bool:
+        return self.combine == "mean"
+
+    divisible = symmetric = averages_gradients
 
     @property
     def sends(self) -> str:

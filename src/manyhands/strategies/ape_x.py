@@ -1,14 +1,17 @@
 from dataclasses import dataclass
+from math import prod
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Count, WithinOne
 from manyhands.strategies.base import register
 from manyhands.strategies.impala import Impala
+from manyhands.system.machine_memory import check_memory
 from manyhands.updates.replay import Memory
 
 if TYPE_CHECKING:
     from manyhands.nodes.message import Tensors
     from manyhands.nodes.node import Node
+    from manyhands.tasks.task import Task
 
 
 @register("ape-x")
@@ -50,3 +53,8 @@ class ApeX(Impala):
             replayed.targets[:, 1], replayed.targets[:, 2] = goals, 0.0  # instead of rewards and what follows them
             batch = [tensor.view(*samples, *tensor.shape[1:]) for tensor in (replayed.states, replayed.targets)]
             node.step(await node.gradient(node.batch_of(batch, number)))
+
+    def check_task(self, task: "Task") -> None:
+        assert task.acting
+        numbers = 2 * prod(task.acting.environment.shape) + 5  # the states before and after, and the targets
+        check_memory(4 * numbers * self.capacity, f"{self.capacity:,} steps in {task.name} need", "--strategy.capacity")

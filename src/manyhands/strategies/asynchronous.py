@@ -88,8 +88,8 @@ class Asynchronous(Federated):
     staleness: Discount = PolynomialDiscount()
     """how much less an update counts if it was computed from old weights"""
 
-    asynchronous = True
-    synchronous = False
+    evaluates_while_training = True
+    order_matters = True
     joint_steps = False
 
     async def server(self, node: "Node") -> None:

@@ -1,9 +1,9 @@
 """What all strategies have in common, and the registry of their names."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 from manyhands.bounds import LARGEST, check_bounds
 from manyhands.config.options import first_line
@@ -20,9 +20,23 @@ if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
+    from manyhands.tasks.task import Task
 
 Kept = Mapping[int, "dict[str, Tensor]"]
 """what each node has in `Node.kept`, by rank"""
+
+
+def from_options(compute: Callable[[Any], bool]) -> bool:
+    """Like ``property``, for what a strategy can do with its options. The class answers for the default options."""
+    return cast(bool, _FromOptions(compute))
+
+
+@dataclass(frozen=True)
+class _FromOptions:
+    compute: Callable[[Any], bool]
+
+    def __get__(self, strategy: object, kind: type) -> bool:
+        return self.compute(kind() if strategy is None else strategy)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,29 +55,54 @@ class Strategy(Component):
     unit: ClassVar[Literal["epoch", "round"]] = "epoch"
     default_optimizer: ClassVar[str] = "sgd"
     """the optimizer of the workers, unless the run chooses one"""
-    workers_keep_weights: ClassVar[bool] = False
-    """with servers: whether workers have weights of their own, which checkpoints must include"""
-    steps_locally: ClassVar[bool] = True
-    """with rounds: whether clients take local steps, so that it makes sense to evaluate their own weights"""
-    pools_data: ClassVar[bool] = False
-    """whether the first worker holds all samples and draws the batches of all workers"""
-    divided_axis: ClassVar[Literal["", "pipeline", "tensor"]] = ""
-    """the axis of `--mesh` that the strategy is about"""
-    divisible: ClassVar[bool] = False
-    """whether it works with `--mesh`, where several workers hold each copy of the model together"""
-    shares_weights: ClassVar[bool] = False
-    """whether each worker owns only a part of the weights, as with ZeRO"""
-    symmetric: ClassVar[bool] = False
-    """whether all workers do the same, and meet only in collective operations; dry runs then simulate one for all"""
     algorithm: ClassVar[str] = ""
     """how workers that act in environments learn (`manyhands.tasks.acting.algorithms`); default: as the task says"""
-    contrastive: ClassVar[bool] = False
-    """whether clients add a contrastive term to their loss, which only PyTorch can compute"""
-    supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
-    """what faults may change (`manyhands.nodes.faults.Touches`)"""
 
     compression: Compression = Uncompressed()
     """how updates are compressed, with error feedback; with many workers, an all-reduce may not save bytes"""
+
+    # ---- What a strategy can do, and what it needs. Set these in your class, or compute them `from_options`.
+
+    order_matters: ClassVar[bool] = False
+    """whether the result depends on the order in which messages arrive"""
+    evaluates_while_training: ClassVar[bool] = False
+    """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""
+    polls: ClassVar[bool] = False
+    """whether nodes look for messages without waiting, or wait only until a given time"""
+    symmetric: ClassVar[bool] = False
+    """whether all workers do the same, and meet only in collective operations; dry runs then simulate one for all"""
+    supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
+    """what faults may change (`manyhands.nodes.faults.Touches`)"""
+
+    joint_steps: ClassVar[bool] = True
+    """whether each step is the mean of a cohort's, so that more workers allow a larger rate. If workers take several
+    steps of their own before they communicate, each has the noise of one worker's batch"""
+    averages_gradients: ClassVar[bool] = False
+    """whether N workers with batch size b take the same steps as one worker with batch size N · b, without compression,
+    batch statistics and skewed data"""
+    adds_mean: ClassVar[bool] = False
+    """whether a server knows the changes of all clients and just adds their mean to its weights, as exact LoRA needs"""
+    steps_locally: ClassVar[bool] = True
+    """with rounds: whether clients take local steps, so that it makes sense to evaluate their own weights"""
+    divides_by_lr: ClassVar[bool] = False
+    """whether it divides steps by their learning rate, so that the optimizer must have a single one"""
+    contrastive: ClassVar[bool] = False
+    """whether clients add a contrastive term to their loss, which only PyTorch can compute"""
+    needs_last_layer: ClassVar[bool] = False
+    """whether the model must end in one layer, and not in two side by side"""
+
+    pools_data: ClassVar[bool] = False
+    """whether the first worker holds all samples and draws the batches of all workers"""
+    workers_keep_weights: ClassVar[bool] = False
+    """with servers: whether workers have weights of their own, which checkpoints must include"""
+    sharded: ClassVar[bool] = False
+    """whether each server holds only a part of the weights"""
+    shares_weights: ClassVar[bool] = False
+    """whether each worker owns only a part of the weights, as with ZeRO"""
+    divisible: ClassVar[bool] = False
+    """whether it works with `--mesh`, where several workers hold each copy of the model together"""
+    divided_axis: ClassVar[Literal["", "pipeline", "tensor"]] = ""
+    """the axis of `--mesh` that the strategy is about"""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -86,11 +125,6 @@ class Strategy(Component):
     def servers(self) -> int:
         """The number of nodes in addition to the workers."""
         return 0
-
-    @property
-    def sharded(self) -> bool:
-        """Whether each server holds only a part of the weights."""
-        return False
 
     def coordinators(self, workers: Ranks, servers: range) -> Ranks:
         """The nodes whose loops drive the training. The mean of their weights is its result."""
@@ -129,27 +163,6 @@ class Strategy(Component):
 
     # ---- Timing
 
-    @property
-    def synchronous(self) -> bool:
-        """Whether the result does not depend on the order in which messages arrive."""
-        return True
-
-    @property
-    def joint_steps(self) -> bool:
-        """Whether each step is the mean of a cohort's, so that more workers allow a larger rate.
-
-        If workers take several steps of their own before they communicate, each has the noise of one worker's batch.
-        """
-        return True
-
-    @property
-    def averages_gradients(self) -> bool:
-        """Whether N workers with batch size b take the same steps as one worker with batch size N · b.
-
-        This is without compression, batch statistics and skewed data.
-        """
-        return False
-
     def delay(self, workers: int) -> float:
         """How many updates old the weights of a gradient are on average when it is used."""
         return 0.0
@@ -160,16 +173,6 @@ class Strategy(Component):
         ``shapes``: of the layers. `manyhands.experiment.stability` warns of larger values.
         """
         return {}
-
-    @property
-    def asynchronous(self) -> bool:
-        """Whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch."""
-        return False
-
-    @property
-    def polls(self) -> bool:
-        """Whether nodes look for messages without waiting, or wait only until a given time."""
-        return False
 
     def rounds(self, epochs: int) -> int:
         """The number of units (epochs or rounds) that draw as many samples as ``epochs`` passes over the data."""
@@ -214,6 +217,9 @@ class Strategy(Component):
 
     def check(self, workers: int) -> None:
         """Raise UserError if the strategy does not work with this number of workers."""
+
+    def check_task(self, task: "Task") -> None:
+        """Raise UserError if the strategy does not work with this task."""
 
     def check_model(self, layout: "Layout") -> None:
         """Raise UserError if the strategy does not work with a model of these layers."""

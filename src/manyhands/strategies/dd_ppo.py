@@ -3,7 +3,7 @@ from math import ceil
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Share
-from manyhands.strategies.base import Strategy, register
+from manyhands.strategies.base import Strategy, from_options, register
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -25,7 +25,10 @@ class DDPPO(Strategy):
     url = "https://arxiv.org/abs/1911.00357"
     sends = "2 · (n − 1)/n · G per step"
     algorithm = "ppo"
-    synchronous = property(lambda self: self.preempt == 1)
+
+    @from_options
+    def order_matters(self) -> bool:
+        return self.preempt < 1
 
     async def worker(self, node: "Node") -> None:
         enough = ceil(self.preempt * len(node.workers))

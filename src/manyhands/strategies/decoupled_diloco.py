@@ -36,8 +36,8 @@ class DecoupledDiLoCo(OuterNesterov):
     url = "https://arxiv.org/abs/2604.21428"
     sends = "P every k steps; server: n · P every k steps"
     servers = 1
-    asynchronous = True
-    synchronous = False
+    evaluates_while_training = True
+    order_matters = True
     joint_steps = False
     polls = True
     workers_keep_weights = True

@@ -2,6 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Strength
+from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
@@ -11,6 +12,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
+    from manyhands.tasks.task import Task
 
 
 @register("ditto")
@@ -49,3 +51,17 @@ class Ditto(FedAvg):
 
     def epochs_per_round(self) -> float:
         return 2 * super().epochs_per_round()  # both models see each sample
+
+    def check_task(self, task: "Task") -> None:
+        if task.acting:
+            raise UserError(
+                f"the clients of {self.name} train two models, but only one of them can choose the actions in "
+                f"{task.name}: use fedavg"
+            )
+
+    def check_model(self, layout: "Layout") -> None:
+        super().check_model(layout)
+        if layout.corrected:
+            raise UserError(
+                "--lora exact=true corrects only the shared model of ditto, not the clients' own: remove exact"
+            )

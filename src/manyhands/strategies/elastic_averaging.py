@@ -31,8 +31,8 @@ class ElasticAveraging(Strategy):
     url = "https://arxiv.org/abs/1412.6651"
     sends = "P every k steps; server: n · P every k steps"
     servers = 1
-    asynchronous = True
-    synchronous = False
+    evaluates_while_training = True
+    order_matters = True
     joint_steps = False
     workers_keep_weights = True
 

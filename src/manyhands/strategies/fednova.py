@@ -29,6 +29,7 @@ class FedNova(Federated):
     paper = "Wang et al. 2020, Tackling the Objective Inconsistency Problem in Heterogeneous Federated Optimization"
     url = "https://arxiv.org/abs/2007.07481"
     sends = "C · (P + 4) per round; server: n · C · P per round"
+    divides_by_lr = True
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,), size = received, node.layout.parameters

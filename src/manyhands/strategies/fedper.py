@@ -97,6 +97,7 @@ class FedPer(Personal):
     paper = "Arivazhagan et al. 2019, Federated Learning with Personalization Layers"
     url = "https://arxiv.org/abs/1912.00818"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
+    needs_last_layer = True
 
     def own(self, layout: "Layout") -> "Ranges":
         return last_layers(layout, self.layers)

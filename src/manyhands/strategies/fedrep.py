@@ -28,6 +28,7 @@ class FedRep(Personal):
     paper = "Collins et al. 2021, Exploiting Shared Representations for Personalized Federated Learning"
     url = "https://arxiv.org/abs/2102.07078"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
+    needs_last_layer = True
 
     def own(self, layout: "Layout") -> "Ranges":
         return last_layers(layout, self.layers)

@@ -35,7 +35,7 @@ class Decentralised(Strategy):
 
     @property
     def after_crash(self) -> str:
-        return f"the graph leaves it out from the next {'step' if self.synchronous else 'epoch'}"
+        return f"the graph leaves it out from the next {'epoch' if self.order_matters else 'step'}"
 
     def cycle(self, workers: int) -> int:
         return self.topology.period(workers)

@@ -23,8 +23,8 @@ class Impala(Strategy):
     sends = "X per step; server: n · P per step"
     algorithm = "v-trace"
     servers = 1
-    synchronous = False
-    asynchronous = True
+    order_matters = True
+    evaluates_while_training = True
     joint_steps = False
     compression: ClassVar[Compression] = Uncompressed()  # type: ignore[misc]  # no option: it sends no updates
 

@@ -2,7 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from manyhands.bounds import Count
-from manyhands.strategies.base import Strategy, register
+from manyhands.strategies.base import Strategy, from_options, register
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.statistics import join
 
@@ -67,7 +67,7 @@ class Periodic(Strategy):
         """Whether the next average depends on the last one."""
         return not isinstance(self.compression, Uncompressed)
 
-    @property
+    @from_options
     def joint_steps(self) -> bool:
         return self.period == 1
 

@@ -32,6 +32,7 @@ class Moon(FedAvg):
     url = "https://arxiv.org/abs/2103.16257"
     contrastive = True
     sends = "C · P per round; server: n · C · P per round"
+    needs_last_layer = True
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,) = received

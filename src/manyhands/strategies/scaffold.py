@@ -37,6 +37,7 @@ class Scaffold(Federated):
     paper = "Karimireddy et al. 2020, SCAFFOLD: Stochastic Controlled Averaging for Federated Learning"
     url = "https://arxiv.org/abs/1910.06378"
     sends = "C · (P + G) per round; server: n · C · (P + G) per round"
+    divides_by_lr = True
 
     def outgoing(self, node: "Node") -> Tensors:
         return node.weights, self.variate(node)

@@ -25,6 +25,7 @@ class SlowMomentum(Periodic):
     paper = "Wang et al. 2020, SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum"
     url = "https://arxiv.org/abs/1910.00643"
     sends = "2 (n − 1)/n · P every k steps"
+    divides_by_lr = True
 
     async def worker(self, node: "Node") -> None:
         velocity = node.kept("velocity", node.parameters * 0)

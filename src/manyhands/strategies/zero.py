@@ -2,7 +2,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from manyhands.strategies.base import DividedModel, register
+from manyhands.strategies.base import DividedModel, from_options, register
 from manyhands.strategies.tensor_parallel import backward, forward
 
 if TYPE_CHECKING:
@@ -31,7 +31,10 @@ class Zero(DividedModel):
     paper = "Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models"
     url = "https://arxiv.org/abs/1910.02054"
     shares_weights = True
-    divisible = property(lambda self: self.stage == 1)
+
+    @from_options
+    def divisible(self) -> bool:
+        return self.stage == 1
 
     @property
     def sends(self) -> str:
@@ -56,8 +59,9 @@ class Zero(DividedModel):
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
         """The same, block by block: no worker ever has all gradients or, in stage 3, all weights."""
         own, parts = node.no_gradient(len(node.parameters)), node.micro_batches(batch)
-        for part in parts[1:] if node.weighing else ():  # gradients cannot be weighed after they are averaged
-            await node.weigh(part, partial(self.outputs, node))
+        if node.weighing:  # gradients cannot be weighed after they are averaged
+            for part in parts[1:]:
+                await node.weigh(part, partial(self.outputs, node))
         for part in parts:
             values, targets = await self.outputs(node, part)
             gradient: Tensor | None = node.compare(part, values, targets, batch)

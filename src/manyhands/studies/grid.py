@@ -15,7 +15,6 @@ from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.runs.format import TrialRecord
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
-from manyhands.strategies.base import DividedModel
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
 from manyhands.training.mesh import Mesh
@@ -141,7 +140,7 @@ def known_rate(run: Specification) -> float | None:
     workers, rates are between the one for a single worker and the one for eight, in proportion to a power of their
     number. With skewed data, they are half as large: workers that learn different things can otherwise diverge.
     """
-    alike = RATES["all-reduce"] if run.strategy.synchronous else RATES["parameter-server:consistency=async"]
+    alike = RATES["parameter-server:consistency=async" if run.strategy.order_matters else "all-reduce"]
     if run.chosen_optimizer.name != "sgd":
         return RATES.get(str(run.strategy))
     alone, best = RATES["single"], RATES.get(str(run.strategy), alike)
@@ -254,8 +253,7 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
             experiment = Experiment(Specification(strategy=strategy), outline, Precision(name="fp32", why=""))
             check_task(experiment)
             strategy.check_model(layout)
-            if isinstance(strategy, DividedModel):
-                check_division(experiment)
+            check_division(experiment)
             suitable.append(strategy)
     return tuple(suitable)
 

@@ -52,7 +52,9 @@ class RunWriter:
             figures=reports[self.experiment.coordinators[0]]["numbers"]["figures"],
         )
         if over:  # before the last checkpoint, after which a run cannot be resumed
-            for node in nodes if completed < self.experiment.plan.total and self._strategy.asynchronous else ():
+            for node in (
+                nodes if completed < self.experiment.plan.total and self._strategy.evaluates_while_training else ()
+            ):
                 node.ledger.fill(now)  # it may have been in the middle of something
             weights, evaluation = self.evaluator.kept(self.tester, self.recorder.best, weights, evaluation)
             self.recorder.finish(
@@ -77,7 +79,7 @@ class RunWriter:
         midway: bool = False,
     ) -> None:
         """Write a checkpoint, and what chance has decided until then."""
-        if not self._strategy.synchronous:
+        if self._strategy.order_matters:
             self.recorder.record_order(completed, {rank: report["order"] for rank, report in enumerate(reports)})
         counted = {} if midway else {"loss": [0.0, 0]}  # the row has these losses
         Checkpoint(

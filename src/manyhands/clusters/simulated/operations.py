@@ -220,7 +220,7 @@ def _unplayable(specification: Specification) -> str:
     """Why the operations alone do not give the time of a run; empty if they do."""
     cluster, strategy = specification.cluster, specification.strategy
     assert isinstance(cluster, Simulated)
-    if not strategy.synchronous or strategy.polls:
+    if strategy.order_matters or strategy.polls:
         return "the speed of each node changes what the model learns"
     if not type(strategy).__module__.startswith("manyhands."):  # it may print, or count how often it is called
         return "your own code runs only to train"
