@@ -151,7 +151,7 @@ def test_seeds_share_a_row_of_a_report_unless_a_revision_lies_between_them(
 
 
 def test_a_run_of_a_later_version() -> None:
-    assert revised([1000], []) == "a later version of manyhands began it"
+    assert revised({"source": {"revisions": [1000]}}, []) == "a later version of manyhands began it"
 
 
 def scores(x: Tensor) -> Tensor:

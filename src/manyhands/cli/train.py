@@ -76,7 +76,8 @@ def run(argv: Sequence[str]) -> int:
         if replace(training.specification, task=Specification().task) != Specification() or saved:
             raise UserError("--replay repeats a run as it was: remove the options of a new run")
         return _train(specification, training, replay=replay)
-    return _train(training.specification, training)
+    repeated = _folder_of(Path(saved)) if training.specification == start else None
+    return _train(training.specification, training, repeated=repeated)
 
 
 def _folder_of(path: Path) -> Path:
@@ -84,7 +85,12 @@ def _folder_of(path: Path) -> Path:
 
 
 def _train(
-    specification: Specification, training: Train, *, resume: Path | None = None, replay: Path | None = None
+    specification: Specification,
+    training: Train,
+    *,
+    resume: Path | None = None,
+    replay: Path | None = None,
+    repeated: Path | None = None,
 ) -> int:
     from manyhands import lab
     from manyhands.cli.export import export
@@ -110,8 +116,20 @@ def _train(
         except KeyboardInterrupt as stop:
             raise KeyboardInterrupt(how_to_resume(str(stop))) from None
     if folder != Path():  # of all processes under torchrun only the lead has one
+        if original := replay or repeated:
+            _warn_if_revised(original, folder)
         _show(folder, output, export([folder], training.export, folder.parent))
     return 0
+
+
+def _warn_if_revised(original: Path, folder: Path) -> None:
+    """Say why a run may differ from the one that it has repeated."""
+    from manyhands.experiment.revisions import revised
+
+    if original.resolve() != folder.resolve():
+        now = RunFolder(folder).read_run().get("source", {}).get("revisions", ())
+        if change := revised(RunFolder(original).read_run(), now):
+            terminal.warn([f"the results may differ from those of {original}, because {change}"])
 
 
 @contextmanager

@@ -9,10 +9,10 @@ their new values under its number. Never remove or renumber one, and do not chan
 
 import dis
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
@@ -138,13 +138,13 @@ def revisions_of(specification: Specification, task: "Task", model: "nn.Module")
     return [number for number, revision in REVISIONS.items() if revision.concerns(specification, task, model)]
 
 
-def revised(before: Iterable[int], now: Iterable[int], corrections: Iterable[str] = ()) -> str:
-    """What has changed for a run that began with the revisions ``before``; empty if nothing has.
+def revised(record: Mapping[str, Any], now: Iterable[int]) -> str:
+    """What has changed for the run of this ``run.json``, which the revisions ``now`` concern; empty if nothing has.
 
-    ``corrections`` are the changes from before the first revision that concern it (`manyhands.runs.migrations`).
+    A run from before the first revision has the words of earlier fixes in its record (`manyhands.runs.migrations`).
     """
-    before, now = set(before), set(now)
+    before = set(record.get("source", {}).get("revisions", ()))
     if before - REVISIONS.keys():
         return "a later version of manyhands began it"
-    changes = [*corrections, *(REVISIONS[number].change for number in sorted(now - before))]
+    changes = [*record.get("corrections", ()), *(REVISIONS[number].change for number in sorted({*now} - before))]
     return f"manyhands now {', and '.join(changes)}" if changes else ""

@@ -155,7 +155,7 @@ def own_changes(before: Json, now: Json) -> str:
 
 def new_behaviour(record: Json, now: Json) -> str:
     """What manyhands does differently for a stored run, which would have the source ``now`` today; empty if nothing."""
-    change = revised(record.get("source", {}).get("revisions", ()), now["revisions"], record.get("corrections", ()))
+    change = revised(record, now["revisions"])
     is_own = now["files"] or record["specification"]["task"].startswith("custom/")
     if not change and is_own and "source" not in record:
         return "an earlier version of manyhands did not record its code"

@@ -18,7 +18,7 @@ from manyhands.nodes.faults import Fault, check_faults
 from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.migrations import migrated_specification
+from manyhands.runs.migrations import migrated_specification, with_former_options
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
@@ -201,7 +201,8 @@ class Specification(Training, Variables):
 
     def to_json(self) -> dict[str, Any]:
         """The specification as nested dictionaries of plain values; values such as partitions become short strings."""
-        return {field.name: _to_json(getattr(self, field.name)) for field in fields(self)}
+        content = {field.name: _to_json(getattr(self, field.name)) for field in fields(self)}
+        return content | {"strategy": with_former_options(content["strategy"])}
 
     @classmethod
     def from_json(cls, data: Any) -> "Specification":
@@ -213,7 +214,7 @@ class Specification(Training, Variables):
 
 def read_strategy(data: Any) -> Strategy:
     """The strategy in the specification of a ``run.json``; does not check whether it suits the workers."""
-    strategy: Strategy = _from_json(Strategy, data, "the strategy")
+    strategy: Strategy = _from_json(Strategy, migrated_specification({"strategy": data})["strategy"], "the strategy")
     return strategy
 
 
@@ -234,7 +235,7 @@ def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> di
         if name not in stored and option.default is not MISSING:
             filled[name] = _to_json(option.default)
         elif members and isinstance(part := stored.get(name), dict) and str(part.get("name")) in members:
-            filled[name] = with_defaults(part, members[part["name"]])
+            filled[name] = with_former_options(with_defaults(part, members[part["name"]]))
     return filled
 
 

@@ -16,11 +16,13 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.recorder import write_ledger, write_trace
+from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.predict.configurations import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.saved_model import copy_pretrained
+from manyhands.system import terminal
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Task
@@ -64,6 +66,10 @@ def retime(
     seconds = {row.completed: row.seconds for row in result.rows}
     if missing := [row for row in history if row.get("completed") not in seconds]:
         raise UserError(f"{run} has a row for {missing[0].get('completed')}, but this version does not evaluate there")
+    if change := revised(record, revisions_of(specification, experiment.task, experiment.meta_module())):
+        warning = f"retimed although {change}: its history may not fit the new times"
+        terminal.warn([f"{run} is {warning}"])
+        record["warnings"] = list(dict.fromkeys([*record.get("warnings", ()), f"this run was {warning}"]))
 
     assert isinstance(there.cluster, Simulated)
     used = DeviceProfile.load(there.cluster.profile)

@@ -133,8 +133,11 @@ class Series:
 def collect_series(runs: Sequence[RunView]) -> list[Series]:
     """Group runs into series: first the baseline, then strategies in the order of the runs, few workers first."""
     groups: dict[str, list[RunView]] = defaultdict(list)
-    for run in runs:
-        groups[json.dumps([run.clock, run.source, _factors(run)], sort_keys=True)].append(run)
+    options = [json.dumps([run.clock, _factors(run)], sort_keys=True) for run in runs]
+    # A run from before sources were recorded is like one of today if it has no code of yours, and no fix concerns it.
+    plain = {key: run.source for key, run in zip(options, runs, strict=True) if run.source and _is_plain(run.record)}
+    for key, run in zip(options, runs, strict=True):
+        groups[key + (run.source or (plain.get(key, "") if _is_plain(run.record) else ""))].append(run)
     strategies = [BASELINE, *dict.fromkeys(run.strategy for run in runs)]
     ordered = sorted(groups.values(), key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
     written = [_written(group[0]) for group in ordered]
@@ -235,6 +238,12 @@ def _one_per_seed(group: list[RunView]) -> tuple[RunView, ...]:
     usable = [run for run in group if run.finished] or group
     latest = sorted(usable, key=lambda run: str(run.record.get("created", "")))
     return tuple(sorted({run.seed: run for run in latest}.values(), key=lambda run: run.seed))
+
+
+def _is_plain(record: Json) -> bool:
+    """Whether a ``run.json`` names no code or data of yours, and no fix of manyhands that concerns the run."""
+    source, is_custom = record.get("source", {}), record["specification"]["task"].startswith("custom/")
+    return not (is_custom or source.get("files") or source.get("revisions") or record.get("corrections"))
 
 
 def _factors(run: RunView) -> Json:

@@ -59,6 +59,11 @@ def migrated_specification(stored: Json) -> Json:
     return _after([_keep_methods, _keep_scaled_rate, _evaluate_untrained], stored) if _is_first(stored) else stored
 
 
+def with_former_options(strategy: Json) -> Json:
+    """A strategy in JSON, with what programs could read there in earlier versions, although it is no option now."""
+    return strategy | {"fragments": strategy.get("fragments", 1)} if strategy.get("name") == "diloco" else strategy
+
+
 def _after(steps: Sequence[Step], content: Json) -> Json:
     for step in steps:
         # A step fails only on damaged content. The reader checks it afterwards, and can name the wrong field.
