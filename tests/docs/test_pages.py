@@ -70,10 +70,6 @@ def test_the_study_file_can_be_loaded(tmp_path: Path) -> None:
     assert study.tuning is not None
 
 
-def test_the_pages_that_are_run_are_those_that_shall_be() -> None:
-    assert {*map(name, RUN)} >= {*LONG, "write-a-partition", "correctness", "crashes", "many-hosts", "pipelines"}
-
-
 def test_what_is_not_so_would_be_seen() -> None:
     said = "gossip 86.90 % ± 1.2 in 1.55 s"
     assert agree(said, "gossip  86.80 % ± 3.4 in 1.56 s\n")

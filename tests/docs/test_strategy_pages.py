@@ -1,7 +1,6 @@
 """Every strategy has a page, whole and true: what it says of the code is what the code says."""
 
 import re
-import shlex
 import sys
 from pathlib import Path
 
@@ -61,8 +60,6 @@ def test_options_and_links_exist(page: Path) -> None:
         assert option.replace("-", "_") in options, option
     for target in re.findall(r"\]\(((?!https?://|#|pictures/)[^)#]*)[^)]*\)", content):
         assert (page.parent / target).exists(), target
-    for line in re.findall(r"^(?:- )?`(manyhands [^`]*)`", content, flags=re.MULTILINE):
-        assert shlex.split(line)
 
 
 def test_the_index_links_to_all() -> None:

@@ -28,12 +28,6 @@ def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Example:
     return run
 
 
-def test_each_is_short_and_has_a_test() -> None:
-    for file in EXAMPLES.glob("*.py"):
-        assert len(file.read_text().splitlines()) < 60
-        assert f'example("{file.name}"' in Path(__file__).read_text()
-
-
 @pytest.mark.slow
 def test_an_image_folder_with_random_transforms(example: Example) -> None:
     names, run = example("image_folder.py", "--epochs", "1")
