@@ -51,7 +51,7 @@ def in_a_terminal(
             os.write(parent, b"\x03")
             pressed = True
     os.close(parent)
-    assert process.wait(60) == status, b"".join(chunks).decode()
+    assert process.wait() == status, b"".join(chunks).decode()
     return b"".join(chunks).decode()
 
 

@@ -561,7 +561,7 @@ def test_workers_unlike_the_world_of_torchrun(refused: Refused, monkeypatch: pyt
 
 def test_nothing_but_the_line_comes_from_a_real_process() -> None:
     argv = [sys.executable, "-m", "manyhands", "train", *TINY, "--partition", "portions:0.5,0.4"]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(argv, capture_output=True, text=True)
     assert done.returncode == 2
     assert done.stdout == ""
     assert done.stderr.startswith("manyhands: error: partition 'portions:0.5,0.4': fractions must add up to 1")

@@ -73,7 +73,7 @@ def test_bus_bandwidth_is_the_rate_of_the_link(operation: str, traffic: float) -
 
 @pytest.mark.slow
 def test_operations_of_three_processes_for_real() -> None:
-    with ProcessPool(3, Processes(threads=1, timeout=60)) as pool:
+    with ProcessPool(3, Processes(threads=1)) as pool:
         for operation in FACTORS:
             answers = pool.call(time_operation, operation, 12 * 1024, 3)
             assert [len(times) for times in answers] == [3, 3, 3]

@@ -212,7 +212,7 @@ def test_simulated_from_one_end_to_the_other(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_processes_from_one_end_to_the_other(tmp_path: Path) -> None:
-    plan = plan_of(Processes(threads=1, timeout=60), workers=(2,))
+    plan = plan_of(Processes(threads=1), workers=(2,))
     plan = replace(plan, strategies=(ParameterServer(),))
     found = measure(plan, tmp_path / "new")
     assert list(found) == list(PARTS)
@@ -228,7 +228,7 @@ def test_processes_from_one_end_to_the_other(tmp_path: Path) -> None:
 
 @pytest.mark.namespaces
 def test_emulated_hosts_measure_bytes_too(tmp_path: Path, emulation: None) -> None:
-    cluster = Processes(hosts=3, network="1Gbit/s", threads=1, cpus=0.5, timeout=60)
+    cluster = Processes(hosts=3, network="1Gbit/s", threads=1, cpus=0.5)
     found = measure(plan_of(cluster, workers=(2,), parts=("load",)), tmp_path / "new")
     (load,) = found["load"].rows
     assert load["server_ledger"] == load["server_predicted"]

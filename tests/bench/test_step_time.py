@@ -30,12 +30,12 @@ def test_all_wait_for_the_slowest() -> None:
 
 
 def _experiment(workers: int) -> Experiment:
-    cluster = Processes(threads=1, timeout=60)
+    cluster = Processes(threads=1)
     return lab.prepare(Specification(cluster=cluster, workers=workers, batch_size=16), toy())
 
 
 def test_times_of_two_processes_for_real() -> None:
-    with ProcessPool(2, Processes(threads=1, timeout=60)) as pool:
+    with ProcessPool(2, Processes(threads=1)) as pool:
         answers = pool.call(time_overlap, _experiment(2), 2)
         assert all(len(each[kind]) == 2 for each in answers for kind in ("step", "computing", "communication"))
         assert all(seconds > 0 for each in answers for times in each.values() for seconds in times)

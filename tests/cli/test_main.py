@@ -102,7 +102,7 @@ def test_ctrl_c_leaves_the_terminal_sane_and_tells_how_to_go_on(argv: list[str],
 
 def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
     for argv in (TINY, COMPARE):
-        done = subprocess.run([sys.executable, "-m", "manyhands", *argv], cwd=tmp_path, capture_output=True, timeout=60)
+        done = subprocess.run([sys.executable, "-m", "manyhands", *argv], cwd=tmp_path, capture_output=True)
         assert done.returncode == 0
         assert done.stdout
         text = (done.stdout + done.stderr).decode()
@@ -111,6 +111,6 @@ def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
 
 def test_a_reader_that_leaves_early_is_no_error() -> None:
     command = f"{sys.executable} -m manyhands strategies | head -n 1"
-    done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)
     assert done.stdout == "ad-psgd\n"
     assert done.stderr == ""

@@ -1,8 +1,6 @@
 """What runs on this machine, read from /proc."""
 
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 TWO_WORKERS = [
@@ -41,13 +39,3 @@ def descendants(pid: int) -> set[int]:
     while fresh := {child for child, parent in parents.items() if parent in found | {pid}} - found:
         found |= fresh
     return found
-
-
-def until(condition: Callable[[], bool], seconds: float) -> bool:
-    """Wait until something holds, at most so long; whether it does."""
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.05)
-    return True

@@ -13,7 +13,7 @@ from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
 from manyhands.tasks.task import Task
 
-CLUSTER = Processes(threads=1, timeout=60)
+CLUSTER = Processes(threads=1)
 
 
 class ProcessPool(pool.ProcessPool):

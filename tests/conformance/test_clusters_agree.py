@@ -177,7 +177,7 @@ def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, tm
     torch.save(given, tmp_path / "given.pt")
     script, world = Path(__file__).with_name("plain_ddp.py"), specification.size
     loops = [subprocess.Popen([sys.executable, script, str(rank), str(world), tmp_path]) for rank in range(world)]
-    assert [loop.wait(60) for loop in loops] == [0] * world
+    assert [loop.wait() for loop in loops] == [0] * world
     states = [torch.load(tmp_path / f"{rank}.pt") for rank in range(world)]
     plain = torch.stack([flat(state) for state in states]).mean(0)  # batch statistics are each process's own
     assert distance(plain, run_processes("all-reduce").weights) <= 1e-6

@@ -100,7 +100,7 @@ def _output(words: list[str], folder: Path) -> str:
     paths = os.pathsep.join(filter(None, [str(ROOT / "src"), os.environ.get("PYTHONPATH")]))
     scripts = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     environment = os.environ | {"PYTHONPATH": paths, "PATH": scripts}
-    done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, timeout=200)
+    done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, f"{shlex.join(words)}\n{done.stderr}"
     return done.stdout
 

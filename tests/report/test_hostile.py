@@ -11,6 +11,7 @@ import pytest
 from manyhands.report.contents import Contents
 from manyhands.report.export import texts_of
 from manyhands.report.page import write_page
+from waiting import PATIENCE
 
 SCRIPT = "<script>alert(1)</script>"
 EVENT = '" onload="alert(2)" x="'
@@ -112,7 +113,7 @@ def test_in_a_browser_nothing_is_executed_and_everything_is_drawn(
     tab.evaluate("document.querySelectorAll('details').forEach(one => { one.open = true; })")
     seen = "[...document.querySelectorAll('.plot')].filter(plot => plot.checkVisibility())"
     drawn = f"{seen}.every(plot => plot.querySelector('svg'))"
-    tab.wait_for_function(drawn, timeout=120_000)
+    tab.wait_for_function(drawn, timeout=PATIENCE * 1000)
     assert [text for text in said if not text.startswith("data:image/png;base64,")] == []
     assert tab.locator("h1").count() == 1
     assert SCRIPT in tab.locator("body").inner_text()

@@ -30,7 +30,7 @@ sys.exit(main(["compare", "--strategy", "single", "fedavg", "--epochs", "1", "--
 
 def test_a_run_can_have_several_cores(tmp_path: Path) -> None:
     """Copies of a process that has used several threads cannot use them again."""
-    subprocess.run([sys.executable, "-c", MANY_CORES], cwd=tmp_path, check=True, timeout=90)
+    subprocess.run([sys.executable, "-c", MANY_CORES], cwd=tmp_path, check=True)
 
 
 @pytest.fixture

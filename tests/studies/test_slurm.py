@@ -50,9 +50,8 @@ sleep 1
 slurmd -D -N n1 > n1.out 2>&1 &
 slurmd -D -N n2 > n2.out 2>&1 &
 ready() { [ "$(timeout 5 sinfo --noheader --states idle --format %D)" = 2 ]; }
-for attempt in $(seq 50); do ready && break; sleep 0.2; done
-ready
-timeout 100 sbatch --wait --output 'task-%a.txt' job.sh
+until ready; do sleep 0.2; done
+sbatch --wait --output 'task-%a.txt' job.sh
 """
 ALONE = ["unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--mount-proc", "--kill-child"]
 
@@ -73,7 +72,7 @@ def test_slurm_shares_a_study_out(
     (tmp_path / "slurm.conf").write_text(CONFIGURATION.format(here=tmp_path))
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | {"SLURM_CONF": str(tmp_path / "slurm.conf"), "PATH": path}
-    done = subprocess.run([*ALONE, "bash", "-c", CLUSTER], env=environment, capture_output=True, text=True, timeout=150)
+    done = subprocess.run([*ALONE, "bash", "-c", CLUSTER], env=environment, capture_output=True, text=True)
     said = {file.name: file.read_text() for file in tmp_path.glob("task-*.txt")}
     assert done.returncode == 0, (done.stdout, done.stderr, said)
     assert len(said) == 5

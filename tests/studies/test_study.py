@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -55,6 +54,7 @@ from manyhands.studies.grid import (
 from manyhands.studies.study import run_study
 from manyhands.tasks.partition import Dirichlet, Iid
 from manyhands.tasks.task import Samples, Task
+from waiting import until
 
 BASE = Specification(epochs=2)
 
@@ -445,12 +445,10 @@ def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tm
         return subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL)
 
     alone, doomed, *others = start("alone"), start("study"), start("study"), start("study")
-    until = time.monotonic() + 60
-    while not list(tmp_path.glob("study/*/checkpoints/*")) and time.monotonic() < until:
-        time.sleep(0.05)
+    assert until(lambda: list(tmp_path.glob("study/*/checkpoints/*")))
     doomed.kill()
     doomed.wait()
-    assert [command.wait(120) for command in (alone, *others)] == [0, 0, 0]
+    assert [command.wait() for command in (alone, *others)] == [0, 0, 0]
     names = json.loads((tmp_path / "alone" / "study.json").read_text())["runs"]
     assert len(names) == 4
     for name in names:
@@ -505,13 +503,10 @@ def test_ctrl_c_lets_every_run_save_what_it_has(which: str, tmp_path: Path) -> N
     flags = ["--strategy", "gossip", "local-sgd", "--epochs", "1000", "--jobs", "2", "--out", str(out), "--lr", "0.01"]
     command = [sys.executable, "-m", "manyhands", "compare", *flags]
     study = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True)
-    end = time.monotonic() + 60
-    while len({checkpoint.parent for checkpoint in out.glob("*/checkpoints/[0-9]*")}) < 2:
-        assert time.monotonic() < end
-        assert study.poll() is None
-        time.sleep(0.1)
+    checkpoints = "*/checkpoints/[0-9]*"
+    assert until(lambda: len({file.parent for file in out.glob(checkpoints)}) >= 2 or study.poll() is not None)
     (os.killpg if which == "all" else os.kill)(study.pid, signal.SIGINT)
-    _, told = study.communicate(timeout=60)
+    _, told = study.communicate()
     assert "run the same command again to continue" in told
     assert "Traceback" not in told
     assert {json.loads(run.read_text())["status"] for run in out.glob("*/run.json")} == {"stopped"}

@@ -58,7 +58,7 @@ def test_no_color_takes_away_styles_and_a_dumb_terminal_all(tmp_path: Path) -> N
 
 def test_silence_and_other_places_than_a_terminal(tmp_path: Path) -> None:
     assert lines(in_a_terminal(["-c", BARS, "silent"], tmp_path)) == ["a table"]
-    done = subprocess.run([sys.executable, "-c", BARS], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", BARS], capture_output=True, text=True, check=True)
     assert (done.stdout, done.stderr) == ("a table\n", "1/3 done\n")
 
 

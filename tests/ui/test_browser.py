@@ -6,7 +6,7 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,10 +15,10 @@ import pytest
 
 from manyhands.cli.ui import forms
 from manyhands.ui.server import LOOPBACK, Application, Server, bind
+from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.xdist_group("browser")
 TOKEN = "a-token-of-tests"
-PATIENT = 20_000  # milliseconds
 
 
 class Running:
@@ -39,7 +39,7 @@ class Running:
     def stop(self) -> None:
         self.application.watch.close()
         self.server.should_exit = True
-        self.thread.join(30)
+        self.thread.join()
         self.listener.close()
 
     @property
@@ -66,7 +66,7 @@ def running(fake: ModuleType, tmp_path_factory: pytest.TempPathFactory) -> Itera
 def page(browser: Any, running: Running) -> Iterator[Any]:
     """A window that was opened at the address with the token, and complains of nothing."""
     context = browser.new_context(viewport={"width": 1280, "height": 900})
-    context.set_default_timeout(PATIENT)
+    context.set_default_timeout(PATIENCE * 1000)
     window = context.new_page()
     complaints: list[str] = []
     window.on("pageerror", lambda error: complaints.append(str(error)))
@@ -87,14 +87,6 @@ def append(run: Path, **changes: Any) -> None:
         file.write(json.dumps(row) + "\n")
 
 
-def until(true: Callable[[], bool], seconds: float = 20.0) -> None:
-    """Wait until something is true that asks the page: what the page does is done meanwhile."""
-    begun = time.monotonic()
-    while not true():
-        assert time.monotonic() - begun < seconds
-        time.sleep(0.02)
-
-
 def test_the_token_is_needed_once_and_leaves_the_address(browser: Any, page: Any, running: Running) -> None:
     assert page.url == f"{running.base}/"
     page.reload()
@@ -110,7 +102,7 @@ def test_runs_are_filtered_ticked_and_compared(page: Any) -> None:
     assert page.inner_text("tr.study th").startswith("Six ways to share the training")
     assert "run.json is damaged" in page.inner_text("tr.run.damaged")
     page.fill("input[type=search]", "GOSSIP dirichlet")
-    until(lambda: page.locator("tr.run").count() == 2)
+    assert until(lambda: page.locator("tr.run").count() == 2)
     for tick in page.locator("tr.run input[type=checkbox]").all():
         tick.check()
     page.fill("input[type=search]", "no such run")
@@ -127,7 +119,7 @@ def test_runs_are_filtered_ticked_and_compared(page: Any) -> None:
     lines = page.locator("figure[data-key=accuracy_by_epoch] svg .mark-line path")
     assert lines.count() == 2
     page.get_by_role("button", name="by bytes").click()
-    until(lambda: page.locator("figure h3").first.inner_text() == "Test accuracy by bytes")
+    assert until(lambda: page.locator("figure h3").first.inner_text() == "Test accuracy by bytes")
 
 
 def test_a_phone_shows_the_number_of_workers(page: Any) -> None:
@@ -158,12 +150,12 @@ def test_a_new_row_is_seen_by_itself(page: Any, running: Running) -> None:
     page.wait_for_selector("figure[data-key=accuracy_by_epoch] svg")
     chart = page.locator("figure[data-key=accuracy_by_epoch] .plot")
     append(running.root / "going", test_accuracy=0.4321)
-    until(lambda: "43.21" in page.inner_text(".tiles"))
-    until(lambda: "43.21" in (chart.get_attribute("aria-label") or ""))
+    assert until(lambda: "43.21" in page.inner_text(".tiles"))
+    assert until(lambda: "43.21" in (chart.get_attribute("aria-label") or ""))
     page.goto(f"{running.base}/")
     page.wait_for_selector("tr.run")
     append(running.root / "going", test_accuracy=0.5555)
-    until(lambda: "55.55" in page.locator("tr[data-id=going]").inner_text())
+    assert until(lambda: "55.55" in page.locator("tr[data-id=going]").inner_text())
 
 
 def held_back(page: Any, question: str) -> list[tuple[Any, Any]]:
@@ -178,22 +170,23 @@ def test_an_answer_older_than_an_event_takes_nothing_back_of_a_run(page: Any, ru
     page.wait_for_selector("figure[data-key=accuracy_by_epoch] svg")
     held = held_back(page, "**/api/run?*")
     append(running.root / "going", test_accuracy=0.6161)
-    until(lambda: "61.61" in page.inner_text(".tiles") and len(held) == 1)
+    assert until(lambda: "61.61" in page.inner_text(".tiles") and len(held) == 1)
     append(running.root / "going", test_accuracy=0.6262)
-    until(lambda: "62.62" in page.inner_text(".tiles"))
+    assert until(lambda: "62.62" in page.inner_text(".tiles"))
     route, answer = held[0]
     route.fulfill(response=answer)
     chart = page.locator("figure[data-key=accuracy_by_epoch] .plot")
-    until(lambda: "61.61" in (chart.get_attribute("aria-label") or ""))  # the answer has come
+    assert until(lambda: "61.61" in (chart.get_attribute("aria-label") or ""))  # the answer has come
     assert "62.62" in page.inner_text(".tiles")
 
 
 def test_an_answer_older_than_an_event_takes_nothing_back_of_the_list(page: Any, running: Running) -> None:
     held = held_back(page, "**/api/runs")
     page.reload()
-    until(lambda: page.locator(".link.on").count() == 1 and len(held) == 2)  # asked at once, and when events begin
+    # The page asks at once, and again when events begin.
+    assert until(lambda: page.locator(".link.on").count() == 1 and len(held) == 2)
     append(running.root / "going", test_accuracy=0.7171)
-    until(lambda: "71.71" in page.inner_text("main"))
+    assert until(lambda: "71.71" in page.inner_text("main"))
     assert page.locator("tr.run").count() == 1  # what the event told, nothing else is known yet
     for route, answer in held:
         assert "71.71" not in answer.text()
@@ -245,13 +238,13 @@ def test_an_error_is_shown_next_to_its_field(page: Any, running: Running) -> Non
     assert error.inner_text() == "--workers must be at least 1, not 0"
     assert page.get_by_label("Workers").get_attribute("aria-invalid") == "true"
     page.get_by_role("button", name="Start").click()
-    until(lambda: page.get_by_role("button", name="Start").is_enabled())
+    assert until(lambda: page.get_by_role("button", name="Start").is_enabled())
     assert page.url.endswith("/new")
     page.get_by_label("Workers").fill("4")
     error.wait_for(state="hidden")
     page.get_by_label("Strategy", exact=False).first.select_option("gossip")
     page.get_by_label("Topology").fill("complete")
-    until(lambda: "--strategy gossip --strategy.topology complete" in page.inner_text(".told pre"))
+    assert until(lambda: "--strategy gossip --strategy.topology complete" in page.inner_text(".told pre"))
 
 
 def test_errors_of_the_command_are_shown_next_to_their_field_too(page: Any, running: Running) -> None:
@@ -259,7 +252,7 @@ def test_errors_of_the_command_are_shown_next_to_their_field_too(page: Any, runn
     page.get_by_label("Task").fill("mnist-mini/lenet6")
     page.get_by_role("button", name="Start").click()
     error = page.locator("[data-for='--task'] .error")
-    error.wait_for(timeout=60_000)
+    error.wait_for()
     assert "unknown task 'mnist-mini/lenet6'" in error.inner_text()
 
 
@@ -271,8 +264,8 @@ def test_a_run_is_started_seen_to_finish_and_another_one_stopped(page: Any, runn
     page.get_by_text("More options").click()
     page.locator("#field--samples").fill("200")
     page.get_by_role("button", name="Start").click()
-    page.wait_for_url("**/run?id=*", timeout=60_000)
-    page.wait_for_selector(".now .state.good", timeout=60_000)
+    page.wait_for_url("**/run?id=*")
+    page.wait_for_selector(".now .state.good")
     assert page.inner_text(".now .state") == "finished"
     page.locator("figure[data-key=run_timeline]").scroll_into_view_if_needed()
     page.wait_for_selector("figure[data-key=run_timeline] svg")
@@ -280,11 +273,11 @@ def test_a_run_is_started_seen_to_finish_and_another_one_stopped(page: Any, runn
     page.get_by_role("link", name="New run like this").click()
     page.get_by_label("Epochs").fill("900")
     page.get_by_role("button", name="Start").click()
-    page.wait_for_url("**/run?id=*", timeout=60_000)
-    page.wait_for_selector("figure[data-key=accuracy_by_epoch]", timeout=60_000)
+    page.wait_for_url("**/run?id=*")
+    page.wait_for_selector("figure[data-key=accuracy_by_epoch]")
     page.wait_for_selector(".progress")
     page.get_by_role("button", name="Stop").click()
-    page.wait_for_selector("text=stopped", timeout=60_000)
+    page.wait_for_selector("text=stopped")
     assert "manyhands train --resume" in page.inner_text(".resume pre")
     page.get_by_role("button", name="Resume").wait_for()  # as soon as the command has ended
 
@@ -328,5 +321,5 @@ def test_a_lost_connection_comes_back(page: Any, running: Running) -> None:
     assert "The connection is lost" in page.inner_text("#lost")
     append(running.root / "going", test_accuracy=0.6789)
     running.start()
-    until(lambda: "67.89" in page.inner_text(".tiles"), 40)
+    assert until(lambda: "67.89" in page.inner_text(".tiles"))
     page.wait_for_selector("#lost", state="hidden")

@@ -1,7 +1,6 @@
 """Commands started from the page: where their results go, what is said of them, and how they end."""
 
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from manyhands.errors import UserError
 from manyhands.ui import launching
 from manyhands.ui.form import Reading
 from manyhands.ui.launching import Job, Launcher
+from waiting import until
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 
 def ended(job: Job) -> Job:
-    job.process.wait(30)
+    job.process.wait()
     return job
 
 
@@ -77,13 +77,11 @@ def test_a_bug_is_reported_by_its_last_line(
 def test_it_has_begun_when_its_record_is_there(
     launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
 ) -> None:
-    pretend("time.sleep(0.3); pathlib.Path(sys.argv[-1], 'run.json').write_text('{}'); time.sleep(60)")
+    pretend("time.sleep(1000)")
     job = launcher.start(reading)
     assert job.state == "starting"
-    deadline = time.monotonic() + 30
-    while job.state != "running":
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    (job.folder / "run.json").write_text("{}")
+    assert until(lambda: job.state == "running")
     assert launcher.under_way(job.id) is job
     launcher.stop(job.id)
     ended(job)
@@ -91,7 +89,7 @@ def test_it_has_begun_when_its_record_is_there(
 
 
 def test_a_run_of_a_study_is_stopped_with_the_study(launcher: Launcher, pretend: Callable[[str], None]) -> None:
-    pretend("time.sleep(60)")
+    pretend("time.sleep(1000)")
     job = launcher.start(forms()["compare"].read({"--strategy": "gossip"}))
     assert launcher.under_way(f"{job.id}/01-single") is job
     with pytest.raises(UserError, match="is already running"):
@@ -107,7 +105,7 @@ def test_a_run_of_a_study_is_stopped_with_the_study(launcher: Launcher, pretend:
 
 
 def test_only_runs_that_were_started_here_are_trusted(launcher: Launcher, pretend: Callable[[str], None]) -> None:
-    pretend("import time; time.sleep(60)")
+    pretend("import time; time.sleep(1000)")
     theirs = launcher.root / "theirs"
     theirs.mkdir(parents=True)
     (theirs / "run.json").write_text("{}")
@@ -140,10 +138,9 @@ def test_processes_that_ignore_signals_are_killed_at_the_end(
     launcher: Launcher, reading: Reading, pretend: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launching, "PATIENCE", 0.5)
-    program = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\nprint('deaf', flush=True); time.sleep(60)"
+    program = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\nprint('deaf', flush=True); time.sleep(1000)"
     pretend(program)
     job = launcher.start(reading)
-    while "deaf" not in job.said:
-        time.sleep(0.02)
+    assert until(lambda: "deaf" in job.said)
     assert launcher.stop_all() == [job]
     assert job.process.returncode == -9

@@ -87,12 +87,12 @@ def test_it_says_where_it_is_and_ctrl_c_stops_what_it_started(server: subprocess
         json.dumps({"form": "train", "given": given}).encode(),
         {"Content-Type": "application/json", "Origin": found[1]},
     )
-    with urllib.request.urlopen(request, timeout=60) as answer:
+    with urllib.request.urlopen(request) as answer:
         id_ = json.load(answer)["id"]
     while not RunFolder(tmp_path / "runs" / id_).checkpoints():
         time.sleep(0.05)
     server.send_signal(signal.SIGINT)
-    _, said = server.communicate(timeout=60)
+    _, said = server.communicate()
     assert server.returncode == 0, said
     assert said.startswith(f"stopped {id_}; continue with: manyhands train --resume")
     record = json.loads((tmp_path / "runs" / id_ / "run.json").read_text())

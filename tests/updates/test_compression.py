@@ -227,7 +227,7 @@ for text in ("top-k:0.5", "qsgd:7", "powersgd:2"):
     COMPRESSIONS.parse(text).check(100)
 print("torch" in sys.modules)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "False\n"
 
 

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from proc import alive, until
+from proc import alive
 
 from manyhands.clusters.emulated_hosts import cleanup
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups, Hierarchy, check_cpus, find_hierarchies, quota
 from manyhands.errors import UserError
+from waiting import until
 
 V1 = """\
 24 1 8:1 / / rw - ext4 /dev/vda rw
@@ -93,7 +94,7 @@ class TestKernel:
             assert len(os.sched_getaffinity(inside.pid)) == 1
             assert all(group.is_dir() for group in groups.groups)
             groups.close()
-            assert inside.wait(5) == -signal.SIGKILL
+            assert inside.wait() == -signal.SIGKILL
             assert outside.poll() is None
             assert not any(group.exists() for group in groups.groups)
         finally:
@@ -125,7 +126,7 @@ class TestKernel:
             "g = ControlGroups(1, 1.0, sorted(os.sched_getaffinity(0))); "
             "g._cleanup.kill(); print(*g.groups, flush=True); os.kill(os.getpid(), 9)"
         )
-        done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+        done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
         left = [Path(word) for word in done.stdout.split()]
         assert left
         assert all(group.exists() for group in left)
@@ -141,5 +142,5 @@ class TestKernel:
             process.send_signal(number)
         assert alive(process.pid)
         process.communicate()
-        assert until(lambda: not alive(process.pid), 5)
+        assert until(lambda: not alive(process.pid))
         assert process.returncode == 0

@@ -122,7 +122,7 @@ def test_what_is_not_counted_throughout_is_not_counted(readings: list[Any]) -> N
 def test_on_emulated_hosts_the_kernel_counts_what_is_predicted(strategy: str, tmp_path: Path) -> None:
     """Payload, prediction and measurement. None of them includes what the cluster itself sends between epochs."""
     chosen = parse_strategy(strategy)
-    cluster = Processes(threads=1, timeout=30, hosts=2 + chosen.servers, network="1Gbit/s")
+    cluster = Processes(threads=1, hosts=2 + chosen.servers, network="1Gbit/s")
     specification = Specification(
         task="mnist-mini/lenet5", strategy=chosen, cluster=cluster, workers=2, epochs=2, batch_size=128
     )

@@ -14,7 +14,7 @@ import jobs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from proc import TWO_WORKERS, alive, descendants, until
+from proc import TWO_WORKERS, alive, descendants
 
 from manyhands import lab
 from manyhands.clusters.emulated_hosts.cgroups import PREFIX
@@ -26,13 +26,14 @@ from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
+from waiting import until
 
 emulated = [pytest.mark.namespaces, pytest.mark.usefixtures("emulation")]
 MBIT = 1e6 / 8
 
 
 def options(hosts: int = 2, **others: Any) -> Processes:
-    return Processes(**{"hosts": hosts, "threads": 1, "timeout": 30, **others})
+    return Processes(**{"hosts": hosts, "threads": 1, **others})
 
 
 def groups_of(pid: int) -> list[Path]:
@@ -239,7 +240,7 @@ class TestRemoval:
     """After whatever end: no process, no control group, no namespace (which lives as long as processes in it)."""
 
     pytestmark = emulated
-    FLAGS = (*TWO_WORKERS, "--hosts", "2", "--network", "300Mbit/s", "--epochs", "5000", "--quiet")
+    FLAGS = (*TWO_WORKERS, "--hosts", "2", "--network", "300Mbit/s", "--epochs", "100000", "--quiet")
 
     @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
     def test_after_an_exception(self, error: type[BaseException]) -> None:
@@ -268,7 +269,7 @@ class TestRemoval:
         own = os.stat("/proc/self/ns/net").st_ino
         launcher = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True)
         run = RunFolder(tmp_path / "run")
-        assert until(lambda: len(run.read_history()) > 2, 90), launcher.communicate()
+        assert until(lambda: len(run.read_history()) > 2), launcher.communicate()
         pids = descendants(launcher.pid)
         inside = {inode for pid, inode in namespaces().items() if pid in pids} - {own}
         assert len(inside) == 2
@@ -277,19 +278,19 @@ class TestRemoval:
             launcher.kill()  # it alone, which cannot say good-bye
         else:
             os.killpg(launcher.pid, number)
-        _, complaint = launcher.communicate(timeout=30)
+        _, complaint = launcher.communicate()
         if number == signal.SIGINT:
             assert complaint.startswith("manyhands: interrupted; continue with:")
-        assert until(lambda: not any(map(alive, pids)), 10)
-        assert until(lambda: not groups_of(launcher.pid), 10)
+        assert until(lambda: not any(map(alive, pids)))
+        assert until(lambda: not groups_of(launcher.pid))
         assert inside.isdisjoint(namespaces().values())
 
     def test_while_it_starts(self, tmp_path: Path) -> None:
         command = [sys.executable, "-m", "manyhands", "train", *self.FLAGS, "--out", str(tmp_path / "run")]
         launcher = subprocess.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True)
-        assert until(lambda: bool(groups_of(launcher.pid)), 60)
+        assert until(lambda: bool(groups_of(launcher.pid)))
         pids = descendants(launcher.pid)
         launcher.kill()
         launcher.wait()
-        assert until(lambda: not groups_of(launcher.pid), 10)
-        assert until(lambda: not any(map(alive, pids)), 10)
+        assert until(lambda: not groups_of(launcher.pid))
+        assert until(lambda: not any(map(alive, pids)))

@@ -19,7 +19,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
 
-OPTIONS = Processes(threads=1, timeout=60)
+OPTIONS = Processes(threads=1)
 
 
 def squares() -> Task:

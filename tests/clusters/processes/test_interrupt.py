@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from proc import TWO_WORKERS, alive, descendants, until
+from proc import TWO_WORKERS, alive, descendants
 
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
+from waiting import until
 
 FLAGS = [
     *TWO_WORKERS,
     "--epochs",
-    "5000",
+    "100000",
     "--quiet",
 ]
 
@@ -33,14 +34,14 @@ def start(folder: Path) -> subprocess.Popen[str]:
 
 def test_an_interrupt_while_processes_start_gives_one_line(tmp_path: Path) -> None:
     command = start(tmp_path / "run")
-    assert until(lambda: len(descendants(command.pid)) >= 3, 60), command.communicate()  # two nodes, Python's tracker
+    assert until(lambda: len(descendants(command.pid)) >= 3), command.communicate()  # two nodes, Python's tracker
     pids = descendants(command.pid)
     os.killpg(command.pid, signal.SIGINT)  # as a terminal does
-    output, complaint = command.communicate(timeout=20)
+    output, complaint = command.communicate()
     assert (command.returncode, output) == (130, "")
     assert complaint.startswith("manyhands: interrupted")
     assert complaint.count("\n") == 1
-    assert until(lambda: not any(map(alive, pids)), 10)
+    assert until(lambda: not any(map(alive, pids)))
 
 
 @pytest.mark.parametrize("grace", [0, 60])
@@ -53,10 +54,10 @@ def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: in
         [sys.executable, "-m", "manyhands", *argv, "--out", run.path, "--grace", str(grace)],
         stderr=subprocess.DEVNULL,
     )
-    assert until(lambda: len(run.checkpoints()) == 2, 60)
+    assert until(lambda: len(run.checkpoints()) == 2)
     before = run.checkpoints()[-1].name
     command.terminate()
-    assert command.wait(60) == 143
+    assert command.wait() == 143
     assert (run.checkpoints()[-1].name > before) == (grace > 0)
     assert run.read_run()["status"] == "stopped"
 
@@ -66,7 +67,7 @@ def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(number: signal.
     folder = tmp_path / "run"
     command = start(folder)
     run = RunFolder(folder)
-    assert until(lambda: len(run.read_history()) > 2, 60), command.communicate()
+    assert until(lambda: len(run.read_history()) > 2), command.communicate()
     pids = descendants(command.pid)
     assert len(pids) >= 2
     if number != signal.SIGKILL:
@@ -74,15 +75,15 @@ def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(number: signal.
             command.terminate()  # the launcher alone, as schedulers do
         else:
             os.killpg(command.pid, number)
-        output, complaint = command.communicate(timeout=20)
+        output, complaint = command.communicate()
         assert command.returncode == (143 if number == signal.SIGTERM else 130)
         assert output == ""
         assert complaint == f"manyhands: interrupted; continue with: manyhands train --resume {folder}\n"
         assert run.read_run()["status"] == "stopped"
     else:
         command.kill()  # the launcher alone, which cannot say good-bye
-        command.communicate(timeout=20)
-    assert until(lambda: not any(map(alive, pids)), 10)
+        command.communicate()
+    assert until(lambda: not any(map(alive, pids)))
     completed = next(run.read_checkpoints())[0]["completed"]
 
     def stop(row: dict[str, Any]) -> None:

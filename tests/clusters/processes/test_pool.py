@@ -19,7 +19,7 @@ from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
 
-OPTIONS = Processes(threads=1, timeout=30)
+OPTIONS = Processes(threads=1)
 
 
 @pytest.fixture(scope="module")

@@ -11,13 +11,14 @@ from uuid import uuid4
 
 import pytest
 import torch
-from proc import TWO_WORKERS, descendants, until
+from proc import TWO_WORKERS, descendants
 from safetensors.torch import load_file
 
 from manyhands import lab
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import LocalSGD
+from waiting import until
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 TRAIN = [
@@ -25,8 +26,6 @@ TRAIN = [
     "manyhands",
     "train",
     *TWO_WORKERS,
-    "--cluster.timeout",
-    "30",
     "--quiet",
 ]
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1"}
@@ -43,7 +42,7 @@ def assert_trained(folder: Path, scratch: Path) -> None:
 
 def test_torchrun_on_one_host(tmp_path: Path) -> None:
     command = [*TORCHRUN, "--standalone", "--nproc-per-node", "2", *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
-    done = subprocess.run(command, env=ENVIRONMENT, timeout=90, capture_output=True, text=True)
+    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert done.stdout == f"{tmp_path / 'run'}\n"
     assert_trained(tmp_path / "run", tmp_path)
@@ -53,7 +52,7 @@ def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path:
     """What each process that torchrun starts does when there are three of them for two workers."""
     given = {"TORCHELASTIC_RUN_ID": "x", "RANK": "0", "WORLD_SIZE": "3", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "3"}
     command = [sys.executable, *TRAIN, "--out", tmp_path / "run"]
-    done = subprocess.run(command, env=ENVIRONMENT | given, timeout=60, capture_output=True, text=True)
+    done = subprocess.run(command, env=ENVIRONMENT | given, capture_output=True, text=True)
     assert done.returncode == 2
     assert done.stdout == ""
     assert done.stderr == (
@@ -118,7 +117,7 @@ class Agents:
 
     def end(self) -> tuple[list[int], list[str], list[str]]:
         """Wait for both; their exit statuses, outputs and complaints."""
-        texts = [process.communicate(timeout=90) for process in self.processes]
+        texts = [process.communicate() for process in self.processes]
         return [process.returncode for process in self.processes], [out for out, _ in texts], [err for _, err in texts]
 
 
@@ -138,7 +137,7 @@ def test_torchrun_on_two_hosts(hosts: tuple[str, str], tmp_path: Path) -> None:
 def test_a_node_that_dies_on_another_host_is_named(hosts: tuple[str, str], tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "0")
     with Agents(hosts, tmp_path, epochs=10_000) as agents:
-        assert until(lambda: len(run.read_history()) > 2, 60)
+        assert until(lambda: len(run.read_history()) > 2)
         (node,) = descendants(agents.processes[1].pid)
         os.kill(node, signal.SIGKILL)
         statuses, _, complaints = agents.end()
@@ -173,7 +172,7 @@ def test_torchrun_restarts_a_run_whose_node_was_killed(tmp_path: Path) -> None:
     command = [*TORCHRUN, *flags, "--epochs", "60", "--out", "run"]
     for _ in range(2):
         environment = ENVIRONMENT | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-        done = subprocess.run(command, env=environment, timeout=90, capture_output=True, text=True, cwd=tmp_path)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
         assert done.stdout == "run\n"
         record = RunFolder(tmp_path / "run").read_run()

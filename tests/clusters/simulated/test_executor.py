@@ -6,7 +6,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -27,6 +26,7 @@ from manyhands.strategies import AllReduce, FedAvg, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.training.kernels import Kernels, library_file
+from waiting import until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux copies processes safely")
 
@@ -215,7 +215,7 @@ def test_no_process_outlives_the_simulation(tmp_path: Path) -> None:
         "from test_executor import *\n"
         "executor = Executor(lab.prepare(specify(), images()), threads=2, kind='processes')\n"
         "print(*[helper._process.pid for helper in executor._helpers], flush=True)\n"
-        "time.sleep(60)\n"
+        "time.sleep(1000)\n"
     )
     simulation = subprocess.Popen([sys.executable, script], stdout=subprocess.PIPE, text=True)
     assert simulation.stdout
@@ -223,10 +223,7 @@ def test_no_process_outlives_the_simulation(tmp_path: Path) -> None:
     assert len(helpers) == 2
     simulation.kill()
     simulation.wait()
-    end = time.monotonic() + 20
-    while any(map(_alive, helpers)):
-        assert time.monotonic() < end, "they are still there"
-        time.sleep(0.05)
+    assert until(lambda: not any(map(_alive, helpers))), "they are still there"
 
 
 def _alive(process: int) -> bool:

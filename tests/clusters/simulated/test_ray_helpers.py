@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from proc import until
 
 from manyhands import lab
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
+from waiting import until
 
 ray = pytest.importorskip("ray", reason="Ray is not installed")
 pytestmark = pytest.mark.slow
@@ -55,5 +55,5 @@ def test_a_lost_machine_costs_only_time(ray_cluster: Any, tmp_path: Path) -> Non
     thread.start()
     lab.train(replace(long, cluster=Simulated(executor="ray")), out=run)
     thread.join()
-    assert until(lambda: sum(node["Alive"] for node in ray.nodes()) == nodes - 1, 60)  # Ray notices it late
+    assert until(lambda: sum(node["Alive"] for node in ray.nodes()) == nodes - 1)  # Ray notices it late
     assert (here / "model.safetensors").read_bytes() == (run / "model.safetensors").read_bytes()
