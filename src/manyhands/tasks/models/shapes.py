@@ -32,7 +32,9 @@ def on_meta(build: Callable[[], M]) -> M | None:
     try:
         with torch.device("meta"), _NoRandomNumbers():
             return build()
-    except Exception:
+    except Exception as error:
+        if "overflow" in str(error).lower():  # too large for any device; a real attempt would fill the memory first
+            raise
         return None
 
 
