@@ -5,11 +5,12 @@ Examples of a property have no deadline, because machines are sometimes slow. Ba
 interrupts; some tests send interrupts, so this is undone here.
 """
 
+import gc
 import os
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -26,6 +27,25 @@ settings.register_profile("patient", deadline=None, max_examples=50)
 settings.load_profile("patient")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and tests stay until the end. The garbage collector would need a second for each visit to them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def survivors_stay() -> Iterator[None]:
+    """The same for what outlives the tests of a module, such as the libraries that they have imported."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

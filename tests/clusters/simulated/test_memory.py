@@ -2,7 +2,7 @@
 
 import gc
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -38,12 +38,10 @@ def numbers(model: Callable[[], nn.Module]) -> int:
 
 
 @pytest.fixture
-def nothing_before() -> Iterator[None]:
+def nothing_before() -> None:
     """What was in memory before is passed over by ``gc``: else each count would take as long as a run."""
     gc.collect()
     gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 def vectors(size: int) -> int:
