@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.startup import import_torch
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification, Training
@@ -132,6 +133,7 @@ def run(argv: Sequence[str]) -> int:
     if options.print:
         print(_job(options, argv), end="")
         return 0
+    import_torch()
     if options.ray:
         own = [] if options.output.out else ["--out", str(_folder(options))]
         _use_ray([*(word for word in argv if word != "--ray"), *own])

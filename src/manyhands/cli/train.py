@@ -11,6 +11,7 @@ from typing import Any
 
 from manyhands.bounds import NotNegative
 from manyhands.cli.flags import FLAT, Output, parse, value_of
+from manyhands.cli.startup import import_torch
 from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
@@ -92,6 +93,8 @@ def _train(
     replay: Path | None = None,
     repeated: Path | None = None,
 ) -> int:
+    import_torch()
+
     from manyhands import lab
     from manyhands.cli.export import export
     from manyhands.progress import watching

@@ -1,5 +1,6 @@
 """Processes that are copies of this one (fork): they have its data, and know its functions."""
 
+import gc
 import os
 import pickle
 import sys
@@ -45,6 +46,7 @@ def fork(
 def _run(
     serve: Callable[..., None], pipe: Connection, inherited: Sequence[Connection], arguments: Sequence[Any]
 ) -> None:
+    gc.freeze()  # a collection would write to all inherited objects, and so copy their memory
     for other in inherited:
         other.close()
     serve(pipe, *arguments)

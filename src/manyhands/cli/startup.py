@@ -1,0 +1,21 @@
+"""Makes commands that train start and end sooner."""
+
+import gc
+import importlib
+import sys
+
+
+def import_torch() -> None:
+    """Import torch, and hide it from the garbage collector.
+
+    The collector would visit all objects of torch several times during the import, and again when the program ends.
+    That takes about a second, and frees nothing.
+    """
+    if "torch" in sys.modules or not gc.isenabled():
+        return
+    gc.disable()
+    try:
+        importlib.import_module("torch")
+        gc.freeze()
+    finally:
+        gc.enable()
