@@ -7,8 +7,9 @@ leaves them out, which is enough to check all else.
 import sys
 from pathlib import Path
 
-from manyhands import __version__
+from manyhands import __version__, _deprecated
 
+_deprecated.uninstall()  # the pages show no old names
 sys.path.insert(0, str(Path(__file__).parent))
 
 project = "manyhands"

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from manyhands import _deprecated
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 _deprecated.install()
 
 if TYPE_CHECKING:

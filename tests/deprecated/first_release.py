@@ -103,8 +103,9 @@ def has_its_own_server():
 
 @program
 def merges_arrivals():
-    from manyhands.strategies.asynchronous import Asynchronous
     from manyhands.strategies.staleness import Constant
+
+    from manyhands.strategies.asynchronous import Asynchronous
 
     @strategy
     class Pairs(Asynchronous):
@@ -222,6 +223,7 @@ def has_its_own_values():
     from manyhands.aggregation import AGGREGATIONS, Aggregation
     from manyhands.clusters.spread import UniformSpread
     from manyhands.privacy import PRIVACIES, Privacy
+
     from manyhands.tasks.partition import Square
 
     @AGGREGATIONS.register("longest")
@@ -254,6 +256,7 @@ def has_its_own_values():
 def has_its_own_compression():
     from manyhands.clusters.collectives import Ring
     from manyhands.compression import COMPRESSIONS, Compression
+
     from manyhands.strategies import AllReduce
 
     @COMPRESSIONS.register("largest")

@@ -31,6 +31,7 @@ class OldMembers:
         module, _, self._class_name = path.rpartition(".")
         self._members: list[_Member] = []
         self._signatures: list[tuple[str, str, Function]] = []
+        self._keywords: dict[str, dict[str, str]] = {}
         self._bridges: list[_Bridge] = []
         after_import(module)(self._attach)
 
@@ -56,6 +57,10 @@ class OldMembers:
     def signature(self, name: str, *, use: str) -> Callable[[F], F]:
         """Decorates the old form of a method that now has other parameters. It gets the calls that do not fit these."""
         return self._adding(lambda function: self._signatures.append((name, use, function)))
+
+    def keywords(self, method: str, **new_names: str) -> None:
+        """Parameters of a method that differ only in name, also in our subclasses."""
+        self._keywords[method] = new_names
 
     def removed(self, name: str, why: str) -> None:
         """A member that cannot come back. Using or overriding it fails with ``why``, which says what to do."""
@@ -99,14 +104,24 @@ class OldMembers:
             setattr(owner, member.name, member)
         for name, use, old in self._signatures:
             setattr(owner, name, with_old_signature(getattr(owner, name), old, f"{owner.__name__}.{name}", use))
+        self._take_old_keywords(owner)
         own = vars(owner).get("__init_subclass__")
 
         def init_subclass(kind: Any, /, **options: Any) -> None:
             (own.__get__(None, kind) if own else super(owner, kind).__init_subclass__)(**options)
-            if not _is_ours(kind):
+            if _is_ours(kind):
+                self._take_old_keywords(kind)
+            else:
                 self._adapt(kind)
 
         owner.__init_subclass__ = classmethod(init_subclass)
+
+    def _take_old_keywords(self, kind: type) -> None:
+        for name, new_names in self._keywords.items():
+            if name in vars(kind) and not hasattr(vars(kind)[name], "new_names"):  # it may have two of our bases
+                setattr(kind, name, with_old_keywords(vars(kind)[name], **new_names))
+        for subclass in kind.__subclasses__():
+            self._take_old_keywords(subclass)
 
     def _adapt(self, kind: type) -> None:
         for member in self._members:
@@ -155,7 +170,8 @@ def with_old_keywords(function: Function, **new_names: str) -> Function:
 
     signature = inspect.signature(function)
     more = inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD)
-    vars(renaming)["__signature__"] = signature.replace(parameters=[*signature.parameters.values(), more])
+    parameters = [*signature.parameters.values(), more]
+    vars(renaming).update(current=function, new_names=new_names, __signature__=signature.replace(parameters=parameters))
     return renaming
 
 
@@ -170,6 +186,8 @@ class _Member:
         self.function: Any = function
 
     def __get__(self, instance: Any, kind: type | None = None) -> Any:
+        if self.name in getattr(instance, "__dict__", ()):  # a subclass's own field
+            return vars(instance)[self.name]
         user = module_of(sys._getframe(1))
         if user == "dataclasses":  # it looks for the default of a subclass's field with the same name
             raise AttributeError(self.name)
@@ -194,8 +212,6 @@ class _Renamed(_Member):
         self.path = path.split(".")
 
     def read(self, instance: Any, kind: Any) -> Any:
-        if instance is not None and self.name in vars(instance):
-            return vars(instance)[self.name]
         try:
             return reduce(getattr, self.path, inherited(kind if instance is None else instance, self.name))
         except AttributeError:
@@ -204,7 +220,7 @@ class _Renamed(_Member):
             raise
 
     def __set__(self, instance: Any, value: Any) -> None:
-        if self.name in getattr(instance, "__dataclass_fields__", ()):  # a subclass's own field
+        if self.name in getattr(instance, "__dataclass_fields__", ()):
             vars(instance)[self.name] = value
             return
         self.warn()

@@ -9,11 +9,11 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
+    from manyhands.nodes.trace import Kind
     from manyhands.tasks.sampler import Batch
 
 node = OldMembers("nodes.node.Node")
 node.renamed(
-    book="account.book",
     claim="next_shared_step",
     conductors="coordinators",
     figures="account.figures",
@@ -27,6 +27,11 @@ node.renamed(
     trace="account.trace",
 )
 node.hidden(use="mean_started", travelling="_pending")
+
+
+@node.method("book", use="account.book")
+def _book(self: "Node", kind: "Kind", start: int, end: int, name: str = "") -> None:
+    self.account.book(kind, start, end, name)
 
 
 @node.attribute("collapses", use="all_reduce, which knows how the cluster does it")

@@ -84,6 +84,7 @@ federated.renamed(
     share="weight_share",
     unpacked="decode",
 )
+federated.keywords("collect", due="start")
 federated.removed("first", "use first_replies, which also tells late clients to undo what they have changed")
 
 
@@ -172,6 +173,7 @@ def _with(strategy: Any, **methods: Function) -> Any:
 
 asynchronous = OldMembers("strategies.asynchronous.Asynchronous")
 asynchronous.renamed(replies_per_update="updates_per_step")
+asynchronous.keywords("merge", arrivals="updates")
 asynchronous.removed("serve", "use server, in which clients now go on from one round to the next")
 
 

@@ -38,6 +38,9 @@ def _coordinatewise(self: Any) -> bool:
 
 compression = OldMembers("updates.compression.Compression")
 compression.renamed(dense="accurate", whole="layerwise")
+compression.keywords("encode", memory="stream")
+compression.keywords("decode", memory="stream")
+compression.keywords("mean", memory="stream", all_gather="all_combine")
 
 
 @compression.around("mean", parameter="all_gather", use="all_combine")

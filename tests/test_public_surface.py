@@ -1,0 +1,83 @@
+"""All that a release has offered is still there. See ``public_surface.py``, and "Rename something" in CONTRIBUTING."""
+
+import inspect
+import re
+from typing import Any
+
+import pytest
+
+import manyhands
+from public_surface import FILE, PACKAGES, call, find, members, options, read, registered, routes
+
+PINNED = read()
+COMMANDS = [key for key in PINNED if key.startswith("manyhands ")]
+MODULES = sorted({key.partition(":")[0] for key in PINNED if ":" in key})
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated in manyhands")
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_options(command: str) -> None:
+    for option in set(PINNED[command]) - set(options(command)):
+        status, text = call(*command.split()[1:], option, "1", "--no-such-option")  # which keeps it from running
+        assert status == 2
+        assert "deprecated" in text or f"unknown option '{option}'" not in text
+
+
+def test_routes() -> None:
+    assert set(PINNED["route"]) <= set(routes())
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_names(module: str) -> None:
+    for key in (key for key in PINNED if key.startswith(f"{module}:")):
+        found = find(key)
+        for item in PINNED[key]:
+            if item.startswith("["):
+                assert item[1:-1] in registered(found), f"{key} has lost {item}"
+                continue
+            member, _, parameters = item.removeprefix(".").partition("(")
+            assert not member or member in members(found), f"{key} has lost {member}"
+            if parameters and not _is_removed(found, member):
+                assert _takes(found, member, parameters.removesuffix(")")), f"{key} no longer takes {item}"
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_new_public_names_are_pinned(package: str) -> None:
+    new = [name for name in find(f"{package}:__all__") if f"{package}:{name}" not in PINNED]
+    assert not new, "run python tests/public_surface.py"
+
+
+def test_the_version_has_a_section_in_the_changelog() -> None:
+    changelog = (FILE.parent.parent / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert manyhands.__version__ in re.findall(r"^## (\S+)", changelog, re.MULTILINE)
+
+
+def _is_removed(kind: Any, member: str) -> bool:
+    """Whether it fails with a line that says what to use instead."""
+    try:
+        getattr(kind, member or "__call__")
+    except AttributeError as error:
+        return "no longer exists" in str(error)
+    return False
+
+
+def _takes(found: Any, member: str, parameters: str) -> bool:
+    """Whether all calls fit that did: with only the required arguments or with all, by position or by name."""
+    function = getattr(found, member) if member else found
+    for old, new in vars(function).get("new_names", {}).items():
+        parameters = re.sub(rf"\b{old}\b", new, parameters)
+    positional, _, keywords = (list(filter(None, part.split(","))) for part in parameters.partition("*"))
+    for form in (vars(function).get("current", function), vars(function).get("old", function)):
+        signature = inspect.signature(form)
+        taken = [one for one in signature.parameters.values() if one.name != "self"]
+        names = [one.name for one in taken if one.kind == one.POSITIONAL_OR_KEYWORD]
+        try:
+            for wanted in (lambda word: True, lambda word: not word.endswith("=")):
+                arguments = {word.rstrip("="): None for word in [*positional, *keywords] if wanted(word)}
+                signature.replace(parameters=taken).bind(**arguments)
+        except TypeError:
+            continue
+        if names[: len(positional)] == [word.rstrip("=") for word in positional]:
+            return True
+    return False
