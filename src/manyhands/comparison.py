@@ -120,10 +120,10 @@ def compare(
         name=name or title(specifications), specifications=specifications, target=target, networks=tuple(networks)
     )
     with terminal.silenced(quiet):
-        return carry_out(described, Path(out), task=task, data_dir=data_dir, jobs=jobs)
+        return run_and_report(described, Path(out), task=task, data_dir=data_dir, jobs=jobs)
 
 
-def carry_out(
+def run_and_report(
     study: StudyPlan,
     out: Path,
     *,

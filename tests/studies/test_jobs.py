@@ -67,7 +67,7 @@ def test_a_process_that_was_killed_while_idle_ends_only_one_run(tmp_path: Path) 
     helper._process.kill()
     helper._process.join()
     with pytest.raises(RunError, match="its process was ended"):
-        helper.carry_out(0, None)
+        helper.run(0, None)
     assert not helper.lives
     helper.close()
 

@@ -142,7 +142,8 @@ def measure_peak(experiment: Experiment) -> tuple[int, float]:
     """The fastest n × n matrix product in the precision of the run: n, and its median rate 2 n³ / t in FLOP/s."""
     dtype = torch.bfloat16 if experiment.precision.name == "bf16" else torch.float32
     found: dict[int, float] = {}
-    for n in (512, 1024, 2048, *((8192,) if experiment.device.type == "cuda" else ())):
+    sizes = (512, 1024, 2048, 8192) if experiment.device.type == "cuda" else (512, 1024, 2048)
+    for n in sizes:
         a, b = (torch.randn(n, n, device=experiment.device).to(dtype) for _ in range(2))
         rates: list[float] = []
         begin = time.perf_counter()

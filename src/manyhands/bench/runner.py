@@ -1,4 +1,4 @@
-"""Carries out the runs of a benchmark, on real processes or in simulation, and returns what each run costs."""
+"""Trains the runs of a benchmark, on real processes or in simulation, and returns what each run costs."""
 
 import re
 import shutil
@@ -63,7 +63,7 @@ class RunCost:
 
 
 class Runner:
-    """A context in which one cluster carries out many runs. Processes stay alive between runs."""
+    """A context in which one cluster trains many runs. Processes stay alive between runs."""
 
     def __init__(self, bench: BenchFolder, cluster: Cluster, nodes: int, task: Task, progress: Progress) -> None:
         self.bench, self.cluster, self.nodes, self.task, self.progress = bench, cluster, nodes, task, progress

@@ -144,11 +144,11 @@ def run(argv: Sequence[str]) -> int:
 def train_and_show(plan: StudyPlan, options: Compare, command: str) -> None:
     """Compute what is missing of a study, and print its results."""
     from manyhands.cli.export import export
-    from manyhands.comparison import carry_out
+    from manyhands.comparison import run_and_report
 
     out, output = _folder(options), options.output
     try:
-        study = carry_out(plan, out, command=command, data_dir=output.data_dir, jobs=options.jobs)
+        study = run_and_report(plan, out, command=command, data_dir=output.data_dir, jobs=options.jobs)
     except KeyboardInterrupt:
         raise KeyboardInterrupt("run the same command again to continue") from None
     viewers = export([run.folder for run in study.runs], options.export, out.parent)
@@ -160,7 +160,7 @@ def _folder(options: Compare) -> Path:
 
 
 def _use_ray(argv: Sequence[str]) -> None:
-    """Let all machines of a Ray cluster carry out the study; what they leave undone is then done here."""
+    """Let all machines of a Ray cluster run the study; what they leave undone is then done here."""
     if reason := why_no_ray():
         raise UserError(f"--ray is impossible: {reason}")
     from manyhands.studies.ray_machines import run_everywhere

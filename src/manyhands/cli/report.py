@@ -106,7 +106,8 @@ def _show(page: Path, files: dict[str, list[Path]], options: Report) -> int:
     if options.json:
         print(json.dumps({"report": str(page)} | {name: list(map(str, group)) for name, group in files.items()}))
         return 0
-    for file in () if options.quiet else chain(*files.values()):
-        print(file)
+    if not options.quiet:
+        for file in chain(*files.values()):
+            print(file)
     print(page)
     return 0

@@ -81,8 +81,8 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _train(chosen: "Reproduction", options: Reproduce, command: str) -> "Study | None":
-    """Carry out the runs that the reproduction needs, if any."""
-    from manyhands.comparison import carry_out
+    """Train the runs that the reproduction needs, if any."""
+    from manyhands.comparison import run_and_report
 
     if not chosen.study:
         return None
@@ -96,7 +96,7 @@ def _train(chosen: "Reproduction", options: Reproduce, command: str) -> "Study |
     terminal.tell(f"with the published settings, this takes {chosen.published.takes} on two cores")
     study, out = replace(chosen.study, specifications=runs), options.output.out or Path("runs") / chosen.name
     try:
-        done = carry_out(study, out, command=command, data_dir=options.output.data_dir, jobs=options.jobs)
+        done = run_and_report(study, out, command=command, data_dir=options.output.data_dir, jobs=options.jobs)
     except KeyboardInterrupt:
         raise KeyboardInterrupt("run the same command again to continue") from None
     if unfinished := [run for run in done.runs if not run.finished]:

@@ -215,5 +215,7 @@ def _settle(spec: Any, title: str, columns: int) -> None:
             spec["title"] = title
         if "columns" in spec:
             spec["columns"] = columns
-    for part in spec.values() if isinstance(spec, dict) else spec if isinstance(spec, list) else ():
-        _settle(part, title, columns)
+        _settle(list(spec.values()), title, columns)
+    elif isinstance(spec, list):
+        for part in spec:
+            _settle(part, title, columns)

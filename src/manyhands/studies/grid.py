@@ -112,7 +112,7 @@ class Grid:
         for (count, mesh, lora), (partition, slowed), faults in product(shapes, conditions, wrong):
             run = replace(base, strategy=strategy, workers=count, mesh=mesh, lora=lora, partition=partition)
             run = replace(run, faults=faults)
-            if self.stragglers:
+            if self.stragglers and isinstance(slowed, Simulated):
                 _check_stragglers(slowed, run.size)
             runs.append(replace(run, cluster=slowed))
         return runs
@@ -175,8 +175,8 @@ def with_a_real_run(runs: Sequence[Specification]) -> list[Specification]:
     return [*runs, replace(first, cluster=Processes(threads=1))] if first else list(runs)
 
 
-def _check_stragglers(cluster: Cluster, workers: int) -> None:
-    for rank in cluster.slow_factors() if isinstance(cluster, Simulated) else ():
+def _check_stragglers(cluster: Simulated, workers: int) -> None:
+    for rank in cluster.slow_factors():
         if rank >= workers:
             raise UserError(f"--stragglers names worker {rank}, but the workers are 0 … {workers - 1}")
 

@@ -60,17 +60,17 @@ def side_by_side(
         helpers.append(_Helper(runs, cores[place::jobs] or cores, helpers))
     waiting = deque(range(len(runs)))
 
-    def carry_out(helper: _Helper) -> None:
+    def keep_busy(helper: _Helper) -> None:
         while helper.lives:
             try:
                 place = waiting.popleft()
             except IndexError:
                 return
             with shown[place]() as observer:
-                helper.carry_out(place, observer)
+                helper.run(place, observer)
 
     with ThreadPoolExecutor(jobs) as pool:
-        futures = [pool.submit(carry_out, helper) for helper in helpers]
+        futures = [pool.submit(keep_busy, helper) for helper in helpers]
         try:
             for future in futures:
                 future.result()
@@ -88,7 +88,7 @@ def side_by_side(
 
 
 class _Helper:
-    """A process that carries out one run after another. ``others``: those that were started before."""
+    """A process that trains one run after another. ``others``: those that were started before."""
 
     def __init__(self, runs: Sequence[Run], cores: Sequence[int], others: "Sequence[_Helper]") -> None:
         self._pipe: Connection
@@ -96,8 +96,8 @@ class _Helper:
         self._process, self._pipe = fork(_serve, runs, cores, others=pipes)
         self.lives = True
 
-    def carry_out(self, place: int, observer: Observer | None) -> None:
-        """Carry out a run, and pass on what it tells its observer."""
+    def run(self, place: int, observer: Observer | None) -> None:
+        """Train a run, and pass on what it tells its observer."""
         now = RunProgress(nan)
         with suppress(OSError):  # if the process has died while it was idle, there is no answer either
             self._pipe.send(place)
@@ -166,7 +166,7 @@ class _Teller:
 
 
 def _serve(pipe: Connection, runs: Sequence[Run], cores: Sequence[int]) -> None:
-    """Carry out the runs whose numbers arrive, until the other end is closed."""
+    """Train the runs whose numbers arrive, until the other end is closed."""
     os.setpgrp()  # so that Ctrl-C reaches only the command, which then interrupts this process once
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shells make commands in the background ignore it
     os.sched_setaffinity(0, cores)

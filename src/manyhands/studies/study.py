@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -62,86 +62,68 @@ def run_study(
     Reports show the ``command`` that repeats the study. Raises UserError, before anything is written, if a
     specification is impossible.
     """
-    tasks = _load_tasks(study.specifications, task, data_dir)
-    wanted = [_Planned.of(specification, tasks[_data(specification)]) for specification in study.specifications]
-    for one in wanted:
-        one.task.metrics[0].check_target(study.target, "--target")
-    planned = list({one.identity: one for one in wanted}.values())
+    planned = _plan(study, task, data_dir)
     folder, differ = RunFolder(out), factors(study.specifications)
     begun = folder.is_begun("study")
     kept = _Kept.read(out, planned)
     if begun:
         _keep_if_damaged(folder, tell)
-    pairs = [(one, kept.runs.get(one.identity) or kept.new_folder(out / one.name)) for one in planned]
+    runs = [_Run(one, kept.folder_for(one), label(one.specification, differ)) for one in planned]
+    _write_record(folder, study, command, runs)
+    for line in kept.news(runs):
+        tell(line)
+    while left := [run for run in runs if run.is_free()]:
+        with watching(len(left)) as display:
+            _train_all(left, jobs, display)
+    if busy := sum(run.folder.is_busy() for run in runs):
+        some = "1 run" if busy == 1 else f"{busy} runs"
+        tell(f"other commands are working on {some}: run this one again when they have finished")
+    return folder
+
+
+def _plan(study: StudyPlan, task: Task | None, data_dir: Path | None) -> "list[_Planned]":
+    """The distinct runs of a study; raises UserError if one is impossible. Runs with the same data share their task."""
+    load = cache(lambda name, augment: task or load_task(name, data_dir, augment=augment))
+    wanted = [_Planned.of(one, load(one.task, one.augment)) for one in study.specifications]
+    for one in wanted:
+        one.task.metrics[0].check_target(study.target, "--target")
+    return list({one.identity: one for one in wanted}.values())
+
+
+def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequence[_Run]") -> None:
+    """Write ``study.json``. If that fails, no new folder is left behind."""
     record: dict[str, Any] = {
         "name": study.name,
         "created": datetime.now(UTC).isoformat(timespec="seconds"),
         "command": command,
-        "factors": differ,
+        "factors": factors(study.specifications),
         "target": study.target,
         "about": study.about,
         "trials": study.trials,
-        "planned": len(planned),
-        "runs": [run.path.name for _, run in pairs],
+        "planned": len(runs),
+        "runs": [run.folder.path.name for run in runs],
     }
-    new = not out.exists()
-    with disk_errors(out):
-        out.mkdir(parents=True, exist_ok=True)
+    new = not folder.path.exists()
+    with disk_errors(folder.path):
+        folder.path.mkdir(parents=True, exist_ok=True)
     try:
         folder.write_json("study.json", stamped(record))
     except (UserError, RunError):
         if new:
             folder.discard()
         raise
-    missing = [one for one, run in pairs if not run.is_finished()]
-    if finished := len(planned) - len(missing):
-        tell(f"{finished} of {len(planned)} runs are already in {out}")
-    for problem in kept.damaged.values():
-        tell(problem)
-    for one in missing:
-        if reason := kept.why_again(one):
-            tell(f"{label(one.specification, differ)}: again, because {reason}")
-    known = {*(run.path for _, run in pairs), *kept.damaged}
-    if others := len({file.parent for file in out.glob("*/run.json")} - known):
-        some = "1 other run" if others == 1 else f"{others} other runs"
-        tell(f"the report does not show {some} in {out} (other options or earlier code)")
 
-    tried: set[Path] = set()
 
-    @contextmanager
-    def shown(watcher: Display, one: _Planned, run: RunFolder) -> Iterator[Observer | None]:
-        tried.add(run.path)
-        try:
-            with watcher.run(label(one.specification, differ), one.specification) as observer:
-                yield observer
-        except BusyError:
-            tried.remove(run.path)  # if the other command is killed, this one takes over
-        except RunError as error:  # the process of the run has died
-            if not run.is_begun():
-                raise
-            run.update_run(status="failed", error=str(error))
-
-    def carry_out(one: _Planned, run: RunFolder, observer: Observer | None) -> None:
-        _carry_out(one.specification, run, tasks[_data(one.specification)], observer)
-
-    def free(run: RunFolder) -> bool:
-        return run.path not in tried and not run.is_finished() and not run.is_busy()
-
-    while left := [(one, run) for one, run in pairs if free(run)]:
-        simulated = [pair for pair in left if isinstance(pair[0].specification.cluster, Simulated)]
-        many = usual_jobs(len(simulated)) if jobs is None else min(jobs, len(simulated))
-        alone = [pair for pair in left if many < 2 or not isinstance(pair[0].specification.cluster, Simulated)]
-        with watching(len(left)) as watcher:
-            if many >= 2:
-                observers = [partial(shown, watcher, *pair) for pair in simulated]
-                side_by_side([partial(carry_out, *pair) for pair in simulated], many, observers)
-            for pair in alone:
-                with shown(watcher, *pair) as observer:
-                    carry_out(*pair, observer)
-    if busy := sum(run.is_busy() for _, run in pairs):
-        some = "1 run" if busy == 1 else f"{busy} runs"
-        tell(f"other commands are working on {some}: run this one again when they have finished")
-    return folder
+def _train_all(runs: "list[_Run]", jobs: int | None, display: Display) -> None:
+    """Train the simulated runs side by side, if there is room for several, and all others one after another."""
+    simulated = [run for run in runs if isinstance(run.planned.specification.cluster, Simulated)]
+    jobs = usual_jobs(len(simulated)) if jobs is None else min(jobs, len(simulated))
+    if jobs >= 2:
+        side_by_side([run.train for run in simulated], jobs, [partial(run.shown, display) for run in simulated])
+        runs = [run for run in runs if run not in simulated]
+    for run in runs:
+        with run.shown(display) as observer:
+            run.train(observer)
 
 
 def _keep_if_damaged(folder: RunFolder, tell: Callable[[str], None]) -> None:
@@ -165,6 +147,8 @@ class _Planned:
     source: dict[str, Any]
     task: Task
     """as the run uses it"""
+    given: Task
+    """as the study has loaded it"""
 
     @classmethod
     def of(cls, specification: Specification, task: Task) -> "_Planned":
@@ -173,7 +157,7 @@ class _Planned:
         source = source_of(experiment.specification, experiment.task, experiment.meta_module())
         content = json.loads(json.dumps(experiment.specification.to_json()))
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
-        return cls(specification=specification, content=content, source=source, task=used)
+        return cls(specification=specification, content=content, source=source, task=used, given=task)
 
     @property
     def identity(self) -> str:
@@ -195,10 +179,47 @@ class _Planned:
         return f"{plain_name(str(one.strategy))[:60]}{real}-x{one.size}-seed{one.seed}-{self.identity[:6]}"
 
 
+@dataclass(eq=False)
+class _Run:
+    """A planned run in its folder."""
+
+    planned: _Planned
+    folder: RunFolder
+    label: str
+    tried: bool = False
+
+    def is_free(self) -> bool:
+        """Whether the run is missing, and no command has tried it or is working on it."""
+        return not (self.tried or self.folder.is_finished() or self.folder.is_busy())
+
+    def train(self, observer: Observer | None) -> None:
+        """Train, or continue from the last checkpoint. A run that fails says so in its folder."""
+        try:
+            lab.train(self.planned.specification, task=self.planned.given, out=self.folder.path, observer=observer)
+        except RunError:
+            if not (self.folder.path / "run.json").exists():
+                raise
+
+    @contextmanager
+    def shown(self, display: Display) -> Iterator[Observer | None]:
+        """Show the run while it trains, here or in another process."""
+        self.tried = True
+        try:
+            with display.run(self.label, self.planned.specification) as observer:
+                yield observer
+        except BusyError:
+            self.tried = False  # if the other command is killed, this one takes over
+        except RunError as error:  # the process of the run has died
+            if not self.folder.is_begun():
+                raise
+            self.folder.update_run(status="failed", error=str(error))
+
+
 @dataclass(frozen=True, kw_only=True)
 class _Kept:
-    """The runs that are already in the folder of a study, by identity."""
+    """The runs that are already in the folder ``out`` of a study, by identity."""
 
+    out: Path
     runs: Mapping[str, RunFolder]
     records: Sequence[dict[str, Any]]
     """their ``run.json``, the latest last"""
@@ -225,10 +246,10 @@ class _Kept:
                 if one.has_options_of(record) and not one.why_not(record):
                     runs[one.identity] = run
             records.append(record)
-        return cls(runs=runs, records=records, damaged=damaged)
+        return cls(out=out, runs=runs, records=records, damaged=damaged)
 
-    def new_folder(self, path: Path) -> RunFolder:
-        """For a run that is not there yet. All commands that share the study choose the same."""
+    def folder_for(self, planned: _Planned) -> RunFolder:
+        """The folder of a run, or a new one. All commands that share the study choose the same."""
 
         def is_free(path: Path) -> bool:
             try:
@@ -237,7 +258,21 @@ class _Kept:
                 return False
             return path not in self.damaged
 
-        return RunFolder(free_path(path, is_free))
+        return self.runs.get(planned.identity) or RunFolder(free_path(self.out / planned.name, is_free))
+
+    def news(self, runs: Sequence[_Run]) -> Iterator[str]:
+        """Lines about what is there already, what is trained again, and what the report leaves out."""
+        missing = [run for run in runs if not run.folder.is_finished()]
+        if finished := len(runs) - len(missing):
+            yield f"{finished} of {len(runs)} runs are already in {self.out}"
+        yield from self.damaged.values()
+        for run in missing:
+            if reason := self.why_again(run.planned):
+                yield f"{run.label}: again, because {reason}"
+        known = {run.folder.path for run in runs} | self.damaged.keys()
+        if others := len({file.parent for file in self.out.glob("*/run.json")} - known):
+            some = "1 other run" if others == 1 else f"{others} other runs"
+            yield f"the report does not show {some} in {self.out} (other options or earlier code)"
 
     def why_again(self, planned: _Planned) -> str:
         """Why a run is repeated that the folder has already; empty if it is new, or continues."""
@@ -245,24 +280,3 @@ class _Kept:
             return "it failed" if run.read_run().get("status") == "failed" else ""
         same = list(filter(planned.has_options_of, self.records))
         return planned.why_not(same[-1]) if same else ""
-
-
-def _carry_out(specification: Specification, run: RunFolder, task: Task, observer: Observer | None) -> None:
-    """Train, or continue from the last checkpoint. A run that fails says so in its folder."""
-    try:
-        lab.train(specification, task=task, out=run.path, observer=observer)
-    except RunError:
-        if not (run.path / "run.json").exists():
-            raise
-
-
-def _data(specification: Specification) -> tuple[str, bool]:
-    """The options that determine which data a run needs."""
-    return specification.task, specification.augment
-
-
-def _load_tasks(
-    specifications: Sequence[Specification], task: Task | None, data_dir: Path | None
-) -> dict[tuple[str, bool], Task]:
-    kinds = dict.fromkeys(map(_data, specifications))
-    return {(name, augment): task or load_task(name, data_dir, augment=augment) for name, augment in kinds}

@@ -205,7 +205,7 @@ def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
             "for a table, FILE.csv/mlp; for your own task write FILE.py:NAME"
         )
     options: dict[str, str] = {}
-    for part in rest.split(",") if rest else ():
+    for part in filter(None, rest.split(",")):
         option, equals, value = part.partition("=")
         if not equals or option in options:
             raise UserError(f"task '{name}': write each option once, as OPTION=VALUE, not '{part}'")

@@ -132,14 +132,15 @@ def step(module: Any, batch: Any) -> Any:
     """In evaluation mode, ``validation_step`` or ``test_step`` if it returns or logs a loss; else ``training_step``."""
     trainer = trainer_of(module)
     assert trainer
-    for name in () if module.training else ("validation_step", "test_step"):
-        if _is_own(module, name):
-            trainer.logged.clear()
-            returned = _call(getattr(module, name), batch, trainer.batch_idx)
-            named = trainer.logged | (dict(returned) if isinstance(returned, Mapping) else {})
-            losses = [named[key] for key in sorted(named, key=len) if "loss" in key.lower()]
-            if scalars := [one for one in (*losses, returned) if isinstance(one, Tensor) and one.numel() == 1]:
-                return scalars[0]
+    if not module.training:
+        for name in ("validation_step", "test_step"):
+            if _is_own(module, name):
+                trainer.logged.clear()
+                returned = _call(getattr(module, name), batch, trainer.batch_idx)
+                named = trainer.logged | (dict(returned) if isinstance(returned, Mapping) else {})
+                losses = [named[key] for key in sorted(named, key=len) if "loss" in key.lower()]
+                if scalars := [one for one in (*losses, returned) if isinstance(one, Tensor) and one.numel() == 1]:
+                    return scalars[0]
     return _call(module.training_step, batch, trainer.batch_idx)
 
 

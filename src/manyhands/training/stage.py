@@ -153,8 +153,9 @@ class Stage:
     def free_weights(self, number: int) -> None:
         if number not in self._gathered:
             return
-        for parameter in () if self.traits.known else self._own[number]:
-            parameter.data = absent(parameter)  # reading freed memory would end the process
+        if not self.traits.known:
+            for parameter in self._own[number]:
+                parameter.data = absent(parameter)  # reading freed memory would end the process
         for tensor in (self._gathered[number], *(copy for copy, _ in self._copies[number])):
             tensor.untyped_storage().resize_(0)
 
@@ -233,9 +234,10 @@ class Stage:
         number = self._numbers[layer]
         for each in self._gradients if number == 0 else [number]:  # the first chunk ends the pass
             self._gather_gradients(each)
-            for _, part in self._gradients[each] if self.gathers else ():
-                if not without_gradient(part.flatten(), [part.shape])[0]:
-                    part += 0.0  # a worker that owns only a piece of the tensor must see that it has a gradient
+            if self.gathers:
+                for _, part in self._gradients[each]:
+                    if not without_gradient(part.flatten(), [part.shape])[0]:
+                        part += 0.0  # a worker that owns only a piece of the tensor must see that it has a gradient
         if number == 0:
             self._constants.check()
 
@@ -277,9 +279,10 @@ class Stage:
 
     def _refresh(self) -> None:
         """Give the parameters that are not float32 the values that the last step has left in the vector."""
-        for copies in () if self.gathers or self._under_way else self._copies:
-            for copy, part in copies:
-                copy.copy_(part)
+        if not (self.gathers or self._under_way):
+            for copies in self._copies:
+                for copy, part in copies:
+                    copy.copy_(part)
 
     def _seeded(self, seed: Callable[[str], int], purpose: str) -> AbstractContextManager[None]:
         return seeds.seeded(seed(purpose), self.device) if self.traits.draws else nullcontext()

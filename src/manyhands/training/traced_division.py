@@ -284,8 +284,12 @@ class TracedDivision(Division):
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         self._check_options(optimizer, compression)
         statistics, cuts = {tensor for *_, tensor in changing(self.skeleton)}, list(chain(*self._cuts))
-        for name, tensor in () if self.pauses else self._named.items():
-            if tensor in statistics and sum(not self._needed(name).isdisjoint(cut) for cut in cuts) > 1:
+        for name, tensor in self._named.items():
+            if (
+                tensor in statistics
+                and not self.pauses
+                and sum(not self._needed(name).isdisjoint(cut) for cut in cuts) > 1
+            ):
                 raise UserError(
                     f"the model changes '{name}' and uses it in several stages, so it cannot form a pipeline: use zero"
                 )

@@ -165,8 +165,9 @@ class Compression(Value):
 
         def mean(payloads: "Sequence[Tensor]") -> "Tensor":
             total = own.new_zeros(len(own))
-            for each in () if total.is_meta else payloads:
-                self.add(total, each, stream)
+            if not total.is_meta:
+                for each in payloads:
+                    self.add(total, each, stream)
             return total.div_(len(payloads))
 
         return await all_combine(payload, mean), own

@@ -259,9 +259,10 @@ class SecureAggregation:
         total = replies[0].masked.clone()
         for reply in replies[1:]:
             total += reply.masked
-        for reply in () if total.is_meta else replies:
-            for other, seed in reply.secrets.tolist():
-                total.sub_(_mask(seed, len(total)).to(total.device), alpha=_sign(reply.client, other))
+        if not total.is_meta:
+            for reply in replies:
+                for other, seed in reply.secrets.tolist():
+                    total.sub_(_mask(seed, len(total)).to(total.device), alpha=_sign(reply.client, other))
         sums = to_float64(total[statistics:])
         if statistics:
             sums[sizes[0] - statistics : sizes[0]] += to_float64(total[:statistics]) * (COARSE * SCALE)

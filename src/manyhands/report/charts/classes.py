@@ -74,8 +74,8 @@ def confused_figures(series: Sequence[Series]) -> list[Figure]:
     if not known:
         return []
     images: dict[tuple[int, int], list[str]] = {}
-    for one in known:
-        for pair in one.runs[0].evaluation["confused"] if one.runs[0].evaluation else ():
+    for evaluation in filter(None, (one.runs[0].evaluation for one in known)):
+        for pair in evaluation["confused"]:
             kind = pair["true"], pair["predicted"]
             images[kind] = max(images.get(kind, []), pair["images"], key=len)
     counts = {one: {pair: _count(one, *pair) for pair in images} for one in known}

@@ -110,10 +110,11 @@ def _features(rows: Rows, options: Mapping[str, str], taken: Sequence[str | None
         raise UserError(f"{rows.file}: '{taken[0]}' is the target, so it cannot be one of the inputs")
     if not features:
         raise UserError(f"{rows.file} has no column left for the inputs")
-    for column in features if "inputs" not in options and len(rows) >= 10 else ():
-        cells = rows.texts(column)
-        if cells[0].isdecimal() and all(cell == str(number) for number, cell in enumerate(cells, int(cells[0]))):
-            warn([f"{rows.file}: '{column}' only counts the rows, but the model learns from it: add skip={column}"])
+    if "inputs" not in options and len(rows) >= 10:
+        for column in features:
+            cells = rows.texts(column)
+            if cells[0].isdecimal() and all(cell == str(number) for number, cell in enumerate(cells, int(cells[0]))):
+                warn([f"{rows.file}: '{column}' only counts the rows, but the model learns from it: add skip={column}"])
     return features
 
 
