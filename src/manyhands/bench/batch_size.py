@@ -34,26 +34,23 @@ PASSES = 3
 """a training step costs as much as three forward passes: backward computes two matrix products per layer"""
 
 COLUMNS = (
-    ResultColumn("batch", "Batch size", short="batch", meaning="b, samples in a step."),
-    ResultColumn(
-        "step", "Step time", short="step", spread=True, unit="s",
-        meaning="t, seconds of forward, backward and update together: median over repeats, with quartiles.",
+    ResultColumn("batch", "Batch size", short="batch").means("b, samples in a step."),
+    ResultColumn("step", "Step time", short="step", spread=True, unit="s").means(
+        "t, seconds of forward, backward and update together: median over repeats, with quartiles."
     ),
-    ResultColumn(
-        "epoch", "Time per epoch", short="time per\nepoch", unit="s", meaning="⌈N / b⌉ · t for N training samples."
+    ResultColumn("epoch", "Time per epoch", short="time per\nepoch", unit="s").means(
+        "⌈N / b⌉ · t for N training samples."
     ),
-    ResultColumn("rate", "Images per second", short="images/s", unit="1/s", meaning="b / t."),
-    ResultColumn(
-        "flops", "Computing rate", short="computing\nrate", unit="FLOP/s",
-        meaning=f"{PASSES} · F · b / t. F: floating-point operations in the forward pass of one sample (dense and "
-        "convolutional layers; a multiply-add counts as two). Backward takes twice as many.",
+    ResultColumn("rate", "Images per second", short="images/s", unit="1/s").means("b / t."),
+    ResultColumn("flops", "Computing rate", short="computing\nrate", unit="FLOP/s").means(
+        f"{PASSES} · F · b / t. F: floating-point operations in the forward pass of one sample (dense and "
+        "convolutional layers; a multiply-add counts as two). Backward takes twice as many."
     ),
-    ResultColumn(
-        "share", "Share of peak", short="share\nof peak", unit="share",
-        meaning="Computing rate / peak. Peak = 2 n³ / t of the fastest n × n matrix product, with the same precision "
-        "and the same threads.",
+    ResultColumn("share", "Share of peak", short="share\nof peak", unit="share").means(
+        "Computing rate / peak. Peak = 2 n³ / t of the fastest n × n matrix product, with the same precision "
+        "and the same threads."
     ),
-)  # fmt: skip
+)
 
 
 def prepare(

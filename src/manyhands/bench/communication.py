@@ -32,6 +32,10 @@ REPEAT_SECONDS = 0.02
 """length of a repeat: quick operations run several times in it"""
 LIMIT_SECONDS = 1.0
 PINGS = 200
+BURST = (
+    "Emulated hosts send a short burst at full speed before their rate is limited. So single messages of tens of KiB "
+    "can be faster than the link."
+)
 
 FACTORS: Mapping[str, Callable[[int], float]] = {
     "all-reduce": lambda n: 2 * (n - 1) / n,
@@ -43,38 +47,35 @@ FACTORS: Mapping[str, Callable[[int], float]] = {
 """busbw / algbw for n processes"""
 
 OPERATION = ResultColumn("operation", "Operation", short="operation")
-SHARE = ResultColumn("share", "Share of the limit", short="of limit", unit="share", meaning="busbw / link's limit.")
+SHARE = ResultColumn("share", "Share of the limit", short="of limit", unit="share").means("busbw / link's limit.")
 SUMMARY = (
     OPERATION,
-    ResultColumn("latency", "Latency", short="latency", spread=True, unit="s", meaning="t at the smallest size."),
-    ResultColumn(
-        "busbw", "Best busbw", short="best busbw", spread=True, unit="B/s", meaning="The highest busbw of all sizes."
+    ResultColumn("latency", "Latency", short="latency", spread=True, unit="s").means("t at the smallest size."),
+    ResultColumn("busbw", "Best busbw", short="best busbw", spread=True, unit="B/s").means(
+        "The highest busbw of all sizes."
     ),
     ResultColumn("size", "At size", short="at size"),
     SHARE,
 )
 COLUMNS = (
     OPERATION,
-    ResultColumn(
-        "size", "Size", short="size",
-        meaning="S: size of the whole vector. For all-gather, of all parts together; for reduce-scatter, before the "
-        "vector is scattered.",
+    ResultColumn("size", "Size", short="size").means(
+        "S: size of the whole vector. For all-gather, of all parts together; for reduce-scatter, before the "
+        "vector is scattered."
     ),
     ResultColumn("bytes", "Size in bytes"),
-    ResultColumn(
-        "time", "Time", short="time", spread=True, unit="s",
-        meaning="t, until the last process finishes: median over repeats, with quartiles. For send/receive, half of a "
-        "round trip. At the smallest sizes, t is the latency.",
+    ResultColumn("time", "Time", short="time", spread=True, unit="s").means(
+        "t, until the last process finishes: median over repeats, with quartiles. For send/receive, half of a "
+        "round trip. At the smallest sizes, t is the latency."
     ),
-    ResultColumn("algbw", "algbw", short="algbw", unit="B/s", meaning="S / t."),
-    ResultColumn(
-        "busbw", "busbw", short="busbw", unit="B/s",
-        meaning="algbw · 2 (n − 1) / n for all-reduce, algbw · (n − 1) / n for all-gather and reduce-scatter, algbw "
-        "for broadcast and send/receive, with n processes.",
+    ResultColumn("algbw", "algbw", short="algbw", unit="B/s").means("S / t."),
+    ResultColumn("busbw", "busbw", short="busbw", unit="B/s").means(
+        "algbw · 2 (n − 1) / n for all-reduce, algbw · (n − 1) / n for all-gather and reduce-scatter, algbw "
+        "for broadcast and send/receive, with n processes."
     ),
-    ResultColumn("limit", "Link's limit", unit="B/s", meaning="Speed of one TCP connection between two processes."),
+    ResultColumn("limit", "Link's limit", unit="B/s").means("Speed of one TCP connection between two processes."),
     SHARE,
-)  # fmt: skip
+)
 
 
 def read_size(text: str) -> int:
@@ -150,17 +151,14 @@ def measure_communication(
         "limit."
         for row in bench.result.tables[0].rows
     ]
-    burst = (
-        "Emulated hosts send a short burst at full speed before their rate is limited. So single messages of tens of "
-    )
-    burst += "KiB can be faster than the link."
     bench.result.notes = [
-        *([burst] if options.hosts else []),
         "All processes share the processor of one machine. It limits the speed, too, above all with more "
         "processes than cores.",
         "Gloo implements reduce-scatter as a whole all-reduce, and each process keeps its part. This needs twice the "
         "necessary traffic.",
     ]
+    if options.hosts:
+        bench.result.notes.insert(0, BURST)
 
 
 def tables(seconds: Mapping[tuple[str, int], Spread], processes: int, limit: Limit) -> list[ResultTable]:

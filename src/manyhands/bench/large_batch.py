@@ -26,26 +26,24 @@ Show = Callable[[str, Specification], AbstractContextManager[Observer | None]]
 """shows the progress of a run with this label"""
 
 COLUMNS = (
-    ResultColumn("rule", "Rule", short="rule", meaning="How the learning rate depends on the batch size."),
-    ResultColumn(
-        "total", "Total batch", short="total\nbatch", meaning="B = n · b, samples in a step of n workers with b each."
+    ResultColumn("rule", "Rule", short="rule").means("How the learning rate depends on the batch size."),
+    ResultColumn("total", "Total batch", short="total\nbatch").means(
+        "B = n · b, samples in a step of n workers with b each."
     ),
-    ResultColumn("workers", "Workers", short="workers", meaning="n = B / b."),
-    ResultColumn(
-        "lr", "Learning rate", short="learning\nrate",
-        meaning="none: η, as for one worker. linear: n · η. sqrt: √n · η. With a warm-up, it rises linearly from η.",
+    ResultColumn("workers", "Workers", short="workers").means("n = B / b."),
+    ResultColumn("lr", "Learning rate", short="learning\nrate").means(
+        "none: η, as for one worker. linear: n · η. sqrt: √n · η. With a warm-up, it rises linearly from η."
     ),
-    ResultColumn("steps", "Steps per epoch", short="steps/\nepoch", meaning="⌈N / B⌉ for N training samples."),
-    ResultColumn(
-        "accuracy", "Test accuracy", short="test accuracy", spread=True, unit="share",
-        meaning="At the last evaluation, never the best of several. Mean over seeds with its 95 % interval, "
-        "t(0.975; n − 1) · s / √n for n seeds with standard deviation s.",
+    ResultColumn("steps", "Steps per epoch", short="steps/\nepoch").means("⌈N / B⌉ for N training samples."),
+    ResultColumn("accuracy", "Test accuracy", short="test accuracy", spread=True, unit="share").means(
+        "At the last evaluation, never the best of several. Mean over seeds with its 95 % interval, "
+        "t(0.975; n − 1) · s / √n for n seeds with standard deviation s."
     ),
-    ResultColumn("loss", "Test loss", meaning="Like the accuracy: mean and 95 % interval."),
-    ResultColumn(
-        "failed", "Diverged", short="diverged", meaning="Seeds whose loss became infinite or NaN. Means skip them."
+    ResultColumn("loss", "Test loss").means("Like the accuracy: mean and 95 % interval."),
+    ResultColumn("failed", "Diverged", short="diverged").means(
+        "Seeds whose loss became infinite or NaN. Means skip them."
     ),
-)  # fmt: skip
+)
 
 
 @dataclass(frozen=True, kw_only=True)

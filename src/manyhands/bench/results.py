@@ -8,7 +8,7 @@ import csv
 import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import KW_ONLY, asdict, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from math import isfinite
 from pathlib import Path
@@ -105,7 +105,10 @@ class ResultColumn:
     """whether a terminal shows the spread, too"""
     unit: str = ""
     meaning: str = ""
-    """explanation, with the formula"""
+
+    def means(self, meaning: str) -> "ResultColumn":
+        """The column with an explanation, which includes its formula."""
+        return replace(self, meaning=meaning)
 
 
 @dataclass(frozen=True, kw_only=True)

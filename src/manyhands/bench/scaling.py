@@ -124,22 +124,14 @@ def measure_scaling(bench: BenchFolder, plan: ScalingPlan, task: Task, progress:
     with Runner(bench, plan.base.cluster, plan.most_nodes, task, progress) as runner:
         bench.result.conditions = {**bench.result.conditions, **runner.conditions, "repeats": str(plan.repeats)}
         progress.expect(plan.measurements(simulated=runner.simulated))
-        measure = {"strong": _strong, "weak": _weak, "overlap": _overlap, "load": _load, "accuracy": _accuracy}
+        measure = {"overlap": _overlap, "load": _load, "accuracy": _accuracy}
         for part in plan.parts:
-            table, sentences = measure[part](plan, runner)
+            table, sentences = measure[part](plan, runner) if part in measure else _scaling(plan, runner, part)
             bench.result.tables.append(table)
             bench.result.sentences += sentences
 
 
-def _strong(plan: ScalingPlan, runner: Runner) -> tables.Found:
-    return _scaling(plan, runner, "strong")
-
-
-def _weak(plan: ScalingPlan, runner: Runner) -> tables.Found:
-    return _scaling(plan, runner, "weak")
-
-
-def _scaling(plan: ScalingPlan, runner: Runner, kind: Literal["strong", "weak"]) -> tables.Found:
+def _scaling(plan: ScalingPlan, runner: Runner, kind: Part) -> tables.Found:
     """All runs take turns, after a warm-up of each. Ratios compare runs of the same turn."""
     make = plan.strong if kind == "strong" else plan.weak
     runs = [make(Single(), 1), *(make(strategy, count) for strategy, count in product(plan.strategies, plan.counts))]

@@ -13,52 +13,46 @@ Found = tuple[ResultTable, list[str]]
 """a table, and its findings in sentences"""
 
 STRATEGY = ResultColumn("strategy", "Strategy", short="strategy")
-WORKERS = ResultColumn("workers", "Workers", short="n", meaning="n, without servers.")
+WORKERS = ResultColumn("workers", "Workers", short="n").means("n, without servers.")
 MEDIAN = "Median over repeats, with quartiles."
 MEAN = "Mean seconds of a worker per epoch, from the ledger. "
 
 SCALING = (
     STRATEGY,
     WORKERS,
-    ResultColumn("batch", "Batch per worker", meaning="Samples that a worker computes on in a step."),
-    ResultColumn(
-        "time", "Time per epoch", short="time/\nepoch", spread=True, unit="s",
-        meaning="Tₙ, on the cluster's clock, without evaluations. " + MEDIAN,
+    ResultColumn("batch", "Batch per worker").means("Samples that a worker computes on in a step."),
+    ResultColumn("time", "Time per epoch", short="time/\nepoch", spread=True, unit="s").means(
+        "Tₙ, on the cluster's clock, without evaluations. " + MEDIAN
     ),
     ResultColumn("speedup", "Speedup", short="speed-\nup", unit="×"),
     ResultColumn("efficiency", "Efficiency", short="effi-\nciency", unit="share"),
-    ResultColumn("rate", "Samples per second", unit="1/s", meaning="Samples of all workers in an epoch / Tₙ."),
-    ResultColumn(
-        "compute", "Compute", short="com-\npute", unit="s",
-        meaning=MEAN + "Compute + exposed communication + waiting + compression = time per epoch.",
+    ResultColumn("rate", "Samples per second", unit="1/s").means("Samples of all workers in an epoch / Tₙ."),
+    ResultColumn("compute", "Compute", short="com-\npute", unit="s").means(
+        MEAN + "Compute + exposed communication + waiting + compression = time per epoch."
     ),
-    ResultColumn(
-        "acting", "Acting", short="act-\ning", unit="s",
-        meaning=MEAN + "The worker takes steps in its environments, which is part of the time per epoch too.",
+    ResultColumn("acting", "Acting", short="act-\ning", unit="s").means(
+        MEAN + "The worker takes steps in its environments, which is part of the time per epoch too."
     ),
-    ResultColumn(
-        "exposed", "Exposed communication", short="exposed\ncomm.", unit="s",
-        meaning=MEAN + "The worker stands still while it communicates.",
+    ResultColumn("exposed", "Exposed communication", short="exposed\ncomm.", unit="s").means(
+        MEAN + "The worker stands still while it communicates."
     ),
-    ResultColumn(
-        "hidden", "Hidden communication", unit="s", meaning=MEAN + "It happens during computation and costs no time."
+    ResultColumn("hidden", "Hidden communication", unit="s").means(
+        MEAN + "It happens during computation and costs no time."
     ),
-    ResultColumn("waiting", "Waiting", short="waiting", unit="s", meaning=MEAN + "The worker waits for others."),
-    ResultColumn("compression", "Compression", unit="s", meaning=MEAN + "Compressing and decompressing."),
-    ResultColumn("step", "Step time", unit="s", meaning="t = Tₙ / steps per epoch."),
-    ResultColumn(
-        "alone", "Step without communication", unit="s",
-        meaning="t₀: n workers compute at the same time, but do not communicate.",
+    ResultColumn("waiting", "Waiting", short="waiting", unit="s").means(MEAN + "The worker waits for others."),
+    ResultColumn("compression", "Compression", unit="s").means(MEAN + "Compressing and decompressing."),
+    ResultColumn("step", "Step time", unit="s").means("t = Tₙ / steps per epoch."),
+    ResultColumn("alone", "Step without communication", unit="s").means(
+        "t₀: n workers compute at the same time, but do not communicate."
     ),
-    ResultColumn("exposed_step", "Exposed in a step", unit="s", meaning="t − t₀."),
-    ResultColumn(
-        "bytes", "Bytes per worker", unit="B", meaning="Mean bytes that a worker sends per epoch: algorithmic bytes."
+    ResultColumn("exposed_step", "Exposed in a step", unit="s").means("t − t₀."),
+    ResultColumn("bytes", "Bytes per worker", unit="B").means(
+        "Mean bytes that a worker sends per epoch: algorithmic bytes."
     ),
-    ResultColumn(
-        "bandwidth", "Effective bandwidth", unit="B/s",
-        meaning="Bytes per worker / (exposed + hidden communication + waiting).",
+    ResultColumn("bandwidth", "Effective bandwidth", unit="B/s").means(
+        "Bytes per worker / (exposed + hidden communication + waiting)."
     ),
-)  # fmt: skip
+)
 SCALING_MEANINGS = {
     "strong": {
         "speedup": "T₁ / Tₙ, from runs right after each other. " + MEDIAN,
@@ -77,80 +71,67 @@ SCALING_WORDS = {
 OVERLAP = (
     STRATEGY,
     WORKERS,
-    ResultColumn("step", "Step", short="step", unit="s", meaning="t, with communication. " + MEDIAN),
-    ResultColumn(
-        "nothing", "Step without communication", short="without\ncomm.", unit="s",
-        meaning="t₀: the same step, but the gradients are not exchanged.",
+    ResultColumn("step", "Step", short="step", unit="s").means("t, with communication. " + MEDIAN),
+    ResultColumn("nothing", "Step without communication", short="without\ncomm.", unit="s").means(
+        "t₀: the same step, but the gradients are not exchanged."
     ),
-    ResultColumn(
-        "alone", "Communication alone", short="comm.\nalone", unit="s",
-        meaning="t_c: all-reduce of the same gradient buckets, without computation.",
+    ResultColumn("alone", "Communication alone", short="comm.\nalone", unit="s").means(
+        "t_c: all-reduce of the same gradient buckets, without computation."
     ),
-    ResultColumn("exposed", "Exposed communication", short="exposed", unit="s", meaning="t − t₀."),
-    ResultColumn("hidden", "Hidden communication", short="hidden", unit="s", meaning="t_c − exposed, at least 0."),
-    ResultColumn(
-        "overlap", "Overlap", short="overlap", spread=True, unit="share",
-        meaning="1 − exposed / t_c. Negative if communication costs a step more time than it takes alone.",
+    ResultColumn("exposed", "Exposed communication", short="exposed", unit="s").means("t − t₀."),
+    ResultColumn("hidden", "Hidden communication", short="hidden", unit="s").means("t_c − exposed, at least 0."),
+    ResultColumn("overlap", "Overlap", short="overlap", spread=True, unit="share").means(
+        "1 − exposed / t_c. Negative if communication costs a step more time than it takes alone."
     ),
-)  # fmt: skip
+)
 
 LOAD = (
     ResultColumn("workers", "Workers", short="N"),
-    ResultColumn(
-        "server_predicted", "Server, predicted", short="server\npredicted", unit="B",
-        meaning="2 N M: a parameter server receives a gradient from each of N workers and sends the weights to each, M "
-        "bytes every time. O(M N).",
+    ResultColumn("server_predicted", "Server, predicted", short="server\npredicted", unit="B").means(
+        "2 N M: a parameter server receives a gradient from each of N workers and sends the weights to each, M "
+        "bytes every time. O(M N)."
     ),
-    ResultColumn(
-        "server_ledger", "Server, counted", short="server\ncounted", unit="B",
-        meaning="Algorithmic bytes that the server sends and receives in a step, from its ledger.",
+    ResultColumn("server_ledger", "Server, counted", short="server\ncounted", unit="B").means(
+        "Algorithmic bytes that the server sends and receives in a step, from its ledger."
     ),
-    ResultColumn(
-        "server_wire", "Server, on the wire", unit="B",
-        meaning="Predicted: the counted bytes with TCP and Ethernet headers and acknowledgements.",
+    ResultColumn("server_wire", "Server, on the wire", unit="B").means(
+        "Predicted: the counted bytes with TCP and Ethernet headers and acknowledgements."
     ),
-    ResultColumn(
-        "server_measured", "Server, measured", short="server\nmeasured", unit="B",
-        meaning="From the kernel's counters, with headers. Only on emulated hosts, where each node has its own network "
-        "interface.",
+    ResultColumn("server_measured", "Server, measured", short="server\nmeasured", unit="B").means(
+        "From the kernel's counters, with headers. Only on emulated hosts, where each node has its own network "
+        "interface."
     ),
-    ResultColumn(
-        "ring_predicted", "Ring, predicted", short="ring\npredicted", unit="B",
-        meaning="4 M (N − 1) / N: in a ring all-reduce, each of N workers sends 2 M (N − 1) / N and receives as much. "
-        "O(M).",
+    ResultColumn("ring_predicted", "Ring, predicted", short="ring\npredicted", unit="B").means(
+        "4 M (N − 1) / N: in a ring all-reduce, each of N workers sends 2 M (N − 1) / N and receives as much. O(M)."
     ),
-    ResultColumn(
-        "ring_ledger", "Ring, counted", short="ring\ncounted", unit="B", meaning="The busiest worker, from its ledger."
+    ResultColumn("ring_ledger", "Ring, counted", short="ring\ncounted", unit="B").means(
+        "The busiest worker, from its ledger."
     ),
-    ResultColumn("ring_wire", "Ring, on the wire", unit="B", meaning="Predicted, as for the server."),
-    ResultColumn(
-        "ring_measured", "Ring, measured", short="ring\nmeasured", unit="B",
-        meaning="The busiest worker, from the kernel's counters.",
+    ResultColumn("ring_wire", "Ring, on the wire", unit="B").means("Predicted, as for the server."),
+    ResultColumn("ring_measured", "Ring, measured", short="ring\nmeasured", unit="B").means(
+        "The busiest worker, from the kernel's counters."
     ),
-    ResultColumn("server_step", "Step with the server", unit="s", meaning="Mean over the run."),
-    ResultColumn("ring_step", "Step with the ring", unit="s", meaning="Mean over the run."),
-)  # fmt: skip
+    ResultColumn("server_step", "Step with the server", unit="s").means("Mean over the run."),
+    ResultColumn("ring_step", "Step with the ring", unit="s").means("Mean over the run."),
+)
 
 ACCURACY = (
     STRATEGY,
     WORKERS,
     ResultColumn("seeds", "Seeds", short="seeds"),
-    ResultColumn(
-        "accuracy", "Test accuracy", short="accuracy", spread=True, unit="share",
-        meaning="At the last evaluation. Mean over seeds with its 95 % interval, t(0.975; n − 1) · s / √n.",
+    ResultColumn("accuracy", "Test accuracy", short="accuracy", spread=True, unit="share").means(
+        "At the last evaluation. Mean over seeds with its 95 % interval, t(0.975; n − 1) · s / √n."
     ),
-    ResultColumn(
-        "difference", "Difference to single", short="difference", spread=True, unit="share",
-        meaning="Difference of the means, with its 90 % interval (Welch 1947).",
+    ResultColumn("difference", "Difference to single", short="difference", spread=True, unit="share").means(
+        "Difference of the means, with its 90 % interval (Welch 1947)."
     ),
-    ResultColumn("margin", "Margin", unit="share", meaning="δ: the smallest difference that matters."),
-    ResultColumn(
-        "p", "p", short="p",
-        meaning="The larger p-value of two one-sided t-tests, t = (d ± δ) / √(s₁² / n₁ + s₂² / n₂). They test the "
-        "hypothesis that the means differ by δ or more (Schuirmann 1987).",
+    ResultColumn("margin", "Margin", unit="share").means("δ: the smallest difference that matters."),
+    ResultColumn("p", "p", short="p").means(
+        "The larger p-value of two one-sided t-tests, t = (d ± δ) / √(s₁² / n₁ + s₂² / n₂). They test the "
+        "hypothesis that the means differ by δ or more (Schuirmann 1987)."
     ),
-    ResultColumn("equivalent", "Equivalent", short="equivalent", meaning=f"p < {LEVEL:g}."),
-)  # fmt: skip
+    ResultColumn("equivalent", "Equivalent", short="equivalent").means(f"p < {LEVEL:g}."),
+)
 
 
 def scaling(

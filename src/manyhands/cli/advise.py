@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from manyhands.bounds import Count, Finite, Positive, Whole
-from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.flags import FLAT, Augment, BatchSizes, FirstSamples, Output, StrategyTexts, Strict, TaskName, parse
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
@@ -25,22 +25,18 @@ bounds."""
 class Advise:
     """The options of ``manyhands advise``."""
 
-    task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    task: TaskName = "mnist-mini/lenet5"
     target: Finite | None = None
     """test accuracy to reach, or value of the task's first metric; default: an accuracy of 0.9"""
-    strategy: tuple[str, ...] = ()
-    """training strategies, with options as in gossip:topology=complete, or all; default: six very different ones"""
+    strategy: StrategyTexts = ()
     workers: tuple[Count, ...] = (1, 2, 4, 8)
     """numbers of workers; 1 is the strategy single"""
     network: str = "1G"
     """network by name (1G, 10G, wan, 4g …) or rate, with or without a latency: 300Mbit/s,1ms"""
-    batch_size: tuple[Count, ...] = (16, 64)
-    """batch sizes of each worker"""
+    batch_size: BatchSizes = (16, 64)
     profile: str = "nominal"
     """device profile: an included one by name, or a JSON file from manyhands calibrate"""
-    strict: bool = False
-    """fail, instead of warning, if the profile is from another task or machine"""
+    strict: Strict = False
     slow: tuple[str, ...] = ()
     """slow nodes as RANK:FACTOR; with 3:4, node 3 takes four times as long"""
     reference_batch: Count = 32
@@ -51,10 +47,8 @@ class Advise:
     """learning rate; default: that of the optimizer"""
     optimizer: Optimizer | None = None
     """optimizer; the theory is for sgd, the default"""
-    augment: bool = False
-    """crop and flip the training images at random"""
-    samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    augment: Augment = False
+    samples: FirstSamples = None
     seed: Whole = 0
     """seed of all random numbers"""
     output: Output = field(default_factory=Output, metadata=FLAT)
@@ -75,7 +69,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.prediction import terminal_advice
     from manyhands.runs.folder import RunFolder, new_run_path
     from manyhands.strategies import Single
-    from manyhands.studies.grid import default_strategies, resolve_strategies
+    from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
 
     profile, output = DeviceProfile.load(options.profile), options.output
@@ -91,7 +85,7 @@ def run(argv: Sequence[str]) -> int:
         seed=options.seed,
     )
     cluster, networks = Simulated(profile=options.profile, slow=options.slow), [parse_network(options.network)]
-    named = resolve_strategies(options.strategy, options.task) if options.strategy else default_strategies()
+    named = resolve_strategies(options.strategy, options.task)
     several = [count for count in options.workers if count > 1]
     alone = grid(base, cluster, strategies=[Single()], workers=[1], networks=networks, batch_sizes=options.batch_size)
     together = grid(base, cluster, strategies=named, workers=several, networks=networks, batch_sizes=options.batch_size)

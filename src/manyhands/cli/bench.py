@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from manyhands.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
-from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, parse
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster, Processes
 from manyhands.experiment.specification import Specification
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 
 Operation = Literal["all-reduce", "all-gather", "reduce-scatter", "broadcast", "send/receive"]
 Part = Literal["strong", "weak", "overlap", "load", "accuracy"]
-Precision = Literal["fp32", "bf16", "auto"]
+Precision = Annotated[
+    Literal["fp32", "bf16", "auto"], "precision of the computation; auto measures which one is faster"
+]
 
 COMMUNICATION = """Measure latency and bandwidth of all-reduce, all-gather, reduce-scatter, broadcast and send/receive.
 
@@ -83,8 +85,7 @@ class Communication:
 class BatchSize:
     """The options of ``manyhands bench batch-size``."""
 
-    task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    task: TaskName = "mnist-mini/lenet5"
     batch_size: tuple[Count, ...] = ()
     """batch sizes; default: 8 32 128 512 2048, up to the size of the training set"""
     repeats: Count = 9
@@ -92,13 +93,10 @@ class BatchSize:
     threads: Threads = 0
     """threads that compute; default: one per core"""
     precision: Precision = "fp32"
-    """precision of the computation; auto measures which one is faster"""
     device: str = "auto"
     """cpu, cuda or mps"""
-    augment: bool = False
-    """crop and flip the training images at random"""
-    samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    augment: Augment = False
+    samples: FirstSamples = None
     optimizer: Optimizer | None = None
     """optimizer; default: sgd"""
     output: Output = field(default_factory=Output, metadata=FLAT)
@@ -108,8 +106,7 @@ class BatchSize:
 class Scaling:
     """The options of ``manyhands bench scaling``."""
 
-    task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    task: TaskName = "mnist-mini/lenet5"
     strategy: tuple[str, ...] = ("all-reduce",)
     """training strategies, with options as in parameter-server:consistency=async"""
     workers: tuple[Count, ...] = ()
@@ -124,8 +121,7 @@ class Scaling:
     """epochs of each timed run"""
     repeats: Count = 5
     """repeats of each timed run, interleaved, for the median and the quartiles"""
-    samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    samples: FirstSamples = None
     seed: tuple[Whole, ...] = (0, 1, 2, 3, 4)
     """random seeds, for the comparison of accuracies"""
     accuracy_epochs: Count = 5
@@ -135,7 +131,6 @@ class Scaling:
     lr: Positive | None = None
     """learning rate; default: that of the optimizer"""
     precision: Precision = "fp32"
-    """precision of the computation; auto measures which one is faster"""
     device: str = "auto"
     """cpu or cuda"""
     output: Output = field(default_factory=Output, metadata=FLAT)
@@ -145,8 +140,7 @@ class Scaling:
 class LargeBatch:
     """The options of ``manyhands bench large-batch``."""
 
-    task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    task: TaskName = "mnist-mini/lenet5"
     total_batch_size: tuple[Count, ...] = (32, 64, 128, 256, 512, 1024)
     """batch sizes of all workers together"""
     lr_scaling: tuple[LrScaling, ...] = ("none", "linear", "sqrt")
@@ -163,12 +157,9 @@ class LargeBatch:
     """learning rate of one worker; default: that of the optimizer"""
     optimizer: Optimizer | None = None
     """optimizer; default: sgd"""
-    augment: bool = False
-    """crop and flip the training images at random"""
-    samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    augment: Augment = False
+    samples: FirstSamples = None
     precision: Precision = "fp32"
-    """precision of the computation; auto measures which one is faster"""
     output: Output = field(default_factory=Output, metadata=FLAT)
 
 
@@ -229,22 +220,19 @@ def _batch_size(argv: Sequence[str]) -> int:
     from manyhands.bench import batch_size as measure
 
     specification = Specification(
-        task=options.task, cluster=Processes(threads=options.threads), samples=options.samples,
-        precision=options.precision, device=options.device, augment=options.augment, optimizer=options.optimizer,
-    )  # fmt: skip
+        task=options.task,
+        cluster=Processes(threads=options.threads),
+        samples=options.samples,
+        precision=options.precision,
+        device=options.device,
+        augment=options.augment,
+        optimizer=options.optimizer,
+    )
     experiment, sizes = measure.prepare(specification, options.batch_size, None, options.output.data_dir)
     name, samples = experiment.task.name, len(experiment.task.train)
     conditions = {"task": name, "training samples": f"{samples:,}"}
-    with benchmark(
-        "batch-size",
-        argv,
-        f"{name}: one worker against its batch size",
-        conditions,
-        options.output,
-    ) as (
-        bench,
-        say,
-    ):
+    title = f"{name}: one worker against its batch size"
+    with benchmark("batch-size", argv, title, conditions, options.output) as (bench, say):
         measure.measure_batch_sizes(bench, experiment, sizes, options.repeats, say)
     return show_benchmark(bench.path, options.output)
 
@@ -264,20 +252,30 @@ def _scaling(argv: Sequence[str]) -> int:
         raise UserError("--strategy needs a strategy other than single, which is always measured")
     task = load_task(options.task, options.output.data_dir)
     specification = Specification(
-        task=task.name, cluster=cluster, workers=1, samples=options.samples, epochs=options.epochs,
-        batch_size=options.batch_size, lr=options.lr, precision=options.precision, device=options.device,
+        task=task.name,
+        cluster=cluster,
+        workers=1,
+        samples=options.samples,
+        epochs=options.epochs,
+        batch_size=options.batch_size,
+        lr=options.lr,
+        precision=options.precision,
+        device=options.device,
         evaluate_every=options.epochs,
-    )  # fmt: skip
-    plan = measure.ScalingPlan(
-        base=specification, strategies=strategies, workers=options.workers or measure.usual_workers(cluster),
-        parts=tuple(part for part in measure.PARTS if part in options.parts), repeats=options.repeats,
-        seeds=tuple(dict.fromkeys(options.seed)), accuracy_epochs=options.accuracy_epochs, margin=options.margin,
-        samples=options.samples or len(task.train),
-    )  # fmt: skip
-    plan = replace(
-        plan,
-        base=replace(specification, cluster=measure.with_equal_shares(cluster, plan.most_nodes, available_cores())),
     )
+    plan = measure.ScalingPlan(
+        base=specification,
+        strategies=strategies,
+        workers=options.workers or measure.usual_workers(cluster),
+        parts=tuple(part for part in measure.PARTS if part in options.parts),
+        repeats=options.repeats,
+        seeds=tuple(dict.fromkeys(options.seed)),
+        accuracy_epochs=options.accuracy_epochs,
+        margin=options.margin,
+        samples=options.samples or len(task.train),
+    )
+    cluster = measure.with_equal_shares(cluster, plan.most_nodes, available_cores())
+    plan = replace(plan, base=replace(specification, cluster=cluster))
     if "accuracy" in plan.parts and not task.classes:
         raise UserError(f"{task.name} has no accuracy: use --parts strong weak overlap load")
     for each in plan.specifications():
@@ -288,10 +286,7 @@ def _scaling(argv: Sequence[str]) -> int:
         "total batch": str(options.batch_size),
         "precision": options.precision,
     }
-    with benchmark("scaling", argv, f"{task.name}: scaling", conditions, options.output) as (
-        bench,
-        say,
-    ):
+    with benchmark("scaling", argv, f"{task.name}: scaling", conditions, options.output) as (bench, say):
         measure.measure_scaling(bench, plan, task, say)
     return show_benchmark(bench.path, options.output)
 
@@ -303,9 +298,15 @@ def _large_batch(argv: Sequence[str]) -> int:
     from manyhands.progress import watching
 
     base = Specification(
-        task=options.task, epochs=options.epochs, batch_size=options.batch_size, lr=options.lr,
-        optimizer=options.optimizer, augment=options.augment, samples=options.samples, precision=options.precision,
-    )  # fmt: skip
+        task=options.task,
+        epochs=options.epochs,
+        batch_size=options.batch_size,
+        lr=options.lr,
+        optimizer=options.optimizer,
+        augment=options.augment,
+        samples=options.samples,
+        precision=options.precision,
+    )
     runs = measure.plan_runs(base, options.total_batch_size, options.lr_scaling, options.warm_up, options.seed)
     task = measure.prepare(runs, None, options.output.data_dir)
     conditions = {
@@ -320,10 +321,7 @@ def _large_batch(argv: Sequence[str]) -> int:
     }
     output = options.output
     with (
-        benchmark("large-batch", argv, f"{task.name}: large batches", conditions, output) as (
-            bench,
-            _,
-        ),
+        benchmark("large-batch", argv, f"{task.name}: large batches", conditions, output) as (bench, _),
         watching(len(runs)) as watcher,
     ):
         measure.measure_large_batches(bench, runs, task, watcher.run)

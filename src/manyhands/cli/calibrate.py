@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Count, NotNegative, Threads, Whole
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import DataDir, TaskName, parse
 from manyhands.errors import UserError
 from manyhands.system import terminal
 from manyhands.tasks.registry import plain_name
@@ -29,8 +29,7 @@ Then: manyhands predict --profile FILE, or manyhands train --cluster.profile FIL
 class Calibrate:
     """The options of ``manyhands calibrate``."""
 
-    task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    task: TaskName = "mnist-mini/lenet5"
     batch_size: tuple[Count, ...] = (16, 32, 64, 128)
     """batch sizes of a worker, at least two"""
     hosts: Whole = 0
@@ -43,8 +42,7 @@ class Calibrate:
     """threads that compute in each process"""
     out: Path | None = None
     """a new file for the profile; default: profile-TASK.json"""
-    data_dir: Path | None = None
-    """folder of the datasets; default: MANYHANDS_DATA, then the user's cache"""
+    data_dir: DataDir = None
     json: bool = False
     """print the profile instead of a table"""
     quiet: bool = False

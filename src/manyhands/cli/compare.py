@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from manyhands.bounds import Count, Finite, Positive, Whole
-from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.flags import FLAT, BatchSizes, Output, StrategyTexts, TaskName, parse
 from manyhands.cli.startup import import_torch
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
@@ -51,8 +51,8 @@ If you run the same command again, it computes only what is missing: the rest of
 added or changed, such as more seeds or a strategy in your own file."""
 
 BESIDE_FROM = (
-    *("seed", "rounds", "samples", "evaluate-every", "device"),
-    *("out", "target", "network", "jobs", "export", "data-dir", "json", "quiet"),
+    "--seed, --rounds, --samples, --evaluate-every, --device, "
+    "--out, --target, --network, --jobs, --export, --data-dir, --json, --quiet"
 )
 """the options that --from allows"""
 
@@ -61,10 +61,8 @@ BESIDE_FROM = (
 class Compared:
     """What the runs differ in."""
 
-    task: str = FIRST.task
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
-    strategy: tuple[str, ...] = ()
-    """training strategies, with options as in gossip:topology=complete, or all; default: six very different ones"""
+    task: TaskName = FIRST.task
+    strategy: StrategyTexts = ()
     cluster: tuple[str, ...] = ()
     """where the workers run: simulated, processes, or FILE.py:NAME; with several (formerly: mixed), the report says
     whether they end with the same weights; default: simulated"""
@@ -86,8 +84,7 @@ class Compared:
     """bandwidth between each rack and the others, in each direction; default: as within a rack"""
     one_at_a_time: bool = False
     """vary partition and stragglers one at a time instead of in all combinations; the other keeps its first value"""
-    batch_size: tuple[Count, ...] = (FIRST.batch_size,)
-    """batch sizes of each worker"""
+    batch_size: BatchSizes = (FIRST.batch_size,)
     seed: tuple[Whole, ...] = (0,)
     """seeds of all random numbers; several give means with 95 % intervals"""
 
@@ -213,14 +210,15 @@ def study_of(options: Compare, argv: Sequence[str]) -> StudyPlan:
 def _check_flags(argv: Sequence[str]) -> set[str]:
     """The names of the flags that are given beside --from; raises UserError for one that is not allowed."""
     given = [word.partition("=")[0][2:].replace("_", "-") for word in argv if word.startswith("--")]
-    if others := [name for name in given if name not in ("from", *BESIDE_FROM)]:
-        taken = ", ".join(f"--{name}" for name in BESIDE_FROM)
-        raise UserError(f"--from runs a study as its file describes it: remove --{others[0]}; you can use {taken}")
+    if others := [name for name in given if f"--{name}" not in ("--from", *BESIDE_FROM.split(", "))]:
+        raise UserError(
+            f"--from runs a study as its file describes it: remove --{others[0]}; you can use {BESIDE_FROM}"
+        )
     return {name.replace("-", "_") for name in given}
 
 
 def _specifications(options: Compare) -> list[Specification]:
-    from manyhands.studies.grid import Grid, default_strategies, resolve_stragglers, resolve_strategies
+    from manyhands.studies.grid import Grid, resolve_stragglers, resolve_strategies
 
     simulated_only = options.stragglers or options.racks > 1 or options.uplink
     grid = Grid(
@@ -230,7 +228,7 @@ def _specifications(options: Compare) -> list[Specification]:
             lora=options.lora[0] if options.lora else None,
             **(options.training | {"faults": ()}),
         ),
-        strategies=resolve_strategies(options.strategy, options.task) if options.strategy else default_strategies(),
+        strategies=resolve_strategies(options.strategy, options.task),
         clusters=options.cluster or ("simulated",),
         workers=options.workers,
         meshes=options.mesh,

@@ -3,10 +3,9 @@
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands.cli.flags import POSITIONAL, parse
+from manyhands.cli.flags import POSITIONAL, AsJson, DataDir, parse
 from manyhands.errors import UserError
 from manyhands.system import terminal
 
@@ -25,10 +24,8 @@ class Data:
     checksums with the published ones, and read all samples; show: source, licence, classes and a few images"""
     name: str = field(default="", metadata=POSITIONAL)
     """dataset to fetch, check or show"""
-    data_dir: Path | None = None
-    """folder of the datasets; default: MANYHANDS_DATA, then the user's cache"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    data_dir: DataDir = None
+    json: AsJson = False
     quiet: bool = False
     """print only errors; list: also the names of the datasets that are here; fetch: also the folder"""
 

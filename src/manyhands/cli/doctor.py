@@ -11,7 +11,7 @@ from pathlib import Path
 from shutil import which
 from typing import Any
 
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, DataDir, parse
 from manyhands.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
@@ -28,10 +28,8 @@ TITLES = {"simulations": "device of simulations", "processes": "device of proces
 class Doctor:
     """The options of ``manyhands doctor``."""
 
-    data_dir: Path | None = None
-    """folder of the datasets; default: MANYHANDS_DATA, then the user's cache"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    data_dir: DataDir = None
+    json: AsJson = False
     quiet: bool = False
     """print only errors and what is missing"""
 

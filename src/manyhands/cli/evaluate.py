@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, DataDir, parse
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -27,10 +27,8 @@ class Evaluate:
     """folder of a run"""
     trust: bool = False
     """run the Python file that the folder names, if the task is your own"""
-    data_dir: Path | None = None
-    """folder of the datasets; default: MANYHANDS_DATA, then the user's cache"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    data_dir: DataDir = None
+    json: AsJson = False
     quiet: bool = False
     """print only errors and the first metric, such as the accuracy between 0 and 1"""
 

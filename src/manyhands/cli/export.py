@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, parse
 from manyhands.export import Tool
 from manyhands.system import terminal
 
@@ -26,8 +26,7 @@ class Export:
     """folders of runs or studies, or folders that contain them"""
     to: tuple[Tool, ...] = ("tensorboard",)
     """tools to write for"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only errors"""
 

@@ -8,11 +8,11 @@ from dataclasses import MISSING, dataclass, is_dataclass, replace
 from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from rich_argparse.contrib import ParagraphRichHelpFormatter
 
-from manyhands.bounds import check_bounds
+from manyhands.bounds import Count, check_bounds
 from manyhands.config.options import Option, first_line, options_of, read_texts, singular
 from manyhands.config.own_code import file_of, split_name
 from manyhands.config.values import Family, is_list, is_value
@@ -32,17 +32,28 @@ WIDEST = 120
 WIDEST_CHOICES = 40
 """columns of the choices after an option; a longer list goes into the help text, where it can wrap"""
 
+# Options that several commands have, each with its help.
+AsJson = Annotated[bool, "print one JSON object instead of text"]
+TaskName = Annotated[str, "dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"]
+FirstSamples = Annotated[Count | None, "train on the first N samples of the dataset; default: all"]
+DataDir = Annotated[Path | None, "folder of the datasets; default: MANYHANDS_DATA, then the user's cache"]
+StrategyTexts = Annotated[
+    tuple[str, ...],
+    "training strategies, with options as in gossip:topology=complete, or all; default: six very different ones",
+]
+BatchSizes = Annotated[tuple[Count, ...], "batch sizes of each worker"]
+Strict = Annotated[bool, "fail, instead of warning, if the profile is from another task or machine"]
+Augment = Annotated[bool, "crop and flip the training images at random"]
+
 
 @dataclass(frozen=True, kw_only=True)
 class Output:
     """Where the data are and where the results go."""
 
-    data_dir: Path | None = None
-    """folder of the datasets; default: MANYHANDS_DATA, then the user's cache"""
+    data_dir: DataDir = None
     out: Path | None = None
     """a new folder for the results; default: one in runs/"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only errors and where the results are"""
 

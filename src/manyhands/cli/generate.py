@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manyhands.bounds import Count, NotNegative, Whole
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, parse
 from manyhands.errors import UserError
 from manyhands.system import terminal
 
@@ -30,8 +30,7 @@ class Generate:
     """0: always the most likely character; 1: sample from the model's probabilities"""
     seed: Whole = 0
     """seed of the random numbers"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only errors and the text"""
 

@@ -7,7 +7,7 @@ from math import ceil
 from typing import Annotated, Literal
 
 from manyhands.bounds import Bounds, Count
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, parse
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import AdamW, Optimizer
 
@@ -42,8 +42,7 @@ class Layouts:
     """optimizer of each worker; default: adamw, as usual for language models"""
     profile: str = "a100"
     """device profile: an included one by name (a100, nominal), or a JSON file from manyhands calibrate"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only the options of the fastest layout"""
 

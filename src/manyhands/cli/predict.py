@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.bounds import Bounds, Count, NotNegative
-from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.flags import FLAT, BatchSizes, FirstSamples, Output, StrategyTexts, Strict, parse
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
@@ -17,7 +17,6 @@ from manyhands.training.mesh import Mesh
 
 if TYPE_CHECKING:
     from manyhands.predict.configurations import Configuration
-    from manyhands.predict.predictor import Predictor
 
 DESCRIPTION = """Predict step time, epoch time, speedup and bytes of strategies, without training.
 
@@ -34,22 +33,19 @@ class Predict:
 
     task: str = "mnist-mini/lenet5"
     """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME; nothing is downloaded"""
-    strategy: tuple[str, ...] = ()
-    """training strategies, with options as in gossip:topology=complete, or all; default: six very different ones"""
+    strategy: StrategyTexts = ()
     workers: tuple[Count, ...] = (2, 8, 32)
     """numbers of workers"""
     mesh: Mesh | None = None
     """how the workers are arranged if several hold a copy of the model together, as in manyhands train"""
     network: tuple[str, ...] = ("1G",)
     """networks by name, or rates with or without a latency, as in 300Mbit/s,1ms"""
-    batch_size: tuple[Count, ...] = (32,)
-    """batch sizes of each worker"""
+    batch_size: BatchSizes = (32,)
     accumulate: Count = 1
     """batches whose gradients a worker accumulates for one step"""
     profile: str = "nominal"
     """device profile: an included one by name, or a JSON file from manyhands calibrate"""
-    strict: bool = False
-    """fail, instead of warning, if the profile is from another task or machine"""
+    strict: Strict = False
     partition: Partition = field(default_factory=Iid)
     """how the samples are divided among the workers"""
     slow: tuple[str, ...] = ()
@@ -68,8 +64,7 @@ class Predict:
     """share of a core that each node may use, as on emulated hosts; 0: a whole core"""
     epochs: Annotated[int, Bounds(least=1, most=1000)] = 1
     """epochs of the training, all of which are simulated; the times are means per epoch"""
-    samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    samples: FirstSamples = None
     optimizer: Optimizer | None = None
     """optimizer of each node; default: that of each strategy, usually sgd"""
     lora: Lora | None = None
@@ -80,14 +75,17 @@ class Predict:
 def run(argv: Sequence[str]) -> int:
     options = parse(Predict, argv, "manyhands predict", DESCRIPTION)
 
-    from manyhands.predict.predictor import check_profile, predict
+    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.predict.predictor import Predictor, check_profile, predict
+    from manyhands.predict.retime import task_to_time
     from manyhands.progress import counting
     from manyhands.report.paper import write_charts
     from manyhands.report.prediction import terminal_prediction, write_prediction
     from manyhands.runs.folder import RunFolder, new_run_path
 
-    predictor = _predictor(options)
-    warnings = check_profile(predictor.profile, options.task, options.strict)
+    profile = DeviceProfile.load(options.profile)
+    predictor = Predictor(task_to_time(options.task, options.partition, options.output.data_dir), profile)
+    warnings = check_profile(profile, options.task, options.strict)
     configurations = _configurations(options)
     output = options.output
     with counting(len(configurations), "predicting") as count:
@@ -108,23 +106,11 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def _predictor(options: Predict) -> "Predictor":
-    """For the task; its data are only read if the partition depends on them."""
-    from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.predict.predictor import Predictor
-    from manyhands.tasks.registry import load_task, outline_task
-
-    profile = DeviceProfile.load(options.profile)
-    if isinstance(options.partition, Iid):
-        return Predictor(outline_task(options.task), profile)
-    return Predictor(load_task(options.task, options.output.data_dir), profile)
-
-
 def _configurations(options: Predict) -> "list[Configuration]":
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.configurations import grid, parse_network
-    from manyhands.studies.grid import default_strategies, resolve_strategies
+    from manyhands.studies.grid import resolve_strategies
 
     base = Specification(
         task=options.task,
@@ -148,7 +134,7 @@ def _configurations(options: Predict) -> "list[Configuration]":
             jitter=options.jitter,
             cpus=options.cpus,
         ),
-        strategies=resolve_strategies(options.strategy, options.task) if options.strategy else default_strategies(),
+        strategies=resolve_strategies(options.strategy, options.task),
         workers=options.workers,
         networks=map(parse_network, options.network),
         batch_sizes=options.batch_size,

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Literal
 
 from manyhands.bounds import Finite
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, parse
 from manyhands.errors import UserError
 
 DESCRIPTION = """Write one HTML page about runs and studies, a benchmark, or predictions.
@@ -49,8 +49,7 @@ class Report:
     target: Finite | None = None
     """accuracy to which time and bytes are measured; default: --until if it is the same for all runs, or the highest
     that half of the strategies reached"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only errors and the file of the page"""
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.flags import FLAT, Output, Strict, parse
 from manyhands.system import terminal
 
 DESCRIPTION = """Compute the times of a finished run on another network or other devices, without training again.
@@ -26,8 +26,7 @@ class Retime:
     """network by name (1G, 10G, wan, 4g …) or rate, with or without a latency: 300Mbit/s,1ms; default: as in the run"""
     profile: str | None = None
     """device profile, by name or as a JSON file; default: as in the run, or nominal for a run on processes"""
-    strict: bool = False
-    """fail, instead of warning, if the profile is from another task or machine"""
+    strict: Strict = False
     trust: bool = False
     """run the Python files that the folder names: your own strategy, optimizer or task"""
     output: Output = field(default_factory=Output, metadata=FLAT)

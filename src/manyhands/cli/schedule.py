@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from manyhands.bounds import Count
-from manyhands.cli.flags import FLAT, POSITIONAL, parse
+from manyhands.cli.flags import FLAT, POSITIONAL, AsJson, parse
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES, PipelineSchedule
 from manyhands.strategies.pipeline_timeline import Durations, timeline
 from manyhands.system import terminal
@@ -31,8 +31,7 @@ class Schedules:
     durations: Durations = field(default_factory=Durations, metadata=FLAT)
     out: Path | None = None
     """also draw the timelines into this file: .html, .svg, .png or .pdf"""
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only errors and the file of --out"""
 

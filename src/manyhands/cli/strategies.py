@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from manyhands.cli.flags import parse
+from manyhands.cli.flags import AsJson, parse
 from manyhands.config.options import options_of
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
@@ -21,8 +21,7 @@ COMMON = {option.name for option in fields(Strategy)}
 class Strategies:
     """The options of ``manyhands strategies``."""
 
-    json: bool = False
-    """print one JSON object instead of text"""
+    json: AsJson = False
     quiet: bool = False
     """print only the names"""
 

@@ -59,8 +59,9 @@ class Option:
 
     @property
     def help(self) -> str:
-        """The text below the field, and the members of its family if it has one."""
-        return ": ".join([field_docs(self.owner).get(self.field.name, ""), *self.usages])
+        """The text below the field or in its ``Annotated`` type, and the members of its family if it has one."""
+        shared = "".join(note for note in getattr(self.field.type, "__metadata__", ()) if isinstance(note, str))
+        return ": ".join([field_docs(self.owner).get(self.field.name, shared), *self.usages])
 
 
 def options_of(owner: Any, prefix: str = "", start: Any = None) -> list[Option]:

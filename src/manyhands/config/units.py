@@ -6,6 +6,7 @@ Units are decimal (SI) and case-sensitive: ``M`` is mega and ``m`` is milli, and
 import math
 import re
 from collections.abc import Mapping
+from datetime import datetime
 
 from manyhands.errors import UserError
 
@@ -74,3 +75,11 @@ def _write(value: float, units: Mapping[str, float]) -> str:
         if float(number) < 1000:
             return f"{number} {unit}"
     return f"{value / scale:.0f} {unit}"
+
+
+def timestamp(created: object, otherwise: float) -> float:
+    """When a run was created, in seconds since 1970; ``otherwise`` if that is unknown."""
+    try:
+        return datetime.fromisoformat(str(created)).timestamp()
+    except ValueError:
+        return otherwise

@@ -240,8 +240,17 @@ def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> di
 
 
 _OF_THE_MODEL = (
-    *("task", "loss", "batch_size", "augment", "samples", "test_samples", "workers", "partition", "seed"),
-    *("precision", "device"),
+    "task",
+    "loss",
+    "batch_size",
+    "augment",
+    "samples",
+    "test_samples",
+    "workers",
+    "partition",
+    "seed",
+    "precision",
+    "device",
 )
 """the fields of a specification that matter for the evaluation of a model"""
 

@@ -3,11 +3,11 @@
 import importlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from manyhands.config.json_files import flatten
+from manyhands.config.units import timestamp
 from manyhands.errors import UserError
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class Content:
 
     @classmethod
     def of(cls, run: "RunView") -> "Content":
-        started = _seconds_since_1970(run.record.get("created"))
+        started = timestamp(run.record.get("created"), 0.0)
         evaluation = run.evaluation or {"classes": (), "per_class_accuracy": ()}
         accuracies = zip(evaluation["classes"], evaluation["per_class_accuracy"], strict=True)
         points = [
@@ -100,10 +100,3 @@ def _numbers(row: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, float
             yield from _numbers(value, f"{prefix}{name}/")
         elif isinstance(value, int | float) and not isinstance(value, bool):
             yield prefix + name, float(value)
-
-
-def _seconds_since_1970(text: Any) -> float:
-    try:
-        return datetime.fromisoformat(str(text)).timestamp()
-    except ValueError:
-        return 0.0

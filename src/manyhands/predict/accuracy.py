@@ -89,38 +89,33 @@ def mape_interval(predicted: Sequence[float], measured: Sequence[Sequence[float]
 
 CONFIGURATIONS = (
     ResultColumn("configuration", "Configuration", short="configuration"),
-    ResultColumn("predicted", "Predicted step", short="predicted", unit="s", meaning="Predicted before any real run."),
-    ResultColumn(
-        "measured", "Measured step", short="measured", unit="s", meaning="Median and quartiles of the repeats."
+    ResultColumn("predicted", "Predicted step", short="predicted", unit="s").means("Predicted before any real run."),
+    ResultColumn("measured", "Measured step", short="measured", unit="s").means("Median and quartiles of the repeats."),
+    ResultColumn("error", "Error", short="error", unit="share").means("predicted / mean measured - 1."),
+    ResultColumn("error_then", "Corrected error", short="corrected", unit="share").means(
+        "The error after the prediction is corrected for the speed of the machine right before each run."
     ),
-    ResultColumn("error", "Error", short="error", unit="share", meaning="predicted / mean measured - 1."),
-    ResultColumn(
-        "error_then", "Corrected error", short="corrected", unit="share",
-        meaning="The error after the prediction is corrected for the speed of the machine right before each run.",
-    ),
-    ResultColumn("noise", "Noise", unit="share", meaning="Error when the mean of the other repeats predicts a repeat."),
-    ResultColumn("bytes", "Bytes per step, predicted", unit="B", meaning="Algorithmic bytes that all nodes send."),
-    ResultColumn("counted", "Bytes per step, ledger", unit="B", meaning="Algorithmic bytes that all nodes send."),
-    ResultColumn("wire", "Bytes on the wire, predicted", unit="B", meaning="With headers and acknowledgements."),
-    ResultColumn("kernel", "Bytes on the wire, measured", unit="B", meaning="From the kernel's counters."),
-)  # fmt: skip
+    ResultColumn("noise", "Noise", unit="share").means("Error when the mean of the other repeats predicts a repeat."),
+    ResultColumn("bytes", "Bytes per step, predicted", unit="B").means("Algorithmic bytes that all nodes send."),
+    ResultColumn("counted", "Bytes per step, ledger", unit="B").means("Algorithmic bytes that all nodes send."),
+    ResultColumn("wire", "Bytes on the wire, predicted", unit="B").means("With headers and acknowledgements."),
+    ResultColumn("kernel", "Bytes on the wire, measured", unit="B").means("From the kernel's counters."),
+)
 GROUPS = (
     ResultColumn("group", "Group", short="group"),
     ResultColumn("n", "Configurations", short="n"),
-    ResultColumn("bias", "Bias", short="bias", unit="share", meaning="Mean error."),
-    ResultColumn("mape", "MAPE", short="MAPE", unit="share", meaning="Mean absolute error."),
-    ResultColumn(
-        "mape_then", "Corrected MAPE", short="corrected", unit="share",
-        meaning="The MAPE after predictions are corrected for the speed of the machine right before each run.",
+    ResultColumn("bias", "Bias", short="bias", unit="share").means("Mean error."),
+    ResultColumn("mape", "MAPE", short="MAPE", unit="share").means("Mean absolute error."),
+    ResultColumn("mape_then", "Corrected MAPE", short="corrected", unit="share").means(
+        "The MAPE after predictions are corrected for the speed of the machine right before each run."
     ),
-    ResultColumn("p90", "P90", short="P90", unit="share", meaning="90 % quantile of the absolute errors."),
-    ResultColumn("worst", "Worst", short="worst", unit="share", meaning="Largest absolute error."),
-    ResultColumn("tau", "Kendall's τ", short="τ", meaning="τ-b of the ranking of the configurations."),
-    ResultColumn(
-        "noise", "Noise floor", short="noise", unit="share",
-        meaning="Mean error when the mean of the other repeats predicts a repeat.",
+    ResultColumn("p90", "P90", short="P90", unit="share").means("90 % quantile of the absolute errors."),
+    ResultColumn("worst", "Worst", short="worst", unit="share").means("Largest absolute error."),
+    ResultColumn("tau", "Kendall's τ", short="τ").means("τ-b of the ranking of the configurations."),
+    ResultColumn("noise", "Noise floor", short="noise", unit="share").means(
+        "Mean error when the mean of the other repeats predicts a repeat."
     ),
-)  # fmt: skip
+)
 FACTORS: Sequence[Callable[[Outcome], str]] = (
     lambda outcome: "all",
     lambda outcome: outcome.case.task,

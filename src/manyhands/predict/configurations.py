@@ -42,32 +42,44 @@ NETWORKS = {
         NetworkKind("10G", "10Gbit/s", "20us", "IEEE 802.3ae, one switch, kernel TCP"),
         NetworkKind("25G", "25Gbit/s", "15us", "IEEE 802.3by, one switch, kernel TCP"),
         NetworkKind(
-            "100G-roce", "100Gbit/s", "3us",
+            "100G-roce",
+            "100Gbit/s",
+            "3us",
             "IEEE 802.3ba with RDMA over Converged Ethernet (InfiniBand Trade Association, RoCEv2, 2014)",
         ),
         NetworkKind(
-            "400G-infiniband", "400Gbit/s", "2us",
+            "400G-infiniband",
+            "400Gbit/s",
+            "2us",
             "NDR, four lanes of 100 Gbit/s (InfiniBand Trade Association, roadmap)",
         ),
         NetworkKind(
-            "nvlink", "450GB/s", "2us",
+            "nvlink",
+            "450GB/s",
+            "2us",
             "NVLink 4, 18 links of 25 GB/s each way (NVIDIA H100 Tensor Core GPU Architecture, 2022)",
         ),
         NetworkKind(
-            "wan", "100Mbit/s", "40ms",
+            "wan",
+            "100Mbit/s",
+            "40ms",
             "between data centres of a continent; the order of magnitude, see Hsieh et al. 2017, Gaia, "
             "https://www.usenix.org/conference/nsdi17/technical-sessions/presentation/hsieh",
         ),
         NetworkKind(
-            "home-dsl", "10Mbit/s", "15ms",
+            "home-dsl",
+            "10Mbit/s",
+            "15ms",
             "the upstream of a VDSL2 line (ITU-T G.993.2) sold as 50 Mbit/s down and 10 Mbit/s up",
         ),
         NetworkKind(
-            "4g", "10Mbit/s", "30ms",
+            "4g",
+            "10Mbit/s",
+            "30ms",
             "LTE upstream; an assumption: a fifth of the 50 Mbit/s peak of category 4 (3GPP TS 36.306)",
         ),
     )
-}  # fmt: skip
+}
 
 
 def parse_network(text: str) -> NetworkKind:

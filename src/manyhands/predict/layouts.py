@@ -7,7 +7,7 @@ workers that do the same at the same time, so simulating thousands of workers ta
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.config.options import options_of
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
@@ -88,12 +89,9 @@ class LayoutCost:
 def _flags(axis: str, value: Strategy | Optimizer) -> str:
     """The options of ``manyhands train`` that choose this value."""
     words = [f"--{axis} {value.name}"]
-    for option in fields(value):
-        given, name = getattr(value, option.name), option.name.replace("_", "-")
-        if isinstance(given, bool) and given != option.default:
-            words.append(f"--{axis}.{name if given else f'no-{name}'}")
-        elif given != option.default:
-            words.append(f"--{axis}.{name} {given}")
+    for option in options_of(type(value), f"{axis}."):
+        if (given := getattr(value, option.field.name)) != option.default:
+            words.append(option.flag if isinstance(given, bool) else f"{option.flag} {given}")
     return " ".join(words)
 
 
@@ -107,9 +105,9 @@ def layouts(workers: int) -> Iterator[tuple[Strategy, Mesh]]:
         for tensor in [size for size in sizes if size <= WIDEST and workers % (pipeline * size) == 0]:
             mesh = Mesh(workers // (pipeline * tensor), pipeline, tensor)
             yield AllReduce(), mesh
-            for stage in (1, 2, 3) if mesh.holders == 1 else (1,):
-                if mesh.copies > 1:
-                    yield Zero(stage=stage), mesh
+            if mesh.copies > 1:
+                zeros = Zero(stage=1), Zero(stage=2), Zero(stage=3)
+                yield from ((zero, mesh) for zero in zeros if zero.divisible or mesh.holders == 1)
 
 
 @dataclass(eq=False)

@@ -23,7 +23,7 @@ from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.saved_model import copy_pretrained
 from manyhands.system import terminal
-from manyhands.tasks.partition import Iid
+from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Task
 
@@ -120,7 +120,7 @@ def dry_run_elsewhere(
     follow: Follow = lambda progress: None,
 ) -> tuple[Outline, ModelInfo, DryRun]:
     """A dry run of a specification whose training ended after so many epochs or rounds, and what it needed."""
-    experiment = lab.outline(replace(there, device="cpu"), task or _task(there, data_dir))
+    experiment = lab.outline(replace(there, device="cpu"), task or task_to_time(there.task, there.partition, data_dir))
     model = ModelInfo.of(experiment)
     return experiment, model, dry_run(experiment, model=model, traced=traced, ends=ends, follow=follow)
 
@@ -140,8 +140,6 @@ def _cluster(
     return replace(cluster, profile=profile or cluster.profile)
 
 
-def _task(specification: Specification, data_dir: Path | None) -> Task:
-    """Loads the data only if the partition depends on classes."""
-    if isinstance(specification.partition, Iid):
-        return outline_task(specification.task)
-    return load_task(specification.task, data_dir)
+def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task:
+    """A task for dry runs. Its data are only read if the partition depends on them."""
+    return outline_task(name) if isinstance(partition, Iid) else load_task(name, data_dir)

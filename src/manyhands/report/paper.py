@@ -25,11 +25,28 @@ WIDTH = "3.3in"
 """the width of a column in most papers with two"""
 NAMES = (
     *COURSEWORK,
-    *("accuracy_by_time", "accuracy_by_epoch", "accuracy_by_bytes", "loss_by_time", "loss_by_epoch", "loss_by_bytes"),
-    *("train_loss_by_epoch", "consensus_by_epoch", "workers_loss", "time_to_accuracy", "speedup", "throughput"),
-    *("efficiency", "time_shares", "timeline", "staleness", "confused_classes", "topology", "partition", "sizes"),
-    *("sample_images", "fairness", "worst_decile_by_round", "personalisation_gain_by_round", "clients_accuracy"),
-    *("clients_loss", "replies"),
+    *(f"{what}_by_{scale}" for what in ("accuracy", "loss") for scale in ("time", "epoch", "bytes")),
+    "train_loss_by_epoch",
+    "consensus_by_epoch",
+    "workers_loss",
+    "time_to_accuracy",
+    "speedup",
+    "throughput",
+    "efficiency",
+    "time_shares",
+    "timeline",
+    "staleness",
+    "confused_classes",
+    "topology",
+    "partition",
+    "sizes",
+    "sample_images",
+    "fairness",
+    "worst_decile_by_round",
+    "personalisation_gain_by_round",
+    "clients_accuracy",
+    "clients_loss",
+    "replies",
 )
 """the figures of runs and studies"""
 _UNITS = {"in": 72.0, "cm": 72 / 2.54, "mm": 72 / 25.4, "pt": 1.0}

@@ -15,8 +15,17 @@ from manyhands.runs.files import BYTES
 from manyhands.runs.reading import RunView
 
 MAIN_FACTORS = (
-    *("task", "workers", "mesh", "epochs", "rounds", "batch_size"),
-    *("lr", "partition", "faults", "precision", "seed"),
+    "task",
+    "workers",
+    "mesh",
+    "epochs",
+    "rounds",
+    "batch_size",
+    "lr",
+    "partition",
+    "faults",
+    "precision",
+    "seed",
 )
 
 
@@ -199,7 +208,9 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
         held, messages = samples.get(node["rank"]), node.get("messages_sent")
         rows.append(
             [
-                *(str(node["rank"]), str(node["role"]), _count(held)),
+                str(node["rank"]),
+                str(node["role"]),
+                _count(held),
                 *(
                     f"{numbers.plain(float(seconds[part]))}\u00a0s" if part in seconds else numbers.NONE
                     for part in parts

@@ -145,6 +145,7 @@ class NativeGradient:
         except NoKernel as reason:
             raise UserError(f"{reason}, but node 0 has them: use --kernels torch") from None
         self._layers = torch.tensor(self._table.layers)
+        self._network = self._layers.data_ptr(), len(self._layers), self._table.numbers
         # Vectors are read as a whole, so there are 16 numbers after the end. 16 more let it begin at a multiple of 64.
         self._memory = torch.zeros((2 * self._table.numbers + self._table.scratch) * TOGETHER + 32)
         self._arena = -(-self._memory.data_ptr() // 64) * 64
@@ -158,11 +159,10 @@ class NativeGradient:
         assert gradient.stride() == weights.stride() == (1,)
         inputs, targets, samples = inputs.contiguous(), targets.contiguous(), len(targets)
         masks = [dropout.mask(torch.empty(samples, *shape)) for dropout, shape in self._table.dropouts]
+        vectors = _addresses(weights, gradient, inputs, targets)
+        dropped = (ctypes.c_void_p * len(masks))(*_addresses(*masks))
         loss = self._library.manyhands_gradient(
-            *(self._layers.data_ptr(), len(self._layers), self._table.numbers),
-            *(weights.data_ptr(), gradient.data_ptr(), inputs.data_ptr(), targets.data_ptr()),
-            *(samples, 1 / whole, self._smoothing),
-            *((ctypes.c_void_p * len(masks))(*[mask.data_ptr() for mask in masks]), self._arena, TOGETHER),
+            *self._network, *vectors, samples, 1 / whole, self._smoothing, dropped, self._arena, TOGETHER
         )
         return torch.tensor(loss)
 
@@ -190,20 +190,21 @@ class NativeGradient:
         assert isinstance(optimizer, SGD)
         inputs, targets, gradient = inputs.contiguous(), targets.contiguous(), torch.zeros_like(weights)
         losses, velocity, nesterov = torch.empty(len(sizes)), state.get("momentum"), optimizer.nesterov
-        vectors = objective.offset, objective.anchor if objective.pull else None, velocity
-        descent = _Descent(
-            *(None if vector is None else vector.data_ptr() for vector in vectors),
-            *(objective.pull, lr, optimizer.momentum, optimizer.weight_decay),
-            *(lr * optimizer.weight_decay * (nesterov or velocity is None), lr * optimizer.momentum * nesterov),
-        )
+        vectors = _addresses(objective.offset, objective.anchor if objective.pull else None, velocity)
+        momentum, decay = optimizer.momentum, optimizer.weight_decay
+        shrink, push = lr * decay * (nesterov or velocity is None), lr * momentum * nesterov
+        descent = ctypes.byref(_Descent(*vectors, objective.pull, lr, momentum, decay, shrink, push))
+        model = *_addresses(weights, gradient), len(weights)
+        batches = *_addresses(inputs, targets), (ctypes.c_int64 * len(sizes))(*sizes), len(sizes)
         done = self._library.manyhands_train(
-            *(self._layers.data_ptr(), len(self._layers), self._table.numbers),
-            *(weights.data_ptr(), gradient.data_ptr(), len(weights), inputs.data_ptr(), targets.data_ptr()),
-            *((ctypes.c_int64 * len(sizes))(*sizes), len(sizes), self._smoothing, ctypes.byref(descent)),
-            *(losses.data_ptr(), self._arena, TOGETHER),
+            *self._network, *model, *batches, self._smoothing, descent, losses.data_ptr(), self._arena, TOGETHER
         )
         found: list[float] = losses[:done].tolist()
         return found
+
+
+def _addresses(*tensors: Tensor | None) -> list[int | None]:
+    return [None if tensor is None else tensor.data_ptr() for tensor in tensors]
 
 
 class _Descent(ctypes.Structure):
@@ -242,18 +243,10 @@ def library() -> ctypes.CDLL:
     except OSError as error:
         raise NoKernel(f"the kernels cannot be loaded: {error}") from None
     number, address, real = ctypes.c_int64, ctypes.c_void_p, ctypes.c_float
+    network, model, batches = [address, number, number], [address, address, number], [address, address, address, number]
+    arena = [address, number]
     library.manyhands_gradient.restype = real
-    library.manyhands_gradient.argtypes = [
-        *(address, number, number),
-        *(address, address, address, address),
-        *(number, real, real),
-        *(address, address, number),
-    ]
+    library.manyhands_gradient.argtypes = [*network, *[address] * 4, number, real, real, address, *arena]
     library.manyhands_train.restype = number
-    library.manyhands_train.argtypes = [
-        *(address, number, number),
-        *(address, address, number, address, address),
-        *(address, number, real, address),
-        *(address, address, number),
-    ]
+    library.manyhands_train.argtypes = [*network, *model, *batches, real, address, address, *arena]
     return library

@@ -11,8 +11,12 @@ from torch.overrides import TorchFunctionMode
 _OVER_CLASSES = {F.cross_entropy, F.nll_loss}
 _LOSSES = {
     *_OVER_CLASSES,
-    *(F.binary_cross_entropy, F.binary_cross_entropy_with_logits),
-    *(F.mse_loss, F.l1_loss, F.smooth_l1_loss, F.huber_loss),
+    F.binary_cross_entropy,
+    F.binary_cross_entropy_with_logits,
+    F.mse_loss,
+    F.l1_loss,
+    F.smooth_l1_loss,
+    F.huber_loss,
 }
 """torch's functions that compare outputs with targets"""
 _SUMS, _MEANS = {torch.sum, Tensor.sum}, {torch.mean, Tensor.mean}

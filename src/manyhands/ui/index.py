@@ -6,11 +6,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 
 from manyhands.config.json_files import Json
+from manyhands.config.units import timestamp
 from manyhands.errors import UserError
 from manyhands.experiment.specification import DEFAULT_EPOCHS, read_strategy
 from manyhands.measures import headline_of
@@ -200,7 +200,7 @@ def _progress(path: Path, record: Json, touched: float) -> Json:
     """How far a run is, from its last evaluation. Quantities are pairs of a number and its text."""
     row, headline = last_row(path) or {}, headline_of(record)
     completed = finite(row.get("completed", row.get("round") if row.get("round") is not None else row.get("epoch")))
-    lasted = touched - since(record.get("created"), touched)
+    lasted = touched - timestamp(record.get("created"), touched)
     return {
         "status": _text(record.get("status")) or "unknown",
         "host": "" if (host := _text(record.get("host"))) == socket.gethostname() else host,
@@ -219,14 +219,6 @@ def _progress(path: Path, record: Json, touched: float) -> Json:
 def _told(row: Json, key: str, write: Callable[[Number], str]) -> tuple[Number, str]:
     value = finite(row.get(key))
     return value, write(value)
-
-
-def since(created: object, otherwise: float) -> float:
-    """When a run was created, in seconds since 1970; ``otherwise`` if that is unknown."""
-    try:
-        return datetime.fromisoformat(str(created)).timestamp()
-    except ValueError:
-        return otherwise
 
 
 def _text(value: object) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.config.json_files import Json, flatten
+from manyhands.config.units import timestamp
 from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.charts import run_figures
@@ -22,7 +23,7 @@ from manyhands.report.tables import columns_of, summary_rows
 from manyhands.runs import commands
 from manyhands.runs.files import accounts_so_far
 from manyhands.runs.reading import RunView
-from manyhands.ui.index import Index, since
+from manyhands.ui.index import Index
 
 SCALES = {"steps": STEPS, "epoch": EPOCH, "time": TIME, "bytes": BYTES}
 """what accuracy and loss are drawn against, by the name that the page uses"""
@@ -236,7 +237,7 @@ def _tiles(run: RunView) -> list[tuple[str, str, str]]:
     ]
     if run.status == "running":  # later, the times of files may be those of a copy
         now = time.time()
-        wall = (run.folder / "history.jsonl").stat().st_mtime - since(run.record.get("created"), now)
+        wall = (run.folder / "history.jsonl").stat().st_mtime - timestamp(run.record.get("created"), now)
         tiles.insert(4, ("On this machine", _speed(taken, wall), f"{work.replace('_', ' ')}, in real time"))
     return tiles
 

@@ -103,7 +103,8 @@ def _batch_size(table: Json) -> list[Figure]:
         "rate": ("images_per_second", "Images per second", "b / t of one worker."),
         "epoch": ("seconds_per_epoch", "Time per epoch", "⌈N / b⌉ · t of one worker."),
         "share": (
-            *("share_of_peak", "Share of peak"),
+            "share_of_peak",
+            "Share of peak",
             "Floating-point operations per second, divided by those of a matrix product with the same precision and "
             "number of threads.",
         ),

@@ -7,19 +7,7 @@ from itertools import pairwise
 from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
-from manyhands.report.charts.figure import (
-    BLUE,
-    GREY,
-    RED,
-    Bin,
-    Figure,
-    Line,
-    Point,
-    Segment,
-    bars,
-    histogram,
-    lines,
-)  # fmt: skip
+from manyhands.report.charts.figure import BLUE, GREY, RED, Bin, Figure, Line, Point, Segment, bars, histogram, lines
 from manyhands.report.charts.learning import ACCURACY, GAIN, LOSS, ROUND, WORST, curves
 from manyhands.report.charts.per_worker import MOST_LINES, per_worker
 from manyhands.report.clients import (
@@ -107,8 +95,11 @@ def _by_round(run: RunView, key: str, y: Axis, field: str) -> Figure:
             header=("Client", "Training samples", "Test samples", "Accuracy at the end", "Loss at the end"),
             rows=[
                 [
-                    *(str(rank), _count(trained.get(rank)), _count(tested.get(rank))),
-                    *(numbers.percent(accuracy, 1), numbers.plain(loss)),
+                    str(rank),
+                    _count(trained.get(rank)),
+                    _count(tested.get(rank)),
+                    numbers.percent(accuracy, 1),
+                    numbers.plain(loss),
                 ]
                 for rank, (accuracy, loss) in enumerate(zip(end["accuracy"], end["loss"], strict=True))
             ],

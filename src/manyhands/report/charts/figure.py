@@ -52,14 +52,24 @@ THEME: Json = {
     "padding": {"left": 2, "top": 6, "right": 6, "bottom": 2},
     "view": {"stroke": None},
     "axis": {
-        **_TEXT, "labelOpacity": 0.75, "titleOpacity": 0.75, "labelPadding": 4, "titlePadding": 8,
-        "gridColor": INK, "gridOpacity": 0.1, "domainColor": INK, "domainOpacity": 0.3,
-        "tickColor": INK, "tickOpacity": 0.3, "tickSize": 4, "labelFlush": False,
+        **_TEXT,
+        "labelOpacity": 0.75,
+        "titleOpacity": 0.75,
+        "labelPadding": 4,
+        "titlePadding": 8,
+        "gridColor": INK,
+        "gridOpacity": 0.1,
+        "domainColor": INK,
+        "domainOpacity": 0.3,
+        "tickColor": INK,
+        "tickOpacity": 0.3,
+        "tickSize": 4,
+        "labelFlush": False,
     },
     "legend": {**_TEXT, "title": None, "orient": "top", "columns": 4, "labelLimit": 260},
     "text": {"fill": INK, "fontSize": 11},
     "line": {"strokeCap": "round", "strokeJoin": "round"},
-}  # fmt: skip
+}
 """Vega's configuration for all charts. Ink has the colour of the text on the page, which may be light or dark."""
 
 

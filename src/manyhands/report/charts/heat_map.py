@@ -29,13 +29,16 @@ def heat_map(
     tall = CELL if wide or len(down.names) <= 20 else max(5, WIDTH // len(down.names))
     cells = [
         {
-            "down": name, "across": other, "text": text, "solid": round(0.06 + 0.94 * value, 3),
+            "down": name,
+            "across": other,
+            "text": text,
+            "solid": round(0.06 + 0.94 * value, 3),
             "ink": "white" if value > 0.65 else INK,
         }
         for name, values, written in zip(down.names, heat, texts, strict=True)
         for other, value, text in zip(across.names, values, written, strict=True)
         if value is not None
-    ]  # fmt: skip
+    ]
     room = two_lines(down.names) if wide else {"labelLimit": 90}
     turned = -90 if sum(map(len, across.names)) > (70 if wide else 40) else 0
     pointed = [{"field": "down", "title": down.title}, {"field": "across", "title": across.title}, {"field": "text"}]

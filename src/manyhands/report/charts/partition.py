@@ -7,17 +7,7 @@ from dataclasses import replace
 from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
-from manyhands.report.charts.figure import (
-    WIDTH,
-    Bin,
-    Chart,
-    Figure,
-    Line,
-    Point,
-    histogram,
-    layer,
-    lines,
-)  # fmt: skip
+from manyhands.report.charts.figure import WIDTH, Bin, Chart, Figure, Line, Point, histogram, layer, lines
 from manyhands.report.charts.heat_map import Names, heat_map
 from manyhands.report.series import Series, prefixes, short
 from manyhands.runs.reading import RunView
