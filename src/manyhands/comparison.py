@@ -16,6 +16,7 @@ from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.studies.grid import StudyPlan, title, with_seeds
 from manyhands.system import terminal
+from manyhands.system.packages import optional
 
 if TYPE_CHECKING:
     import pandas
@@ -50,10 +51,7 @@ class Study:
         ``accuracy`` (0 to 1) or the first metric of another task, ``loss``, ``seconds``, ``bytes_per_worker`` and, if
         the study has a target, ``seconds_to_target``. With ``history``, they are those of ``history.jsonl``.
         """
-        try:
-            import pandas
-        except ImportError:
-            raise UserError("frame() needs pandas: pip install 'manyhands[pandas]'") from None
+        make_frame = optional("pandas", "pandas", "frame() needs pandas").DataFrame
         options = [
             {name: " ".join(map(str, one)) if isinstance(one, list) else one for name, one in flatten(own).items()}
             for own in (run.specification for run in self.runs)
@@ -67,7 +65,7 @@ class Study:
                 rows += [start | {key: value for key, value in row.items() if key != "figures"} for row in run.history]
             else:
                 rows.append(start | self._results(run))
-        return pandas.DataFrame(rows)
+        return make_frame(rows)
 
     def _results(self, run: RunView) -> Json:
         targets = {one.folder: row.target for row in self.contents.rows for one in row.series.runs}

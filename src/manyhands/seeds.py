@@ -26,6 +26,16 @@ def stream(*keys: int | str) -> np.random.Generator:
     return np.random.Generator(np.random.Philox(_Key(entropy(*keys))))  # type: ignore[arg-type]
 
 
+def normal(like: "torch.Tensor", *keys: int | str, std: float = 1.0) -> "torch.Tensor":
+    """Normal random numbers with a tensor's shape and device. For the same keys, they are the same on any device."""
+    import torch
+
+    if like.is_meta:
+        return torch.empty_like(like)
+    generator = torch.Generator().manual_seed(entropy(*keys) >> 65)
+    return (torch.randn(like.shape, generator=generator) * std).to(like.device)
+
+
 def of_weights(seed: int) -> int:
     """The seed of the global generators while the model of a run is made."""
     return entropy(seed, "weights") % 2**63

@@ -22,6 +22,8 @@ for _cohort in ("Available", "Diurnal"):
 OldMembers("updates.privacy.Privacy").renamed(clipped="clip_reply", released="add_noise")
 OldMembers("updates.compression.Stream").renamed(stream="name")
 
+OldMembers("config.values.Family").attribute("members", use="the family itself, which is a dict")(lambda self: self)
+
 aggregation = OldMembers("updates.aggregation.Aggregation")
 aggregation.renamed(least="min_clients")
 

@@ -106,10 +106,7 @@ def run(argv: Sequence[str]) -> int:
     with terminal.bar("training one worker", options.epochs, "epochs") as line:
         samples = options.samples or len(task.train)
         reference = train_reference(
-            base,
-            target,
-            task,
-            lambda seen, score: line.move(seen / samples, state=measured(headline, score, 1)),
+            base, target, task, lambda seen, score: line.move(seen / samples, state=measured(headline, score, 1))
         )
     options_ = rank(predictions.predicted, reference)
     content = Advice(target=target, reference=reference, options=options_, predictions=predictions).to_json()

@@ -74,10 +74,6 @@ class Family(dict[str, type[T]]):
         self.title, self.base, self.usual = title, base, usual
         base.family = self
 
-    @property
-    def members(self) -> dict[str, type[T]]:
-        return self
-
     def register(self, name: str) -> Callable[[M], M]:
         """Name a class for the command line and for run folders."""
 

@@ -119,7 +119,7 @@ class Gaussian(Attack):
     touches = "reply"
 
     def corrupt(self, reply: "tuple[Tensor, ...]", *keys: int | str) -> "tuple[Tensor, ...]":
-        return tuple([_noise(vector, self.std, *keys, place) for place, vector in enumerate(reply)])
+        return tuple(seeds.normal(one, *keys, place, "gaussian", std=self.std) for place, one in enumerate(reply))
 
 
 @FAULTS.register("scaled-update")
@@ -269,12 +269,3 @@ def check_named(fault: Fault, clients: str, workers: int) -> None:
     """Raise UserError if a named client does not exist among this many workers."""
     if beyond := [rank for rank in named(clients) if rank >= workers]:
         raise UserError(f"--faults {fault} names client {beyond[0]}, but the clients are 0 … {workers - 1}")
-
-
-def _noise(like: "Tensor", std: float, *keys: int | str) -> "Tensor":
-    import torch
-
-    if like.is_meta:
-        return torch.empty_like(like)
-    generator = torch.Generator().manual_seed(seeds.entropy(*keys, "gaussian") >> 65)
-    return (torch.randn(like.shape, generator=generator) * std).to(like.device)

@@ -13,11 +13,7 @@ from manyhands.tasks.task import Task
 
 
 def add_networks(
-    folders: Iterable[Path],
-    networks: Sequence[NetworkKind],
-    *,
-    task: Task | None = None,
-    data_dir: Path | None = None,
+    folders: Iterable[Path], networks: Sequence[NetworkKind], *, task: Task | None = None, data_dir: Path | None = None
 ) -> None:
     """Write into ``run.json`` of each run in these folders when it would have been evaluated on these networks.
 

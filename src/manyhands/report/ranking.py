@@ -91,10 +91,7 @@ def _most(values: Sequence[T], preferred: T) -> T:
 
 
 def _order(row: Row) -> tuple[float, float]:
-    return (
-        row.seconds_to_target.mean if row.seconds_to_target else inf,
-        -row.merit,
-    )
+    return (row.seconds_to_target.mean if row.seconds_to_target else inf, -row.merit)
 
 
 def _grouped(rows: Sequence[Row], reason: Callable[[Row], str]) -> Groups:

@@ -31,7 +31,6 @@ class Ditto(FedAvg):
 
     paper = "Li et al. 2021, Ditto: Fair and Robust Federated Learning Through Personalization"
     url = "https://arxiv.org/abs/2012.04221"
-    sends = "C · P per round; server: n · C · P per round"
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,), batches = received, self.batches(node)

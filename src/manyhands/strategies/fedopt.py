@@ -118,7 +118,6 @@ class FedOpt(FedAvg):
 
     paper = "Reddi et al. 2021, Adaptive Federated Optimization"
     url = "https://arxiv.org/abs/2003.00295"
-    sends = "C · P per round; server: n · C · P per round"
     adds_mean = False
 
     def update(self, node: "Node", mean: Tensors, clients: Sequence[int]) -> None:

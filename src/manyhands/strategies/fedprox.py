@@ -24,7 +24,6 @@ class FedProx(FedAvg):
 
     paper = "Li et al. 2020, Federated Optimization in Heterogeneous Networks"
     url = "https://arxiv.org/abs/1812.06127"
-    sends = "C · P per round; server: n · C · P per round"
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,) = received

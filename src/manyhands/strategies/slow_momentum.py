@@ -25,6 +25,7 @@ class SlowMomentum(Periodic):
     paper = "Wang et al. 2020, SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum"
     url = "https://arxiv.org/abs/1910.00643"
     sends = "2 (n − 1)/n · P every k steps"
+    needs_anchor = True
     divides_by_lr = True
 
     async def worker(self, node: "Node") -> None:
@@ -40,7 +41,3 @@ class SlowMomentum(Periodic):
                     weights = weights.clone()  # batch statistics remain plain means
                     weights[: len(velocity)] = anchor - self.slow_lr * node.lr * velocity
                 self.adopt(node, weights)
-
-    @property
-    def needs_anchor(self) -> bool:
-        return True

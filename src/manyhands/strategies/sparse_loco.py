@@ -29,6 +29,7 @@ class SparseLoCo(Periodic):
     paper = "Sarfi et al. 2025, Communication Efficient LLM Pre-training with SparseLoCo"
     url = "https://arxiv.org/abs/2508.15706"
     sends = "2 (n − 1)/n · P every k steps"
+    needs_anchor = True
     default_optimizer = "adamw"
 
     async def worker(self, node: "Node") -> None:
@@ -39,7 +40,3 @@ class SparseLoCo(Periodic):
                 anchor -= self.outer_lr * await node.mean(anchor - node.parameters, decay=self.error_decay)
                 node.parameters.copy_(anchor)
                 await self.average_statistics(node)
-
-    @property
-    def needs_anchor(self) -> bool:
-        return True

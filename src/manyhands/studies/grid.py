@@ -261,10 +261,12 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
 def resolve_strategies(texts: Sequence[str], task: str) -> tuple[Strategy, ...]:
     """Read strategies from several texts or from one with commas: ``gossip,fedavg:fraction=0.5,local_epochs=2``.
 
-    ``all`` stands for all `strategies_for` the task, and no text for the `TEACHING_SET`.
+    ``all`` stands for all `strategies_for` the task, and no text for the `default_strategies`.
     Raises UserError if one does not exist.
     """
-    names = STRATEGIES.split(",".join(texts or TEACHING_SET), "all") or [""]
+    if not texts:
+        return default_strategies()
+    names = STRATEGIES.split(",".join(texts), "all") or [""]
     named = [strategies_for(task) if name == "all" else (parse_strategy(name),) for name in names]
     return tuple(dict.fromkeys(strategy for group in named for strategy in group))
 

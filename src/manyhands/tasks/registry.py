@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.config.own_code import errors_name_the_line, file_of, run_file
+from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
 from manyhands.tasks.models import MODEL_NAMES, TEXT, whole
@@ -96,9 +97,7 @@ def outline_task(name: str) -> Task:
         from manyhands.tasks.acting.task import named_task
 
         return named_task(name, dataset, model, options)
-    normalise = options.pop("normalise", "true")
-    if normalise not in ("true", "false"):
-        raise UserError(f"normalise must be true or false, not '{normalise}'")
+    normalise = read("normalise", bool, options.pop("normalise", "true"))
 
     import torch
 
@@ -141,8 +140,8 @@ def outline_task(name: str) -> Task:
         train=empty(card.train_size),
         test=empty(card.test_size),
         classes=card.classes,
-        mean=card.mean if normalise == "true" else None,
-        std=card.std if normalise == "true" else None,
+        mean=card.mean if normalise else None,
+        std=card.std if normalise else None,
     )
 
 

@@ -78,11 +78,7 @@ class _Functions(TorchFunctionMode):
         self.count = count
 
     def __torch_function__(
-        self,
-        function: Callable[..., Any],
-        types: Any,
-        arguments: tuple[Any, ...] = (),
-        options: Mapping[str, Any] | None = None,
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         count, tensors = self.count, tensors_in([arguments, options])
         if getattr(function, "__name__", "") not in ("__get__", "size", "dim", "numel"):  # these only describe a tensor

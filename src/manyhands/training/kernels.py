@@ -243,10 +243,10 @@ def library() -> ctypes.CDLL:
     except OSError as error:
         raise NoKernel(f"the kernels cannot be loaded: {error}") from None
     number, address, real = ctypes.c_int64, ctypes.c_void_p, ctypes.c_float
-    network, model, batches = [address, number, number], [address, address, number], [address, address, address, number]
-    arena = [address, number]
+    network, model, batches = (address, number, number), (address, address, number), (address, address, address, number)
+    vectors, arena = (address, address, address, address), (address, number)
     library.manyhands_gradient.restype = real
-    library.manyhands_gradient.argtypes = [*network, *[address] * 4, number, real, real, address, *arena]
+    library.manyhands_gradient.argtypes = [*network, *vectors, number, real, real, address, *arena]
     library.manyhands_train.restype = number
     library.manyhands_train.argtypes = [*network, *model, *batches, real, address, address, *arena]
     return library

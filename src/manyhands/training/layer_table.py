@@ -1,6 +1,6 @@
 """Describes a model to the kernels as a table of layers, if there is a kernel for each of them."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from math import prod
 from typing import Any
 
@@ -91,11 +91,7 @@ class LayerTable(TorchFunctionMode):
         self.hooks += [layer.register_forward_hook(self._leave) for layer in own]
 
     def __torch_function__(
-        self,
-        function: Callable[..., Any],
-        types: Any,
-        arguments: tuple[Any, ...] = (),
-        options: Mapping[str, Any] | None = None,
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         options, name = options or {}, function.__name__
         result = function(*arguments, **options)

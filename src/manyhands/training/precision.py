@@ -169,11 +169,7 @@ class _Probe:
     """Compares training steps of one module in both precisions."""
 
     def __init__(
-        self,
-        module: nn.Module,
-        batch: Sequence[Tensor],
-        loss: Callable[[Tensor, Tensor], Tensor],
-        channels_last: bool,
+        self, module: nn.Module, batch: Sequence[Tensor], loss: Callable[[Tensor, Tensor], Tensor], channels_last: bool
     ) -> None:
         self.module, self.batch, self.samples, self.loss = module, batch, len(batch[-1]), loss
         self.fp32 = Precision(name="fp32", why="")

@@ -109,9 +109,7 @@ class Application:
 
     async def page(self, request: Request) -> Response:
         html = self._page.render(
-            page=PAGES[request.url.path],
-            folder=str(self.index.root),
-            allow_launch=self.allow_launch,
+            page=PAGES[request.url.path], folder=str(self.index.root), allow_launch=self.allow_launch
         )
         return HTMLResponse(html)
 
@@ -299,7 +297,8 @@ class Server(uvicorn.Server):
 
 def bind(port: int) -> socket.socket:
     """A socket on the loopback interface, at this port or the next free one; 0 means any free port."""
-    for candidate in [port] if port == 0 else range(port, min(port + PORTS, 65536)):
+    candidates = range(port, min(port + PORTS, 65536)) if port else [0]
+    for candidate in candidates:
         bound = socket.socket()
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

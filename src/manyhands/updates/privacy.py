@@ -114,17 +114,13 @@ class DifferentialPrivacy(Privacy):
         deviation = self.noise * self.clip / expected
         return tuple(
             [
-                vector * (replies / expected) + _normal(vector, seed, number, place) * deviation
+                vector * (replies / expected) + seeds.normal(vector, seed, "privacy", number, place) * deviation
                 for place, vector in enumerate(mean)
             ]
         )
 
     def facts(self, rate: float, rounds: int) -> dict[str, float | str]:
-        return {
-            "epsilon": epsilon(self.noise, rate, rounds, self.delta),
-            "delta": self.delta,
-            "sampling_rate": rate,
-        }
+        return {"epsilon": epsilon(self.noise, rate, rounds, self.delta), "delta": self.delta, "sampling_rate": rate}
 
 
 def epsilon(noise: float, rate: float, rounds: int, delta: float) -> float:
@@ -141,16 +137,6 @@ def epsilon(noise: float, rate: float, rounds: int, delta: float) -> float:
         return float(accountant.get_epsilon(delta))
     finally:
         logger.disabled = before
-
-
-def _normal(like: "Tensor", seed: int, number: int, place: int) -> "Tensor":
-    """Standard normal random numbers with a tensor's shape; the same on any device for a seed, round and position."""
-    import torch
-
-    if like.is_meta:
-        return torch.empty_like(like)
-    generator = torch.Generator().manual_seed(seeds.entropy(seed, "privacy", number, place) >> 65)
-    return torch.randn(like.shape, generator=generator).to(like.device)
 
 
 SCALE = 2.0**32

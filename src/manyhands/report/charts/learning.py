@@ -128,7 +128,7 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
     """
     y, most = scaled(y, series), max(20, MOST_POINTS // max(1, len(series)))
     figures = []
-    for clock in dict.fromkeys(one.clock for one in series) if x is TIME else [""]:
+    for clock in dict.fromkeys(one.clock if x is TIME else "" for one in series):
         lines_of = {one: _curve(one, y, x, most) for one in series if clock in ("", one.clock)}
         drawn = {one: line for one, line in lines_of.items() if line.points}
         if not drawn:

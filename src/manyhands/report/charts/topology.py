@@ -67,11 +67,7 @@ def _figure(run: RunView, key: str, name: str) -> Figure:
         chart = Chart(spec=_graph(in_mesh or places(nodes), nodes, sent), alt="", header=(), rows=())
         caption = "Thicker lines mean more bytes, in both directions together."
         if in_mesh:
-            words = (
-                "from top to bottom copies of the model",
-                "from left to right stages",
-                "diagonally their shares",
-            )
+            words = ("from top to bottom copies of the model", "from left to right stages", "diagonally their shares")
             shown = [text for size, text in zip(run.mesh, words, strict=True) if size > 1]
             caption += f" The workers hold {numbers.listed(shown)}."
         if not all(_both_ways(sent, pair) for pair in sent):

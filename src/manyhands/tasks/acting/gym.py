@@ -13,6 +13,7 @@ from torch import Tensor
 
 from manyhands.errors import UserError
 from manyhands.system.device import CPU
+from manyhands.system.packages import optional
 from manyhands.tasks.acting.copies import Copies, Transition, named_errors
 from manyhands.tasks.images import picture
 
@@ -146,11 +147,7 @@ class GymCopies:
 
 def _gymnasium() -> Any:
     """The package."""
-    try:
-        import gymnasium
-    except ImportError:
-        raise UserError("environments of Gymnasium need its package: pip install 'manyhands[reinforcement]'") from None
-    return gymnasium
+    return optional("gymnasium", "reinforcement", "environments of Gymnasium need its package")
 
 
 def _full_name(name: str) -> str:

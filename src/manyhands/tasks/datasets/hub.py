@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from manyhands.config.values import read
 from manyhands.errors import UserError
+from manyhands.system.packages import optional
 from manyhands.tasks.datasets.hub_images import read_images, statistics
 from manyhands.tasks.datasets.parts import numbered, one_in_ten
 
@@ -54,17 +56,15 @@ def _image_data(dataset: str, data_dir: Path | None, **chosen: str) -> dict[str,
     """The fields of a task that do not depend on its model. Decoding is slow, so tasks share them."""
     from manyhands.tasks.models import whole
 
-    name, normalise = f"hf:{dataset}", chosen.get("normalise", "true")
-    if normalise not in ("true", "false"):
-        raise UserError(f"normalise must be true or false, not '{normalise}'")
+    name, normalise = f"hf:{dataset}", read("normalise", bool, chosen.get("normalise", "true"))
     size = whole("size", chosen["size"]) if "size" in chosen else None
-    read = partial(load, dataset, chosen.get("config"), data_dir)
-    train, test = parts_of(name, read, chosen, partial(labelled, name, chosen))
+    load_part = partial(load, dataset, chosen.get("config"), data_dir)
+    train, test = parts_of(name, load_part, chosen, partial(labelled, name, chosen))
     parts = train, test.select(np.random.default_rng(0).permutation(len(test)))  # for --test-samples: many are sorted
     labels, classes = classes_of(name, parts, chosen)
     groups = [values_of(name, part, "groups", chosen) if "groups" in chosen else None for part in parts]
     images = read_images(name, [part.select_columns(column_of(name, part, "inputs", chosen)) for part in parts], size)
-    mean, std = statistics(images[: len(train)]) if normalise == "true" else (None, None)
+    mean, std = statistics(images[: len(train)]) if normalise else (None, None)
     return {
         "train": (images[: len(train)], labels[0]),
         "test": (images[len(train) :], labels[1]),
@@ -145,11 +145,7 @@ def parts_of(
 
 def library() -> Any:
     """The module ``datasets``; raises UserError if it is not installed."""
-    try:
-        import datasets
-    except ImportError:
-        raise UserError("hf: needs the library datasets: pip install 'manyhands[huggingface]'") from None
-    return datasets
+    return optional("datasets", "huggingface", "hf: needs the library datasets")
 
 
 def load(dataset: str, config: str | None, data_dir: Path | None, part: str | None) -> Any:

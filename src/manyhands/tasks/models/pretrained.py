@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from manyhands.errors import UserError
+from manyhands.system.packages import optional
 from manyhands.system.terminal import warn
 
 _LOADING = RLock()
@@ -19,11 +20,7 @@ _LOADING = RLock()
 
 def library() -> Any:
     """The module ``transformers``; raises UserError if it is not installed."""
-    try:
-        import transformers
-    except ImportError:
-        raise UserError("hf:MODEL needs the library transformers: pip install 'manyhands[huggingface]'") from None
-    return transformers
+    return optional("transformers", "huggingface", "hf:MODEL needs the library transformers")
 
 
 @contextmanager

@@ -6,10 +6,12 @@ The first layer is a 3 × 3 convolution without pooling, as usual for CIFAR. The
 from collections import OrderedDict
 from collections.abc import Sequence
 from math import gcd
+from typing import Literal
 
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.tasks.models.simple import image_shape
 
@@ -57,7 +59,6 @@ class Bottleneck(nn.Module):
 
 
 BLOCKS: dict[str, type[Basic] | type[Bottleneck]] = {"basic": Basic, "bottleneck": Bottleneck}
-NORMS = ("batch", "group")
 
 
 def resnet(
@@ -75,8 +76,8 @@ def resnet(
     first stage and ``norm`` batch or group. Maps images [b, *input_shape] to logits [b, classes]. Raises UserError if a
     value is wrong.
     """
-    make = BLOCKS[_one_of("block", tuple(BLOCKS), block)]
-    _one_of("norm", NORMS, norm)
+    make = BLOCKS[read("block", Literal["basic", "bottleneck"], block)]
+    norm = read("norm", Literal["batch", "group"], norm)
     width = _positive("width", width)
     inputs, _, _ = image_shape(input_shape)
     first = convolution(inputs, width, 3)
@@ -121,12 +122,6 @@ def projection(inputs: int, outputs: int, stride: int, norm: str) -> nn.Module:
     if inputs == outputs and stride == 1:
         return nn.Identity()
     return nn.Sequential(convolution(inputs, outputs, 1, stride), normalisation(norm, outputs))
-
-
-def _one_of(option: str, choices: tuple[str, ...], value: str) -> str:
-    if value not in choices:
-        raise UserError(f"{option} must be {' or '.join(choices)}, not '{value}'")
-    return value
 
 
 def _positive(option: str, value: object) -> int:

@@ -1,6 +1,6 @@
 """Copies of models, and models without weights to find out shapes."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from copy import deepcopy
 from typing import Any, TypeVar
 
@@ -87,11 +87,7 @@ class _NoRandomNumbers(TorchFunctionMode):
     """Skips the functions that initialise weights. On "meta", the first one takes more than a second."""
 
     def __torch_function__(
-        self,
-        function: Callable[..., Any],
-        types: Any,
-        arguments: tuple[Any, ...] = (),
-        options: Mapping[str, Any] | None = None,
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         options = options or {}
         if getattr(function, "__module__", "") == nn.init.__name__:

@@ -111,10 +111,7 @@ class Rotation(FeatureSkew):
 
 
 def skewed(
-    partition: Partition,
-    inputs: "Tensor",
-    parts: Sequence[Indices],
-    stream: Callable[[int], np.random.Generator],
+    partition: Partition, inputs: "Tensor", parts: Sequence[Indices], stream: Callable[[int], np.random.Generator]
 ) -> "Tensor":
     """The inputs [n, …] after the changes of the partition; ``parts[worker]`` are the positions of a worker's samples.
 
