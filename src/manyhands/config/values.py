@@ -148,7 +148,8 @@ class Family(dict[str, type[T]]):
         unnamed = [] if by_name else list(names)  # the options that the next values without a name are for
         takes = f"it takes {', '.join(names) or 'none'}"
         texts: dict[str, str] = {}
-        for part in _split(text, lambda word: _key(word) in names or not (by_name or "=" in word)):
+        parts = _split(text, lambda word: _key(word) in names or not (by_name or "=" in word))
+        for part in filter(None, parts):
             if unnamed and "=" not in part:  # a list takes all the following values
                 key, value = unnamed[0] if is_list(kinds[unnamed[0]]) else unnamed.pop(0), part
             elif by_name or "=" in part:
@@ -205,8 +206,8 @@ def _split(text: str, begins: Callable[[str], bool]) -> list[str]:
     Such a part has a colon, and lasts until a word ``begins`` the next part.
     """
     parts: list[str] = []
-    for word in filter(None, map(str.strip, text.split(","))):
-        if parts and ":" in parts[-1] and not begins(word):
+    for word in map(str.strip, text.split(",")):
+        if parts and ":" in parts[-1] and word and not begins(word):
             parts[-1] += f",{word}"
         else:
             parts.append(word)
