@@ -42,7 +42,7 @@ TINY: dict[str, Any] = {"task": "mnist-mini/logistic", "workers": 2, "samples": 
 @pytest.fixture(autouse=True)
 def registries() -> Iterator[None]:
     """Other tests go through all registered classes."""
-    before = [(family.members, dict(family.members)) for family in (STRATEGIES, AGGREGATIONS, COMPRESSIONS, PRIVACIES)]
+    before = [(family, dict(family)) for family in (STRATEGIES, AGGREGATIONS, COMPRESSIONS, PRIVACIES)]
     yield
     for members, saved in before:
         members.clear()

@@ -120,7 +120,7 @@ def test_a_text_is_learnt_character_by_character(tmp_path: Path) -> None:
         ("lenet5:inputs=writer", "the inputs are no images; for texts, use the model gpt"),
         ("lenet5:test=validation", "cannot load validation of"),
         ("gpt", "neither texts nor whole numbers"),
-        ("mlp:normalise=True", "must be true or false"),
+        ("mlp:normalise=yes", "must be true or false"),
         ("lenet6", "unknown task"),
         ("lenet5:width=3", "model 'lenet5' has no option 'width'"),
     ],
