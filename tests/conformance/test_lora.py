@@ -169,3 +169,10 @@ def test_exact_adapters_depend_on_what_a_server_does(base: Path, tmp_path: Path)
     for strategy in (FedOpt(), OwnServer(), FedAvg(secure=True)):
         with pytest.raises(UserError, match="a server that adds the mean change"):
             lab.prepare(replace(plain, strategy=strategy), TASK)
+
+
+def test_the_baseline_of_a_study_takes_exact_adapters(base: Path, tmp_path: Path) -> None:
+    """One worker has no mean to correct."""
+    plain = specify("single", workers=1, pretrained=str(base), lora=Lora(rank=2))
+    exact = train(replace(plain, lora=Lora(rank=2, exact=True)), TASK, tmp_path / "exact")
+    assert exact.files()["model.safetensors"] == train(plain, TASK, tmp_path / "plain").files()["model.safetensors"]

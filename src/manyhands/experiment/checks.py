@@ -43,7 +43,8 @@ def check_task(experiment: Experiment) -> None:
             "--lora needs the whole model at each worker: use a strategy that does not divide it, such as all-reduce, "
             "without --mesh"
         )
-    if spec.lora and spec.lora.exact and not (spec.strategy.averages_gradients or spec.strategy.adds_mean):
+    can_be_exact = spec.nodes == 1 or spec.strategy.averages_gradients or spec.strategy.adds_mean
+    if spec.lora and spec.lora.exact and not can_be_exact:
         raise UserError(
             "--lora exact=true needs gradients that workers average, or a server that adds the mean change of its "
             "clients: use all-reduce, or fedavg, fedprox or moon with --strategy.aggregation mean or uniform, without "
