@@ -86,6 +86,35 @@ def overrides_the_handling_of_replies():
 
 
 @program
+def collects_until_replies_are_due():
+    from manyhands.strategies.base import positive
+
+    @strategy
+    class Punctual(FedAvg):
+        async def collect(self, node, cohort, number, due):
+            positive(self.name, "deadline", due - await node.now())
+            replies = await super().collect(node, cohort, number, due)
+            return replies[1:]
+
+    return {"strategy": Punctual(deadline="5ms"), "rounds": 2, "cluster": Simulated(slow=("3:12",))}
+
+
+@program
+def accepts_a_model():
+    @strategy
+    class Fitting(FedAvg):
+        def fit(self, parameters):
+            super().fit(parameters)
+
+    @strategy
+    class Layered(Fitting):
+        def fit_layers(self, layout):
+            super().fit_layers(layout)
+
+    return {"strategy": Layered(), "rounds": 1}
+
+
+@program
 def has_its_own_server():
     @strategy
     class Own(FedAvg):

@@ -74,6 +74,12 @@ def test_mixed_runs_only_all_reduce_for_real(planned: list[Specification], strat
     assert sorted(f"{run.strategy.name}/{run.cluster.name}/{run.size}" for run in planned) == expected.split()
 
 
+def test_fragments_in_a_text(planned: list[Specification], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["compare", *TINY, "--strategy", "diloco:fragments=1"]) == 0
+    assert capsys.readouterr().err == "manyhands: warning: diloco:fragments=1 is deprecated; use diloco\n"
+    assert str(planned[-1].strategy) == "diloco"
+
+
 def test_fragments_and_executor_of_train() -> None:
     old = ["--strategy", "diloco", "--strategy.fragments=2", "--strategy.period", "2", "--cluster.executor", "single"]
     assert main(["train", *TINY, "--workers", "2", *old, "--out", "run"]) == 0

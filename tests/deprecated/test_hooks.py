@@ -23,6 +23,8 @@ LOSSES = {
     "calls_move": 1.33640,
     "overrides_move_and_chosen": 1.87841,
     "overrides_the_handling_of_replies": 1.37736,
+    "collects_until_replies_are_due": 1.31782,
+    "accepts_a_model": 1.42850,
     "has_its_own_server": 1.42085,
     "merges_arrivals": 1.50463,
     "overrides_mix": 1.11784,

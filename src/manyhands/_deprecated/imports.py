@@ -16,6 +16,8 @@ HOMES: dict[str, list[str]] = {}
 """for each old module, the modules that have its names now"""
 NAMES: dict[str, dict[str, str]] = {}
 """for a module, old or not, the names that it had and the full path of each today"""
+KEPT: dict[str, tuple[Any, str]] = {}
+"""by their old path, functions without a successor of the same kind, and what to use instead"""
 CHANGES: dict[str, list[Change]] = {}
 """for a module of today, what is done to it when it has been imported"""
 
@@ -32,6 +34,12 @@ def renamed(module: str, **paths: str) -> None:
     if f"manyhands.{module}" not in NAMES:
         after_import(module)(_add_old_names)
     NAMES.setdefault(f"manyhands.{module}", {}).update({name: f"manyhands.{path}" for name, path in paths.items()})
+
+
+def kept(module: str, function: Callable[..., Any], *, use: str) -> None:
+    """Serve a function that a module had, from here."""
+    renamed(module)
+    KEPT[f"manyhands.{module}.{function.__name__}"] = function, use
 
 
 def after_import(module: str) -> Callable[[Change], Change]:
@@ -113,6 +121,10 @@ def _look_up(module: str, name: str) -> Any:
         warn(f"{module}.{name}", path)
         home, _, new = path.rpartition(".")
         return getattr(import_module(home), new)
+    if (old := f"{module}.{name}") in KEPT:
+        function, use = KEPT[old]
+        warn(old, use)
+        return function
     if name == "__all__" and module in HOMES:
         return _public_names(module)
     if not name.startswith("__"):

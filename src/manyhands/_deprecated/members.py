@@ -5,17 +5,18 @@ may override it; then today's member must lead to it, and ``super()`` back again
 *bridge* when it is defined: a version of today's member that uses the old one.
 """
 
-import inspect
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial, reduce, wraps
 from types import FunctionType, MethodType, ModuleType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from manyhands._deprecated.imports import after_import
 from manyhands._deprecated.warning import module_of, warn
 from manyhands.errors import UserError
+
+if TYPE_CHECKING:
+    from inspect import Signature
 
 Function = Callable[..., Any]
 F = TypeVar("F", bound=Function)
@@ -32,7 +33,7 @@ class OldMembers:
         self._members: list[_Member] = []
         self._signatures: list[tuple[str, str, Function]] = []
         self._keywords: dict[str, dict[str, str]] = {}
-        self._bridges: list[_Bridge] = []
+        self._bridges: list[_Bridge | _Around] = []
         after_import(module)(self._attach)
 
     def renamed(self, **new_names: str) -> None:
@@ -86,7 +87,7 @@ class OldMembers:
 
         After ``self``, the function gets that method.
         """
-        return self._adding(lambda function: self._bridges.append(_Around(name, (), function, parameter, use)))
+        return self._adding(lambda function: self._bridges.append(_Around(name, parameter, use, function)))
 
     @staticmethod
     def _adding(add: Callable[[Function], None]) -> Callable[[F], F]:
@@ -116,7 +117,7 @@ class OldMembers:
 
         owner.__init_subclass__ = classmethod(init_subclass)
 
-    def _take_old_keywords(self, kind: type) -> None:
+    def _take_old_keywords(self, kind: Any) -> None:
         for name, new_names in self._keywords.items():
             if name in vars(kind) and not hasattr(vars(kind)[name], "new_names"):  # it may have two of our bases
                 setattr(kind, name, with_old_keywords(vars(kind)[name], **new_names))
@@ -142,6 +143,11 @@ def inherited(instance: Any, old: str) -> Any:
     return found
 
 
+def built_in(kind: type, name: str) -> Any:
+    """The member that a user's class would inherit from this package."""
+    return next((vars(base)[name] for base in kind.__mro__ if _is_ours(base) and name in vars(base)), None)
+
+
 def with_old_signature(current: Function, old: Function, name: str, use: str) -> Function:
     """A function that calls ``current``, or ``old`` with a warning if the arguments only fit that."""
     fits_current, fits_old = _Shape.of(current).fits, _Shape.of(old).fits
@@ -153,7 +159,7 @@ def with_old_signature(current: Function, old: Function, name: str, use: str) ->
         _warn_user(f"{name}({', '.join(_parameters(old))})", use)
         return old(*args, **kwargs)
 
-    vars(either).update(old=old, current=current, __signature__=inspect.signature(either, follow_wrapped=False))
+    vars(either).update(old=old, current=current, __signature__=_signature(either, follow_wrapped=False))
     return either
 
 
@@ -168,9 +174,8 @@ def with_old_keywords(function: Function, **new_names: str) -> Function:
                 kwargs[new] = kwargs.pop(old)
         return function(*args, **kwargs)
 
-    signature = inspect.signature(function)
-    more = inspect.Parameter("deprecated", inspect.Parameter.VAR_KEYWORD)
-    parameters = [*signature.parameters.values(), more]
+    signature = _signature(function)
+    parameters = [*signature.parameters.values(), *_signature(lambda **deprecated: None).parameters.values()]
     vars(renaming).update(current=function, new_names=new_names, __signature__=signature.replace(parameters=parameters))
     return renaming
 
@@ -228,7 +233,7 @@ class _Renamed(_Member):
         setattr(reduce(getattr, path, instance), last, value)
 
     def model(self) -> Function | None:
-        return _function(inspect.getattr_static(self.owner, self.path[0], None))
+        return _function(built_in(self.owner, self.path[0]))
 
 
 class _Method(_Member):
@@ -260,11 +265,10 @@ def _warn_user(old: str, use: str) -> None:
 # ---- Overriding an old member
 
 
-@dataclass(frozen=True)
-class _Bridge:
+class _Bridge(NamedTuple):
     name: str
     hooks: tuple[str, ...]
-    make: Function
+    make: Callable[[type], Any]
 
     def add_to(self, kind: type) -> None:
         definer = _definer(kind, self.name)
@@ -272,19 +276,20 @@ class _Bridge:
             return
         overridden = [hook for hook in self.hooks if _overrides(kind, hook)]
         for hook in overridden:
-            old = _ours(kind, hook)
+            old = built_in(kind, hook)
             warn(f"overriding {hook} in {kind.__name__}", old.use if isinstance(old, _Member) else self.name)
         if overridden:
             setattr(kind, self.name, self.make(kind))
 
 
-@dataclass(frozen=True)
-class _Around(_Bridge):
+class _Around(NamedTuple):
+    name: str
     parameter: str
     use: str
+    function: Function
 
     def add_to(self, kind: type) -> None:
-        own, around = _function(vars(kind).get(self.name)), self.make
+        own, around = _function(vars(kind).get(self.name)), self.function
         if not own or self.parameter not in _parameters(own):
             return
         warn(f"the parameter {self.parameter} of {kind.__name__}.{self.name}", self.use)
@@ -319,19 +324,22 @@ def _replacement(function: Function, name: str, kind: Any) -> Function:
 
 def _overrides(kind: type, name: str) -> bool:
     """Whether a user's class overrides an old member. A class for a later release may have its own use for the name."""
-    definer, old = _definer(kind, name), _ours(kind, name)
+    from inspect import iscoroutinefunction
+
+    definer, old = _definer(kind, name), built_in(kind, name)
     if definer is None or _is_ours(definer):
         return False
     function = _function(vars(definer)[name])
     if not isinstance(old, _Member):
-        has_old_signature = function and hasattr(old, "old")
-        return bool(function and has_old_signature and _takes(function, old.old) and not _takes(function, old.current))
+        if not function or not hasattr(old, "old"):  # see `with_old_signature`
+            return False
+        return _takes(function, old.old) and not _takes(function, old.current)
     if isinstance(old, _Removed):
         return bool(function) and not _uses(definer, name)
     model = old.model()
     if not function or not model:
         return not function and not model
-    if inspect.iscoroutinefunction(function) != inspect.iscoroutinefunction(model) or not _takes(function, model):
+    if iscoroutinefunction(function) != iscoroutinefunction(model) or not _takes(function, model):
         return False
     return _parameters(function) == _parameters(model) or not _uses(definer, name)
 
@@ -350,18 +358,19 @@ def _definer(kind: type, name: str) -> type | None:
     return next((base for base in kind.__mro__ if name in vars(base)), None)
 
 
-def _ours(kind: type, name: str) -> Any:
-    """The member that a user's class would inherit from this package."""
-    return next((vars(base)[name] for base in kind.__mro__ if _is_ours(base) and name in vars(base)), None)
-
-
 def _function(member: Any) -> FunctionType | None:
     function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
     return function if isinstance(function, FunctionType) else None
 
 
+def _signature(function: Function, *, follow_wrapped: bool = True) -> "Signature":
+    from inspect import signature  # it would double the time of ``manyhands --help``
+
+    return signature(function, follow_wrapped=follow_wrapped)
+
+
 def _parameters(function: Function) -> list[str]:
-    return [name for name in inspect.signature(function).parameters if name not in ("self", "cls")]
+    return [name for name in _signature(function).parameters if name not in ("self", "cls")]
 
 
 def _takes(function: Function, model: Function) -> bool:
@@ -371,8 +380,7 @@ def _takes(function: Function, model: Function) -> bool:
     return ours.required <= arguments <= ours.most
 
 
-@dataclass(frozen=True)
-class _Shape:
+class _Shape(NamedTuple):
     """What a function takes. Checking this is much faster than binding a signature."""
 
     names: frozenset[str]
@@ -381,7 +389,7 @@ class _Shape:
 
     @classmethod
     def of(cls, function: Function) -> "_Shape":
-        parameters = inspect.signature(function).parameters
+        parameters = _signature(function).parameters
         named = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
         most = len(named) if len(named) == len(parameters) else sys.maxsize
         return cls(frozenset(parameters), sum(one.default is one.empty for one in named), most)

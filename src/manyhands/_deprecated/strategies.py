@@ -5,13 +5,12 @@
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import fields, replace
 from functools import partial, wraps
 from types import MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from manyhands._deprecated.imports import after_import
-from manyhands._deprecated.members import Function, OldMembers, inherited
+from manyhands._deprecated.imports import after_import, kept
+from manyhands._deprecated.members import Function, OldMembers, built_in, inherited
 from manyhands._deprecated.warning import warn
 from manyhands.errors import UserError
 
@@ -54,7 +53,7 @@ def _fit(self: Any, parameters: int) -> None:
 
 @strategy.method("fit_layers", use="check_model(layout)")
 def _fit_layers(self: Any, layout: "Layout") -> None:
-    inherited(self, "fit_layers").check_model(layout)
+    built_in(type(self), "check_model")(self, layout)
 
 
 @strategy.bridge("check_model", "fit", "fit_layers")
@@ -65,6 +64,18 @@ def _check_model(self: Any, check_model: Function, layout: "Layout") -> None:
     self.fit_layers(layout)
 
 
+def positive(strategy: str, option: str, value: float) -> None:
+    if not value > 0:
+        raise UserError(f"--strategy.{option.replace('_', '-')} of {strategy} must be positive, not {value}")
+
+
+def dense_alone(strategy: Any, why: str) -> None:
+    strategy.require_accurate_compression(why)
+
+
+kept("strategies.base", positive, use="the type manyhands.bounds.Positive for the option")
+kept("strategies.base", dense_alone, use="Strategy.require_accurate_compression")
+
 all_reduce = OldMembers("strategies.all_reduce.AllReduce")
 
 
@@ -74,6 +85,26 @@ def _plain(self: Any) -> bool:
 
 
 # ---- Federated methods
+
+
+class _Due(float):
+    """When the replies of a round are due, which ``collect`` got instead of when the round starts."""
+
+    start: float
+
+
+@after_import("strategies.federated")
+def _take_due(module: ModuleType) -> None:
+    current = module.Federated.collect
+
+    @wraps(current)
+    async def collect(self: Any, node: "Node", cohort: Sequence[int], number: int, start: float | None) -> Any:
+        if start is None:  # there is no deadline
+            start = await node.now() if self.cohort.uses_clock else 0.0
+        return await current(self, node, cohort, number, start.start if isinstance(start, _Due) else start)
+
+    module.Federated.collect = collect
+
 
 federated = OldMembers("strategies.federated.Federated")
 federated.renamed(
@@ -86,6 +117,17 @@ federated.renamed(
 )
 federated.keywords("collect", due="start")
 federated.removed("first", "use first_replies, which also tells late clients to undo what they have changed")
+
+
+@federated.around("collect", parameter="due", use="start, the time at which the round starts")
+def _collect(
+    self: Any, collect: Function, node: "Node", cohort: Sequence[int], number: int, start: float | None
+) -> Any:
+    if start is None or isinstance(start, _Due) or not self.deadline:
+        return collect(node, cohort, number, start if self.deadline else None)
+    due = _Due(start + self.deadline_seconds())
+    due.start = start
+    return collect(node, cohort, number, due)
 
 
 @federated.method("move", use="apply")
@@ -179,6 +221,8 @@ asynchronous.removed("serve", "use server, in which clients now go on from one r
 
 @asynchronous.around("merge", parameter="arrivals", use="updates, whose start is the weights themselves")
 def _merge(self: Any, merge: Function, node: "Node", updates: list[Any]) -> None:
+    from dataclasses import replace
+
     arrivals = [replace(update, start=update.start.detach()) for update in updates]
     for arrival, update in zip(arrivals, updates, strict=True):
         arrival.start.weights = update.start
@@ -323,7 +367,7 @@ def _take_fragments(module: ModuleType) -> None:
     initialise = diloco.__init__
 
     def new(cls: type[Any], /, **options: Any) -> Any:
-        if "fragments" not in options or any(field.name == "fragments" for field in fields(cls)):
+        if "fragments" not in options or "fragments" in cls.__dataclass_fields__:
             return object.__new__(cls)
         if cls is not diloco:
             raise UserError(

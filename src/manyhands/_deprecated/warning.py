@@ -17,6 +17,9 @@ def warn(old: str, new: str) -> None:
     """Warn at the innermost line that is the user's."""
     frame = sys._getframe(1)
     while frame.f_back and _is_between(frame):
+        if module_of(frame) == "manyhands.cli.main":  # the user wrote no line, but a command
+            warn_of_option(old, new)
+            return
         frame = frame.f_back
     file, line = frame.f_code.co_filename, frame.f_lineno
     registry = frame.f_globals.setdefault("__warningregistry__", {})
