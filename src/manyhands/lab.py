@@ -21,13 +21,16 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.members import as_happened
 from manyhands.experiment.recorder import Observer
+from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification, read_specification
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import FromTask
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
+from manyhands.runs.migrations import changed_messages
 from manyhands.strategies.base import DividedModel
+from manyhands.system import terminal
 from manyhands.system.device import repeatable
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
@@ -120,6 +123,11 @@ def replay(
             f"{folder} has no {ORDER}: only runs of asynchronous strategies on processes, or with workers that crash, "
             "can be replayed"
         )
+    if correction := changed_messages(saved):
+        raise UserError(
+            f"{folder} cannot be replayed, because its method was corrected: manyhands now {correction}. "
+            f"Train it again with --from {folder}"
+        )
     if saved.get("resumed") and specification.strategy.evaluates_while_training:
         raise UserError(f"{folder} cannot be replayed, because it was resumed: its workers began again then")
     experiment = prepare(replace(specification, cluster=Simulated()), task, data_dir)
@@ -134,6 +142,8 @@ def replay(
     layout = Layout.of(experiment.meta_module())
     if saved.get("model") != layout.to_json():
         raise UserError(f"{folder} has a different model from {experiment.task.name}: use the task of that run")
+    if change := revised(saved, revisions_of(specification, experiment.task, experiment.meta_module())):
+        terminal.warn([f"the replay may end with other weights than {folder}, because {change}"])
     ranks = range(specification.nodes)
     ends = [0, *(change["outcomes"] for change in changes), len(rows)]
     orders = [

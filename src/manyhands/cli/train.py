@@ -119,8 +119,8 @@ def _train(
         except KeyboardInterrupt as stop:
             raise KeyboardInterrupt(how_to_resume(str(stop))) from None
     if folder != Path():  # of all processes under torchrun only the lead has one
-        if original := replay or repeated:
-            _warn_if_revised(original, folder)
+        if repeated:
+            _warn_if_revised(repeated, folder)
         _show(folder, output, export([folder], training.export, folder.parent))
     return 0
 

@@ -133,6 +133,17 @@ def _evaluate_untrained(specification: Json) -> Json:
 # ---- from format 1 to 2: runs
 
 
+_OTHER_MESSAGES = {
+    "ad-psgd": "averages two workers of ad-psgd at a time, atomically",
+    "elastic-averaging": "takes the gradient of elastic-averaging before the pull",
+}
+
+
+def changed_messages(run: Json) -> str:
+    """The correction after which the recorded order of a run's messages no longer fits its strategy, if any."""
+    return next((one for one in run.get("corrections", ()) if one in _OTHER_MESSAGES.values()), "")
+
+
 def _note_corrections(run: Json) -> Json:
     """The first form had no revisions (`manyhands.experiment.revisions`), so the run gets their words instead."""
     if "source" in run or not _is_first(run["specification"]):
@@ -147,10 +158,8 @@ def _corrections(specification: Json, samples: int) -> Iterator[str]:
     name, workers, period = strategy["name"], specification["workers"], strategy.get("period")
     batch = specification["batch_size"] * specification["accumulate"]
     has_rounds, compresses = "cohort" in strategy, strategy["compression"] != "none"
-    if name == "ad-psgd":
-        yield "averages two workers of ad-psgd at a time, atomically"
-    if name == "elastic-averaging":
-        yield "takes the gradient of elastic-averaging before the pull"
+    if name in _OTHER_MESSAGES:
+        yield _OTHER_MESSAGES[name]
     if name in ("fedasync", "fedbuff", "elastic-averaging") or strategy.get("consistency", "sync") != "sync":
         yield "lets asynchronous workers continue during evaluations"
     if not has_rounds and ceil(samples / workers) % batch:

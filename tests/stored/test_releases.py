@@ -1,0 +1,275 @@
+"""What the releases have stored opens, and means what it meant. The expected values are theirs; see ``make.py``."""
+
+import json
+import shutil
+import tarfile
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from manyhands import RunView, Specification, lab
+from manyhands.cli.main import main
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.errors import UserError
+from manyhands.experiment.specification import read_specification
+from manyhands.predict.calibrate import write_profile
+from manyhands.predict.retime import retime
+from manyhands.report.bench import BenchView
+from manyhands.report.prediction import read_prediction
+from manyhands.report.series import collect_series
+from manyhands.runs.folder import RunFolder
+from manyhands.runs.format import FORMAT
+from manyhands.runs.reading import StudyView
+from manyhands.strategies import FedAsync, Gossip, parse_strategy
+
+FIRST, SECOND = "a678b81", "b173861"
+ARCHIVES = {file.name.removesuffix(".tar.xz"): file for file in sorted(Path(__file__).parent.glob("*.tar.xz"))}
+CORRECTED = {
+    (FIRST, "ad-psgd"): "two workers of ad-psgd at a time",
+    (FIRST, "all-reduce+uneven"): "ends an epoch after one pass",
+    (FIRST, "diloco+fragments"): "sends the fragments of DiLoCo",
+    (FIRST, "diloco+top-k"): "the time of compression",
+    (FIRST, "elastic-averaging"): "before the pull",
+    (FIRST, "fedasync"): "continue during evaluations",
+    (FIRST, "fedbuff"): "continue during evaluations",
+}
+"""the runs that a fix concerns, with words of the warning"""
+FAST = {
+    *((FIRST, case) for case in ("gossip", "scaffold", "diloco+top-k", "local-sgd+scaled", "all-reduce+uneven")),
+    *((SECOND, case) for case in ("all-reduce+momentum", "streaming-diloco")),
+}
+Stored = Callable[[str, str], Path]
+
+
+def stopped_runs() -> list[Any]:
+    """All but those on processes whose results depend on time."""
+    found = []
+    for release, archive in ARCHIVES.items():
+        with tarfile.open(archive) as tar:
+            cases = [name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")]
+        found += [(release, case) for case in cases if case not in ("ad-psgd+real", "fedasync+real")]
+    return [pytest.param(*one, marks=() if one in FAST else pytest.mark.slow) for one in found]
+
+
+@pytest.fixture(scope="module")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("releases")
+    for release, archive in ARCHIVES.items():
+        with tarfile.open(archive) as tar:
+            tar.extractall(folder / release, filter="data")
+    return folder
+
+
+@pytest.fixture
+def stored(unpacked: Path, tmp_path: Path) -> Stored:
+    """Copies a folder or file of a release, and returns the copy."""
+
+    def copy(release: str, name: str) -> Path:
+        source, target = unpacked / release / name, tmp_path / release / name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        return Path((shutil.copytree if source.is_dir() else shutil.copyfile)(source, target))
+
+    return copy
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def assert_same_weights(run: Path, expected: Path) -> None:
+    """Up to rounding, which differs between processors."""
+    torch.testing.assert_close(RunFolder(run).read_model(), RunFolder(expected).read_model(), rtol=0, atol=2e-5)
+
+
+def assert_same_history(run: Path, expected: Path) -> None:
+    columns = ["completed", "samples", "bytes", "test_loss"] + ["seconds"] * (RunView.read(run).clock == "simulated")
+    ours, theirs = ([row[key] for row in RunView.read(one).history for key in columns] for one in (run, expected))
+    assert ours == pytest.approx(theirs, rel=1e-4)
+
+
+@pytest.mark.parametrize(("release", "case"), stopped_runs())
+def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
+    release: str, case: str, stored: Stored, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run, whole = RunFolder(stored(release, f"{case}/stopped")), stored(release, f"{case}/whole")
+    created, rows = run.read_run()["created"], run.read_history()[:2]
+    lab.resume(run.path)
+    assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
+    assert run.is_finished()
+    warnings, correction = capsys.readouterr().err.splitlines(), CORRECTED.get((release, case))
+    assert [correction in line for line in warnings if correction] == [True] * bool(correction)
+    assert len(warnings) == bool(correction)
+    if correction == "the time of compression":
+        assert_same_weights(run.path, whole)
+    elif not correction and not read_specification(run).strategy.evaluates_while_training:
+        assert_same_weights(run.path, whole)
+        assert_same_history(run.path, whole)
+
+
+@pytest.mark.parametrize("case", ["gossip", "diloco", "local-sgd+scaled", "fedavg+stacked"])
+def test_a_run_of_the_first_release_is_repeated_and_retimed(
+    case: str, stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    whole = stored(FIRST, f"{case}/whole")
+    before = contents(whole)
+    assert main(["train", "--from", str(whole), "--out", str(tmp_path / "again"), "--quiet"]) == 0
+    assert_same_weights(tmp_path / "again", whole)
+    assert_same_history(tmp_path / "again", whole)
+    assert_same_history(retime(whole, profile="nominal", out=tmp_path / "retimed"), whole)
+    assert capsys.readouterr().err == ""
+    assert contents(whole) == before
+
+
+def test_a_corrected_run_is_repeated_and_retimed_with_a_warning(
+    stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    whole = stored(FIRST, "all-reduce+uneven/whole")
+    for command in (["train", "--from", str(whole)], ["retime", str(whole), "--network", "10G"]):
+        assert main([*command, "--out", str(tmp_path / command[0])]) == 0
+        assert capsys.readouterr().err.count("manyhands now ends an epoch after one pass") == 1
+
+
+@pytest.mark.parametrize("release", ARCHIVES)
+def test_every_run_opens_whole_and_its_specification_loads_alone(release: str, unpacked: Path) -> None:
+    before = contents(unpacked / release)
+    for file in (unpacked / release).rglob("run.json"):
+        run, specification = RunView.read(file.parent), read_specification(RunFolder(file.parent))
+        rows = map(json.loads, file.with_name("history.jsonl").read_text().splitlines())
+        assert all(read.items() >= row.items() for read, row in zip(run.history, rows, strict=True))
+        assert all(problem.endswith("is missing") for problem in run.problems)
+        assert Specification.from_json(json.loads(file.read_text())["specification"]) == specification
+        assert Specification.from_json(specification.to_json()) == specification
+    assert contents(unpacked / release) == before
+
+
+@pytest.mark.parametrize(
+    ("case", "meant"),
+    [
+        ("gossip", "gossip:order=adapt-then-combine,consensus_step=1"),
+        ("fedasync", "fedasync:rho=0"),
+        ("diloco", "diloco"),
+        ("diloco+fragments", "streaming-diloco:period=2,fragments=2,overlap=0"),
+        ("scaffold", "scaffold:aggregation=mean"),
+    ],
+)
+def test_a_strategy_of_the_first_release_means_what_it_meant(case: str, meant: str, unpacked: Path) -> None:
+    assert read_specification(RunFolder(unpacked / FIRST / case / "whole")).strategy == parse_strategy(meant)
+
+
+def test_a_specification_written_by_hand_has_the_defaults_of_today() -> None:
+    for strategy in (Gossip(), FedAsync()):
+        assert Specification.from_json({"strategy": {"name": strategy.name}}).strategy == strategy
+
+
+@pytest.mark.parametrize("release", ARCHIVES)
+def test_a_report_shows_the_sample_images(release: str, stored: Stored, tmp_path: Path) -> None:
+    run = stored(release, "fedavg+noise/whole")
+    partition, before = json.loads((run / "partition.json").read_text()), contents(run)
+    images = partition["portraits" if release == FIRST else "sample_images"]
+    assert main(["report", str(run), "--out", str(tmp_path / "report.html"), "--quiet"]) == 0
+    assert images[0]["png"] in (tmp_path / "report.html").read_text()
+    assert contents(run) == before
+
+
+def test_a_replay_knows_which_methods_were_corrected(
+    stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(UserError, match="its method was corrected: manyhands now averages two workers of ad-psgd"):
+        lab.replay(stored(FIRST, "ad-psgd+real/whole"), out=tmp_path / "refused")
+    assert not (tmp_path / "refused").exists()
+    run = stored(SECOND, "ad-psgd+real/whole")
+    assert_same_weights(lab.replay(run, out=tmp_path / "same"), run)
+    assert capsys.readouterr().err == ""
+    lab.replay(stored(FIRST, "fedasync+real/whole"), out=tmp_path / "other")
+    assert "may end with other weights" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0)])
+def test_a_study_trains_only_the_corrected_runs_again(
+    release: str, again: int, stored: Stored, capsys: pytest.CaptureFixture[str]
+) -> None:
+    study = stored(release, "study")
+    old = StudyView.read(study).folders
+    before, task = [contents(run) for run in old], RunView.read(old[0]).specification["task"]
+    options = "--samples 32 --epochs 1 --workers 2 --cluster simulated --batch-size 4 --strategy local-sgd ad-psgd"
+    assert main(["compare", "--task", task, *options.split(), "--jobs", "1", "--out", str(study)]) == 0
+    assert len({*StudyView.read(study).folders} - {*old}) == again
+    assert "".join(capsys.readouterr()).count("again, because manyhands now averages") == again
+    assert [contents(run) for run in old] == before
+
+
+def test_seeds_of_the_first_release_share_a_row_with_new_ones_unless_they_were_corrected(
+    stored: Stored, tmp_path: Path
+) -> None:
+    for case, rows in (("gossip", 1), ("all-reduce+uneven", 2)):
+        old = stored(FIRST, f"{case}/whole")
+        new = lab.train(replace(read_specification(RunFolder(old)), seed=1), out=tmp_path / case)
+        assert len(collect_series([RunView.read(old), RunView.read(new)])) == rows
+
+
+@pytest.mark.parametrize("damage", [('"passes"', '"pauses"'), ('"now"', '"new"'), ('"rows"', '"rose"')])
+def test_a_damaged_checkpoint_without_a_checksum_is_kept(damage: tuple[str, str], stored: Stored) -> None:
+    run = stored(FIRST, "gossip/stopped")
+    for file in run.glob("checkpoints/*/state.json"):
+        file.write_text(file.read_text().replace(*damage))
+    before = contents(run)
+    with pytest.raises(UserError, match="its checkpoints are damaged"):
+        lab.resume(run)
+    assert contents(run) == before
+
+
+def test_a_later_checkpoint_that_has_lost_its_checksum_is_damaged(stored: Stored) -> None:
+    run = RunFolder(stored(SECOND, "gossip/stopped"))
+    for file in run.path.glob("checkpoints/*/state.json"):
+        file.write_text(json.dumps({k: v for k, v in json.loads(file.read_text()).items() if k != "checksum"}))
+    assert list(run.read_checkpoints()) == []
+
+
+@pytest.mark.parametrize("release", ARCHIVES)
+def test_profiles_predictions_and_benchmarks_open(release: str, unpacked: Path, tmp_path: Path) -> None:
+    folder = unpacked / release
+
+    def as_stored(name: str) -> Any:
+        return json.loads((folder / name).read_text()) | {"format": FORMAT}
+
+    assert read_prediction(folder) == as_stored("prediction.json")
+    assert BenchView.read(folder).record == as_stored("result.json")
+    profile = DeviceProfile.load(str(folder / "profile.json"))
+    assert profile.flops_per_second == as_stored("profile.json")["flops_per_second"]
+    write_profile(profile, tmp_path / "profile.json")
+    assert json.loads((tmp_path / "profile.json").read_text())["format"] == FORMAT
+    assert DeviceProfile.load(str(tmp_path / "profile.json")) == profile
+
+
+@pytest.mark.parametrize(
+    ("file", "command"),
+    [
+        ("profile.json", "predict --task mnist-mini/logistic --profile profile.json"),
+        ("profile.json", "train --task mnist-mini/logistic --cluster.profile profile.json"),
+        ("prediction.json", "report ."),
+        ("result.json", "report ."),
+        ("study/study.json", "report study"),
+        ("study/study.json", "compare --task mnist-mini/logistic --strategy single --cluster simulated --out study"),
+        ("study/*/run.json", "compare --task mnist-mini/logistic --strategy single --cluster simulated --out study"),
+        ("gossip/whole/run.json", "retime gossip/whole --network 10G"),
+        ("gossip/whole/run.json", "train --replay gossip/whole"),
+        ("gossip/whole/run.json", "train --task mnist-mini/logistic --pretrained gossip/whole"),
+        ("gossip/whole/run.json", "train --task mnist-mini/logistic --out gossip/whole"),
+        ("gossip/whole/run.json", "generate gossip/whole"),
+    ],
+)
+def test_a_newer_format_is_refused_in_one_line(
+    file: str, command: str, stored: Stored, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(stored(SECOND, file.partition("/")[0]).parent)
+    for path in Path().glob(file):
+        path.write_text(json.dumps({"format": FORMAT + 1, "all": "is different"}))
+    before = contents(Path())
+    assert main(command.split()) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.endswith(f"has format {FORMAT + 1}, but this manyhands reads formats up to {FORMAT}: update manyhands")
+    assert contents(Path()) == before
