@@ -26,7 +26,7 @@ from typing import (
 )
 
 from manyhands.bounds import Bounds
-from manyhands.config.values import kind_name
+from manyhands.config.values import field_types, kind_name
 from manyhands.errors import UserError
 
 T = TypeVar("T")
@@ -138,12 +138,6 @@ def flatten(options: Json, prefix: str = "") -> Json:
         else:
             flat[prefix[:-1] if prefix and key == "name" else prefix + key] = value
     return flat
-
-
-@cache
-def field_types(kind: Any) -> dict[str, Any]:
-    """The types of the fields of a dataclass. Cached, because this is slow and needed for each of hundreds of runs."""
-    return get_type_hints(kind)
 
 
 @cache

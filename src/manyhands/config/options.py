@@ -12,8 +12,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
-from manyhands.config.json_files import field_types
-from manyhands.config.values import Component, Family, is_list, is_value, read
+from manyhands.config.values import Component, Family, field_types, is_list, is_value, read
 from manyhands.errors import UserError
 
 _END_OF_FIELDS = re.compile(r"^(?:    )?(?:@|def |async def )|^[\w#]", re.MULTILINE)

@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from dataclasses import MISSING, dataclass, fields
 from difflib import get_close_matches
+from functools import cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -143,7 +144,7 @@ class Family(dict[str, type[T]]):
         return _split(text, begins_member)
 
     def _read_options(self, member: type[T], text: str) -> dict[str, Any]:
-        kinds, names = get_type_hints(member), [field.name for field in fields(member)]
+        kinds, names = field_types(member), [field.name for field in fields(member)]
         by_name = issubclass(member, Component)
         unnamed = [] if by_name else list(names)  # the options that the next values without a name are for
         takes = f"it takes {', '.join(names) or 'none'}"
@@ -292,6 +293,12 @@ def _alternatives(kind: Any) -> list[Any]:
     if get_origin(kind) in (Union, UnionType):
         return [choice for part in get_args(kind) if part is not NoneType for choice in _alternatives(part)]
     return list(get_args(kind)) if get_origin(kind) is Literal else [kind]
+
+
+@cache
+def field_types(kind: Any) -> dict[str, Any]:
+    """The types of the fields of a dataclass. Cached, because this is slow."""
+    return get_type_hints(kind)
 
 
 def kind_name(kind: Any) -> str:
