@@ -57,10 +57,11 @@ class Helper:
         losses: list[list[float]] = []
         for start in range(0, len(clients), len(self._places)):
             part = clients[start : start + len(self._places)]
-            for place, client in zip(self._places, part, strict=False):
+            places = self._places[: len(part)].unbind()  # a small model has room for thousands
+            for place, client in zip(places, part, strict=True):
                 place.copy_(client.weights)
             losses += self._ask(_train, [replace(client, weights=NOWHERE) for client in part], optimizer, mask)
-            for place, client in zip(self._places, part, strict=False):
+            for place, client in zip(places, part, strict=True):
                 client.weights.copy_(place)
         return losses
 
@@ -92,7 +93,7 @@ def _train(
     learner: Learner, places: Tensor, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
 ) -> list[list[float]]:
     """Train clients whose weights are in these places."""
-    there = [replace(client, weights=place) for client, place in zip(clients, places, strict=False)]
+    there = [replace(client, weights=places[number]) for number, client in enumerate(clients)]
     return learner.train_many(there, optimizer, mask)
 
 
