@@ -5,10 +5,11 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import cache
 from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from manyhands.errors import UserError
 from manyhands.report import numbers
@@ -20,6 +21,9 @@ from manyhands.report.play import playable
 from manyhands.report.run_section import common, methods, run_section, unfinished
 from manyhands.report.series import INK
 from manyhands.report.summary import sentences
+
+if TYPE_CHECKING:
+    from jinja2 import Environment
 
 
 def write_report(paths: Sequence[Path], out: Path, target: float | None = None) -> Path:
@@ -100,18 +104,23 @@ def render(contents: Contents) -> str:
 
 def fill(template: str, figures: Sequence[Figure], **values: Any) -> str:
     """The HTML of a template with these values, the charts of the figures, and the scripts that draw them."""
-    from jinja2 import Environment, PackageLoader, StrictUndefined
     from markupsafe import Markup
+
+    specifications = {"theme": THEME, "charts": {figure.key: figure.chart.spec for figure in figures}}
+    page = _templates().get_template(template)
+    return page.render(specifications=Markup(json_for_script(specifications)), renderer=Markup(renderer()), **values)
+
+
+@cache
+def _templates() -> "Environment":
+    """One for all pages, because it keeps the templates that it has compiled."""
+    from jinja2 import Environment, PackageLoader, StrictUndefined
 
     environment = Environment(
         loader=PackageLoader("manyhands.report"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
     )
     environment.filters["whole"] = numbers.whole
-    specifications = {"theme": THEME, "charts": {figure.key: figure.chart.spec for figure in figures}}
-    html: str = environment.get_template(template).render(
-        specifications=Markup(json_for_script(specifications)), renderer=Markup(renderer()), **values
-    )
-    return html
+    return environment
 
 
 def json_for_script(content: Any) -> str:
@@ -127,8 +136,8 @@ def renderer() -> str:
     """
     from vl_convert import javascript_bundle
 
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "manyhands"
-    kept = cache / f"vega-embed-{version('vl-convert-python')}.js"
+    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "manyhands"
+    kept = folder / f"vega-embed-{version('vl-convert-python')}.js"
     try:
         return kept.read_text(encoding="utf-8")
     except (OSError, ValueError):
