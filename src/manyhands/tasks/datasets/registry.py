@@ -3,6 +3,7 @@
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -76,9 +77,10 @@ def load(dataset: str | Card, data_dir: Path | None = None) -> tuple[Split, Spli
             _check_files([folder / file.path for file in card.files], card.files)
             train, test = texts.read(card, folder)
             return Split(*train), Split(*test)
+        read = _read_embedded if card.embedded else _read
         return (
-            _read(card, folder, card.train_files, card.train_size),
-            _read(card, folder, card.test_files, card.test_size),
+            read(card, folder, card.train_files, card.train_size),
+            read(card, folder, card.test_files, card.test_size),
         )
     except UserError as error:
         remedy = "install manyhands" if card.embedded else f"run `manyhands data fetch {card.name}`"
@@ -99,6 +101,15 @@ def _read(card: Card, folder: Path, files: Sequence[File], size: int) -> Split:
     if labels.max() >= len(card.classes):
         raise UserError(f"{paths[-1]} has a label {labels.max()}, but {card.name} ends at {len(card.classes) - 1}")
     return Split(images, labels.astype(np.int64))
+
+
+_read_once = cache(_read)
+
+
+def _read_embedded(card: Card, folder: Path, files: tuple[File, ...], size: int) -> Split:
+    """As `_read`. These files are small and never change, and unpacking them takes as long as a small run."""
+    images, labels = _read_once(card, folder, files, size)
+    return Split(images.copy(), labels.copy())
 
 
 def _check_files(paths: Sequence[Path], files: Sequence[File]) -> None:
