@@ -13,7 +13,6 @@ import sys
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 import pytest
 from hypothesis import settings
@@ -52,19 +51,17 @@ def survivors_stay() -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """``@pytest.mark.real_data("mnist")`` needs that dataset, ``@pytest.mark.real_data`` all of them.
 
-    Some tests run for every strategy. Of these variants, the first and a quarter of the others are fast tests, always
-    the same ones; the rest are slow tests.
+    ``@pytest.mark.fast_cases("gossip", "fedavg")`` names the ids of the cases that are fast; the others are slow.
+    Tests with a browser are slow.
 
     The tests of the documentation come first. They are the longest: at the end, one process would run them alone.
     """
     items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
-    seen: set[str] = set()
     for item in items:
-        name, _, variant = item.nodeid.partition("[")
-        if variant and name.startswith(("tests/conformance/", "tests/references/")):
-            if name in seen and crc32(item.nodeid.encode()) % 4:
-                item.add_marker(pytest.mark.slow)
-            seen.add(name)
+        if (marker := item.get_closest_marker("fast_cases")) and item.callspec.id not in marker.args:
+            item.add_marker(pytest.mark.slow)
+        if "browser" in item.fixturenames:
+            item.add_marker(pytest.mark.slow)
         if marker := item.get_closest_marker("real_data"):
             missing = [name for name in marker.args or CARDS if not _present(name)]
             if missing:
@@ -150,7 +147,10 @@ def ray_cluster() -> Iterator[Any]:
     from ray.cluster_utils import Cluster
 
     room = {"num_cpus": 1, "object_store_memory": 100_000_000}
-    cluster = Cluster(initialize_head=True, head_node_args=room | {"include_dashboard": False})
+    # By default, Ray takes minutes to give up a node that refuses connections. One that is only slow still has time.
+    alert = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 200, "health_check_failure_threshold": 10}
+    head = room | {"include_dashboard": False, "_system_config": alert}
+    cluster = Cluster(initialize_head=True, head_node_args=head)
     for _ in range(2):
         cluster.add_node(**room)
     ray.init(address=cluster.address, log_to_driver=False)

@@ -17,17 +17,6 @@ if TYPE_CHECKING:
 sys.path.insert(0, str(Path(__file__).parent))
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest leaves out the slow tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Strategies with further options run with the slow tests."""
-    from table import RARE
-
-    for item in items:
-        given = getattr(item, "callspec", None)
-        if given and not RARE.isdisjoint(value for value in given.params.values() if isinstance(value, str)):
-            item.add_marker(pytest.mark.slow)
-
-
 @pytest.fixture(scope="module")
 def pool() -> Iterator[Callable[[int], "ProcessPool"]]:
     """Processes by their number. They end with the module, because other tests check that no process is left."""

@@ -1,10 +1,9 @@
 """A training loop over torch's DistributedDataParallel as everybody would write it, that knows nothing of manyhands.
 
-``python plain_ddp.py RANK WORLD FOLDER`` reads ``given.pt`` (module, inputs, targets, indices by step and rank, lrs,
-momentum) from the folder, meets the others there, and writes the module's tensors to ``RANK.pt``.
+Each process of a group reads ``given.pt`` (module, inputs, targets, indices by step and rank, lrs, momentum) from a
+folder, and writes the module's tensors to ``RANK.pt``.
 """
 
-import sys
 from pathlib import Path
 
 import torch
@@ -13,9 +12,8 @@ import torch.nn.functional as F
 from torch.nn.parallel import DistributedDataParallel
 
 
-def main(rank: int, world: int, folder: Path) -> None:
-    torch.set_num_threads(1)
-    dist.init_process_group("gloo", init_method=f"file://{folder}/meeting", rank=rank, world_size=world)
+def loop(_: object, folder: Path) -> None:
+    rank = dist.get_rank()
     given = torch.load(folder / "given.pt", weights_only=False)
     model = DistributedDataParallel(given["module"], broadcast_buffers=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=given["momentum"])
@@ -25,8 +23,3 @@ def main(rank: int, world: int, folder: Path) -> None:
         F.cross_entropy(model(given["inputs"][parts[rank]]), given["targets"][parts[rank]]).backward()
         optimizer.step()
     torch.save(given["module"].state_dict(), folder / f"{rank}.pt")
-    dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3]))

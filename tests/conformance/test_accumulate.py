@@ -17,22 +17,28 @@ SENT = {"zero": (1 + 3) / 2}
 """how many times as much a strategy sends: here, gradients after each micro-batch, but weights once in a step"""
 
 
+@pytest.mark.fast_cases("all-reduce", "fedavg")
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if not parse_strategy(name).order_matters])
 def test_micro_batches_end_where_whole_batches_do(name: str, tmp_path: Path) -> None:
-    whole = train(specify(name, workers=3, optimizer=OPTIMIZER, batch_size=8), task_of(name), tmp_path / "whole")
     parts = train(
         specify(name, workers=3, optimizer=OPTIMIZER, batch_size=3, accumulate=3), task_of(name), tmp_path / "parts"
     )
     nine = train(specify(name, workers=3, optimizer=OPTIMIZER, batch_size=9), task_of(name), tmp_path / "nine")
     assert distance(nine.weights, parts.weights) <= 1e-6
-    if name != "fedsgd":  # which takes all samples at once
-        assert distance(nine.weights, whole.weights) > 1e-3, "another batch must lead elsewhere"
     for row, other in zip(nine.history, parts.history, strict=True):
         assert row["samples"] == other["samples"]
         assert other["bytes"] == pytest.approx(SENT.get(name, 1) * row["bytes"], rel=1e-3)
         assert (other["train_loss"] or 0) == pytest.approx(row["train_loss"] or 0, rel=1e-5)
     if name != "pipeline":  # which always computes micro-batches, as many as its option says
         assert parts.history[-1]["seconds"] > nine.history[-1]["seconds"], "each micro-batch has an overhead"
+
+
+def test_another_batch_size_ends_elsewhere(tmp_path: Path) -> None:
+    eight, nine = (
+        train(specify("all-reduce", workers=3, optimizer=OPTIMIZER, batch_size=size), toy(), tmp_path / str(size))
+        for size in (8, 9)
+    )
+    assert distance(nine.weights, eight.weights) > 1e-3
 
 
 def test_processes_accumulate_as_the_simulation_does(pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ def walking() -> Task:
 
 
 def shared(name: str) -> Specification:
-    return specify(name, workers=3, optimizer=AdamW(weight_decay=0.0), lr=1e-3, batch_size=16)
+    return specify(name, workers=3, optimizer=AdamW(weight_decay=0.0), lr=1e-3, batch_size=16, test_samples=2)
 
 
 @pytest.fixture(scope="module")
@@ -59,6 +59,7 @@ def test_a_strategy_that_cannot_learn_from_actions_is_refused(name: str) -> None
         lab.prepare(shared(name), walking())
 
 
+@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_processes_live_through_the_same_as_the_simulation(
     name: str, run_processes: Callable[[str], Run], tmp_path: Path
@@ -71,6 +72,7 @@ def test_processes_live_through_the_same_as_the_simulation(
     assert simulated.history[-1]["environment_steps"] >= 500
 
 
+@pytest.mark.fast_cases("impala")
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_an_asynchronous_run_is_repeated_to_the_same_weights(
     name: str, run_processes: Callable[[str], Run], tmp_path: Path
@@ -92,6 +94,7 @@ def test_a_learner_that_is_tested_meanwhile_learns_the_same(tmp_path: Path) -> N
     assert [row["test_return"] for row in replayed.history] == [row["test_return"] for row in real.history]
 
 
+@pytest.mark.fast_cases("diloco")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_a_resumed_run_is_uninterrupted(name: str, tmp_path: Path) -> None:
     whole = train(shared(name), walking(), tmp_path / "whole")
@@ -101,6 +104,7 @@ def test_a_resumed_run_is_uninterrupted(name: str, tmp_path: Path) -> None:
     assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == whole.files()
 
 
+@pytest.mark.fast_cases("fedavg", "ape-x")
 @pytest.mark.parametrize("name", NAMES)
 def test_acting_has_its_own_account_and_a_dry_run_knows_its_time(name: str, tmp_path: Path) -> None:
     run = train(shared(name), walking(), tmp_path / "run")

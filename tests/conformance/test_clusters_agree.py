@@ -1,13 +1,12 @@
 """The same strategy on both clusters: simulated nodes and real processes end with the same weights."""
 
-import subprocess
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 from itertools import islice
 from pathlib import Path
 
+import plain_ddp
 import pytest
 import torch
 from pool import CLUSTER, ProcessPool
@@ -117,6 +116,7 @@ def assert_same_clients(ours: Run, theirs: Run) -> None:
             assert row[key] == [value if value is None else pytest.approx(value, abs=2e-5) for value in other[key]]
 
 
+@pytest.mark.fast_cases("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
 @pytest.mark.parametrize("name", [variant for variant in SYNCHRONOUS if variant not in LOOSE])
 def test_processes_end_with_the_simulated_weights_and_bytes(
     name: str, run_processes: RunProcesses, tmp_path: Path
@@ -127,6 +127,7 @@ def test_processes_end_with_the_simulated_weights_and_bytes(
     assert_same_accounts(simulated, real)
 
 
+@pytest.mark.fast_cases("all-reduce:compression=bf16")
 @pytest.mark.parametrize("name", LOOSE)
 def test_where_sums_are_rounded_processes_end_near_the_simulated_weights(
     name: str, run_processes: RunProcesses, tmp_path: Path
@@ -141,6 +142,7 @@ def test_where_sums_are_rounded_processes_end_near_the_simulated_weights(
 ASYNCHRONOUS = [variant for variant in VARIANTS if variant not in SYNCHRONOUS]
 
 
+@pytest.mark.fast_cases("parameter-server:consistency=async")
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
     name: str, run_processes: RunProcesses, tmp_path: Path
@@ -155,6 +157,7 @@ def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
     assert RunFolder(replayed.folder).read_run()["replay_of"] == str(real.folder)
 
 
+@pytest.mark.fast_cases("fedbuff")
 @pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if "decoupled" not in name])  # it trains on meanwhile
 def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPool, tmp_path: Path) -> None:
     specification = specify(name, workers=1, optimizer=SGD(momentum=0.9))
@@ -164,7 +167,7 @@ def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPo
     assert_same_accounts(simulated, real)
 
 
-def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, tmp_path: Path) -> None:
+def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, pool: GetPool, tmp_path: Path) -> None:
     specification, task = shared("all-reduce"), toy(Normed)
     given = {
         "module": initial_module(specification, task),
@@ -175,9 +178,8 @@ def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, tm
         "momentum": 0.9,
     }
     torch.save(given, tmp_path / "given.pt")
-    script, world = Path(__file__).with_name("plain_ddp.py"), specification.size
-    loops = [subprocess.Popen([sys.executable, script, str(rank), str(world), tmp_path]) for rank in range(world)]
-    assert [loop.wait() for loop in loops] == [0] * world
+    world = specification.size
+    pool(world).call(plain_ddp.loop, tmp_path)
     states = [torch.load(tmp_path / f"{rank}.pt") for rank in range(world)]
     plain = torch.stack([flat(state) for state in states]).mean(0)  # batch statistics are each process's own
     assert distance(plain, run_processes("all-reduce").weights) <= 1e-6
@@ -236,6 +238,7 @@ def test_parameters_without_a_part_in_the_loss_are_left_alone(tmp_path: Path) ->
     assert distance(simulated.weights, real.weights) <= 1e-6
 
 
+@pytest.mark.fast_cases("data-parallel")
 @pytest.mark.parametrize("name", ["all-reduce", "data-parallel"])
 def test_models_with_two_inputs(name: str, pool: GetPool, tmp_path: Path) -> None:
     """In data-parallel, the root sends both."""

@@ -46,17 +46,10 @@ SPARING = {"decay_norms_and_biases": False, "clip_norm": 0.5}
 OPTIMIZERS = {"sgd": SGD(momentum=0.9, weight_decay=0.01, **SPARING), "adamw": AdamW(**SPARING)}
 
 
-def slow(*values: Any) -> Any:
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
+@pytest.mark.fast_cases("all axes-sgd")
 @pytest.mark.parametrize(
     ("case", "optimizer"),
-    [
-        *(("all axes", "sgd"), ("chunks", "sgd"), ("late gradients", "sgd"), slow("shares of the optimizer", "adamw")),
-        *(slow("all axes", "adamw"), slow("shares of the optimizer", "sgd"), slow("weights are averaged", "sgd")),
-        *(slow("outer steps", "sgd"), slow("shares of four", "sgd")),
-    ],
+    [*((case, "sgd") for case in CASES), ("all axes", "adamw"), ("shares of the optimizer", "adamw")],
 )
 def test_workers_with_parts_are_workers_with_whole_models(case: str, optimizer: str, tmp_path: Path) -> None:
     """Twenty steps with momentum, weight decay, and a limit for the norm of the gradient."""
@@ -77,6 +70,7 @@ class Stateful(nn.Sequential):
         self.extend([nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8), Dropout(0.3), nn.Linear(8, 3)])
 
 
+@pytest.mark.fast_cases("tensor-parallel")
 @pytest.mark.parametrize("variant", ["tensor-parallel", "pipeline:micro_batches=1", "zero:stage=3"])
 def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str, tmp_path: Path) -> None:
     workers = 1 if variant.startswith("zero") else 2
@@ -85,6 +79,7 @@ def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str,
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
+@pytest.mark.slow
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = specify("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), optimizer=CRAFT)
     whole = train(specification, toy(DeepDropped), tmp_path / "whole")
@@ -93,13 +88,14 @@ def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped))).files() == whole.files()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "mesh"),
     [
         ("all-reduce", Mesh(data=2, pipeline=2)),
-        slow("pipeline", Mesh(pipeline=2, tensor=2)),
-        slow("zero:stage=1", Mesh(data=2, tensor=2)),
-        slow("diloco:period=3", Mesh(data=2, tensor=2)),
+        ("pipeline", Mesh(pipeline=2, tensor=2)),
+        ("zero:stage=1", Mesh(data=2, tensor=2)),
+        ("diloco:period=3", Mesh(data=2, tensor=2)),
     ],
 )
 def test_processes_agree(strategy: str, mesh: Mesh, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
@@ -128,7 +124,8 @@ def text() -> Task:
     return Task(model=small_gpt, train=samples, test=samples, loss=next_character)
 
 
-@pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), slow(Mesh(tensor=4)), slow(Mesh(data=2, tensor=2))])
+@pytest.mark.slow
+@pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), Mesh(tensor=4), Mesh(data=2, tensor=2)])
 def test_a_language_model_whose_workers_share_heads(mesh: Mesh, tmp_path: Path) -> None:
     options = {"optimizer": SGD(momentum=0.9), "epochs": 5, "lr": 0.1}
     parts = train(specify("all-reduce", 4, mesh=mesh, batch_size=8, **options), text(), tmp_path / "parts")
@@ -169,6 +166,7 @@ def pipeline(schedule: str) -> DryRun:
     return lab.dry_run(specify(f"pipeline:schedule={schedule},micro_batches={PARTS}", STAGES, **options), task=task)
 
 
+@pytest.mark.fast_cases("1f1b-1.0")
 @pytest.mark.parametrize(
     ("schedule", "bubble"), [("gpipe", 1.0), ("1f1b", 1.0), ("interleaved", 1 / 2), ("zero-bubble", 1 / 3)]
 )
@@ -218,6 +216,7 @@ def changing() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), nn.ReLU(inplace=True), *hidden, nn.Linear(8, 3))
 
 
+@pytest.mark.fast_cases("pipeline-bf16")
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel", "zero:stage=3"])
 def test_activations_in_place_and_bfloat16(strategy: str, precision: str, tmp_path: Path) -> None:
@@ -236,6 +235,7 @@ class PartlyFrozen(nn.Sequential):
         self[2].requires_grad_(False)
 
 
+@pytest.mark.fast_cases("tensor-parallel")
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline:schedule=zero-bubble"])
 def test_frozen_weights_stay_as_they_are(strategy: str, tmp_path: Path) -> None:
     parts = train(specify(strategy, 2, batch_size=8), toy(PartlyFrozen), tmp_path / "parts")
@@ -311,6 +311,7 @@ class Unusual(nn.Sequential):
         self.extend([nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)])
 
 
+@pytest.mark.fast_cases("tensor-parallel")
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline"])
 def test_blocks_that_change_their_inputs_or_are_only_nearly_dense(strategy: str, tmp_path: Path) -> None:
     parts = train(specify(strategy, 2, batch_size=8), toy(Unusual), tmp_path / "parts")

@@ -121,6 +121,7 @@ DIVIDED = {
 }
 
 
+@pytest.mark.fast_cases("zero 3", "pipeline")
 @pytest.mark.parametrize("case", DIVIDED)
 def test_a_decoder_trains_as_in_a_plain_loop(case: str, tmp_path: Path) -> None:
     """The loop computes each batch at once, so every token counts the same."""
@@ -131,6 +132,7 @@ def test_a_decoder_trains_as_in_a_plain_loop(case: str, tmp_path: Path) -> None:
     assert torch.equal(run.tensors["head.weight"], run.tensors["words.weight"])
 
 
+@pytest.mark.fast_cases("pipeline-2")
 @pytest.mark.parametrize(("variant", "workers"), [("pipeline", 2), ("zero", 1)])
 def test_the_training_loss_is_that_of_the_whole_batch(variant: str, workers: int, tmp_path: Path) -> None:
     model, specification = built(Decoder), setting(variant, workers, batch_size=12 // workers, accumulate=2, epochs=1)
@@ -145,6 +147,7 @@ def test_zero_draws_the_random_numbers_of_all_reduce(tmp_path: Path) -> None:
     assert distance(whole.weights, divided.weights) <= 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["zero 3", "pipeline"])
 def test_a_resumed_run_is_uninterrupted(case: str, tmp_path: Path) -> None:
     task = texts(built(lambda: Decoder(0.3)))
@@ -169,6 +172,7 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
 ACCOUNTS = ("bytes_sent", "messages_sent", "memory")
 
 
+@pytest.mark.fast_cases("zero 3")
 @pytest.mark.parametrize("case", ["zero 1", "zero 3", "pipeline", "late gradients"])
 def test_a_dry_run_has_the_times_bytes_and_memory_of_the_run(case: str, tmp_path: Path) -> None:
     task = texts(built(Decoder))
@@ -301,6 +305,7 @@ STATES: dict[str, Callable[[], nn.Module]] = {
 }
 
 
+@pytest.mark.fast_cases("buffers in a list-zero:stage=3")
 @pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:schedule=gpipe,micro_batches=1"])
 @pytest.mark.parametrize("case", STATES)
 def test_the_state_of_a_model_changes_as_in_a_plain_loop(case: str, variant: str, tmp_path: Path) -> None:
@@ -311,6 +316,7 @@ def test_the_state_of_a_model_changes_as_in_a_plain_loop(case: str, variant: str
     assert_trained_like(run, wanted, 1e-2 if "bfloat16" in case else 2e-5)
 
 
+@pytest.mark.fast_cases("pipeline:micro_batches=2")
 @pytest.mark.parametrize("variant", ["zero:stage=1", "zero:stage=2", "pipeline:micro_batches=2", "tensor-parallel"])
 def test_class_weights_count_as_in_the_whole_batch(variant: str, tmp_path: Path) -> None:
     model = built(lambda: nn.Sequential(dense(), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 3)))
@@ -386,6 +392,7 @@ FLOWS: dict[str, Callable[[], nn.Module]] = {
 }
 
 
+@pytest.mark.fast_cases("skips")
 @pytest.mark.parametrize("case", FLOWS)
 def test_zero_takes_any_forward_pass(case: str, tmp_path: Path) -> None:
     model, specification = built(FLOWS[case]), setting("zero:stage=3")
@@ -404,6 +411,7 @@ def penalised(model: nn.Module, rows: Tensor) -> Tensor:
     return of_points(model, rows) + 0.1 * torch.stack([one.square().sum() for one in model.parameters()]).sum()
 
 
+@pytest.mark.fast_cases("zero:stage=3")
 @pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:micro_batches=2"])
 def test_a_step_that_uses_all_weights_after_the_blocks(variant: str, tmp_path: Path) -> None:
     model, specification = built(lambda: Stack(dense(), dense())), setting(variant)

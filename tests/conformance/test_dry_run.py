@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from table import VARIANTS, craft, specify, task_of, train
+from table import FAST, VARIANTS, Run, craft, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
@@ -27,11 +27,28 @@ def uneven(variant: str) -> Specification:
     )
 
 
+def nanoseconds(seconds: float) -> int:
+    return round(seconds * 1e9)
+
+
+def assert_every_moment_is_on_the_ledger(run: Run) -> None:
+    for node in run.ledger["nodes"]:
+        seconds = node["seconds"]
+        parts = [seconds[part] for part in seconds if part != "hidden_communication"]
+        assert len(parts) == 5
+        assert sum(map(nanoseconds, parts)) == nanoseconds(run.ledger["seconds"]), node
+        assert min(seconds.values()) >= 0
+        assert seconds["evaluation"] == 0
+    assert run.ledger["wall_seconds"] == run.ledger["seconds"] == run.history[-1]["seconds"]
+
+
+@pytest.mark.fast_cases(*FAST)
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_it_takes_what_the_run_takes(variant: str, tmp_path: Path) -> None:
     specification, task = uneven(variant), task_of(variant, Normed, 120)
     result = lab.dry_run(specification, task=task)
     run = train(specification, task, tmp_path / "run")
+    assert_every_moment_is_on_the_ledger(run)
     ledgers = {node["rank"]: node for node in run.ledger["nodes"]}
     assert result.seconds == run.ledger["seconds"] > 0
     rows = [(row["completed"], row["seconds"], row["bytes"]) for row in run.history]

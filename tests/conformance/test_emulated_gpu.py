@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -22,17 +21,9 @@ ON_MPS = [
 """whatever uses float64, which MPS does not have, and some more"""
 
 
-RARE = ("partition", "fault", "optimizer", "all-reduce compression", "fedavg compression", "mps")
-"""how the cases begin that run with the slow tests"""
-
-
-def case(kind: Kind, name: str) -> Any:
-    rare = name.startswith(RARE) or kind in RARE
-    return pytest.param(kind, name, marks=[pytest.mark.slow] * rare)
-
-
+@pytest.mark.fast_cases("cuda-all-reduce", "cuda-fedavg", "mps-push-sum")
 @pytest.mark.parametrize(
-    ("kind", "name"), [*(case("cuda", name) for name in SCENARIOS), *(case("mps", name) for name in ON_MPS)]
+    ("kind", "name"), [*(("cuda", name) for name in SCENARIOS), *(("mps", name) for name in ON_MPS)]
 )
 def test_a_gpu_gives_the_processors_weights(kind: Kind, name: str, tmp_path: Path) -> None:
     specification, task = prepare(SCENARIOS[name])
@@ -43,6 +34,7 @@ def test_a_gpu_gives_the_processors_weights(kind: Kind, name: str, tmp_path: Pat
     assert distance(expected.weights, found.weights) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
 @pytest.mark.parametrize("strategy", ["push-sum:compression=int8", "fedavg:compression=top-k:0.3", "fedper"])
 def test_a_resumed_run_goes_on_on_the_gpu(strategy: str, kind: Kind, tmp_path: Path) -> None:
@@ -69,6 +61,7 @@ def test_a_run_goes_on_without_its_gpu_and_says_so(tmp_path: Path) -> None:
     assert distance(expected.weights, found.weights) < 1e-5
 
 
+@pytest.mark.fast_cases("bf16")
 @pytest.mark.parametrize("precision", ["auto", "bf16"])
 def test_other_precisions_work_on_a_gpu(precision: str, tmp_path: Path) -> None:
     specification, task = prepare({"precision": precision})

@@ -21,6 +21,7 @@ WITH_EPOCHS = [
 ]
 
 
+@pytest.mark.fast_cases("all-reduce-3", "parameter-server:consistency=async-1")
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
     [*((variant, 1) for variant in WITH_EPOCHS), *((variant, 3) for variant in WITH_EPOCHS if ":" not in variant)],

@@ -18,6 +18,7 @@ NOBODY_WAITS = [
 ]
 
 
+@pytest.mark.fast_cases("fedbuff", "parameter-server:consistency=async")
 @pytest.mark.parametrize("variant", [*NOBODY_WAITS, "elastic-averaging"])
 def test_in_the_simulation(variant: str, tmp_path: Path) -> None:
     specification = specify(variant, workers=4, epochs=3, cluster=Simulated(slow=("0:1000",)))
@@ -25,6 +26,7 @@ def test_in_the_simulation(variant: str, tmp_path: Path) -> None:
     assert 0 < seconds[1] < seconds[2] < seconds[3] / 20
 
 
+@pytest.mark.fast_cases("fedbuff")
 @pytest.mark.parametrize("variant", NOBODY_WAITS)
 def test_on_processes(variant: str, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     """Worker 1 needs a fifth of a second for each batch. If the others waited for it, all would do as much."""

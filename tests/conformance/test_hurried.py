@@ -55,6 +55,7 @@ def specification(variant: str, **options: Any) -> Specification:
     return specify(variant.format(f"{10 * usual}" if "diurnal" in variant else f"{round(usual * 1e9)}ns"), **common)
 
 
+@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", DEADLINES)
 def test_some_are_late_and_some_are_not(variant: str, tmp_path: Path) -> None:
     """Else the other tests would show nothing."""
@@ -75,6 +76,7 @@ LOSSES = ["deadline={}", "fraction=0.5,over_selection=0.5", "fraction=0.5,cohort
 """options with which some finished replies do not count"""
 
 
+@pytest.mark.fast_cases("scaffold-variate-deadline={}")
 @pytest.mark.parametrize("options", LOSSES)
 @pytest.mark.parametrize(("method", "name"), [("scaffold", "variate"), ("feddyn:alpha=0.1", "memory")])
 def test_clients_and_server_remember_the_same(method: str, name: str, options: str, tmp_path: Path) -> None:
@@ -88,6 +90,7 @@ def test_clients_and_server_remember_the_same(method: str, name: str, options: s
     assert gap(run, name) < 1e-5
 
 
+@pytest.mark.fast_cases("scaffold")
 @pytest.mark.parametrize("variant", ["fedper", "moon", "fedavg:compression=top-k:0.3", "scaffold", "feddyn"])
 def test_a_client_whose_replies_never_count_remembers_nothing(variant: str, tmp_path: Path) -> None:
     """Client 0 takes a single step in a round. The others have replied by then, but it finishes the step."""
@@ -112,6 +115,7 @@ def test_a_client_that_is_stopped_before_its_second_pass_keeps_its_own_model(nam
     assert at_start == [True, False, False]
 
 
+@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_a_dry_run_takes_what_the_run_takes(variant: str, tmp_path: Path) -> None:
     given, task = specification(variant), toy(Normed)
@@ -124,6 +128,7 @@ def test_a_dry_run_takes_what_the_run_takes(variant: str, tmp_path: Path) -> Non
         assert json.loads(json.dumps(result.ledgers[node["rank"]].to_json())).items() <= node.items()
 
 
+@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_resumed_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     """Figures too, what the devices have drawn, and the ledger, in which every node's time adds up."""
@@ -138,6 +143,7 @@ def test_resumed_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     assert resumed.files() == whole.files()
 
 
+@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_threads_and_executor_change_no_time(variant: str, tmp_path: Path) -> None:
     """How clients are computed changes weights by rounding at most, and nothing else."""
@@ -171,6 +177,7 @@ def repeated(real: Run, folder: Path) -> Run:
     return again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedavg:deadline=1s", "fedper:fraction=0.67,over_selection=0.5"])
 def test_a_slow_process_misses_the_deadline(strategy: str, pool: GetPool, tmp_path: Path) -> None:
     """Its ten batches take two seconds."""
@@ -192,6 +199,7 @@ def test_processes_of_which_none_is_in_time_skip_the_round(pool: GetPool, tmp_pa
     repeated(real, tmp_path / "again")
 
 
+@pytest.mark.fast_cases("scaffold-variate")
 @pytest.mark.parametrize(("method", "name"), [("scaffold", "variate"), ("feddyn", "memory")])
 def test_processes_remember_the_same(method: str, name: str, pool: GetPool, tmp_path: Path) -> None:
     """The third reply of each round does not count, whether its client has finished or not."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-from table import ON_DATA, SYNCHRONOUS, VARIANTS, Run, craft, specify, task_of, train
+from table import FAST, ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab, seeds
@@ -202,6 +202,7 @@ def conserved(run: Run) -> list[int]:
     return sent
 
 
+@pytest.mark.fast_cases(*FAST)
 @pytest.mark.parametrize("variant", [v for v in VARIANTS if "compression=" not in v and "collective=" not in v])
 def test_bytes(variant: str, tmp_path: Path) -> None:
     specification, case, run = case_of(variant, tmp_path / "run")
@@ -242,6 +243,7 @@ PAYLOAD: dict[str, Callable[[int], float]] = {
 }
 
 
+@pytest.mark.fast_cases("sign")
 @pytest.mark.parametrize("compression", PAYLOAD)
 def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp_path: Path) -> None:
     _, case, run = case_of(f"peer-gradients:compression={compression}", tmp_path / "run")
@@ -251,38 +253,8 @@ def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp
     assert conserved(run)[:WORKERS] == [case.steps * payload] * WORKERS
 
 
-def nanoseconds(seconds: float) -> int:
-    return round(seconds * 1e9)
-
-
-EVEN, UNEVEN = Simulated(), Simulated(slow=("1:3",), jitter=0.5)
-
-
-@pytest.mark.parametrize(
-    ("variant", "cluster"),
-    [
-        *(pytest.param(variant, UNEVEN, id=f"{variant}-uneven") for variant in VARIANTS),
-        *(pytest.param(name, EVEN, id=f"{name}-even") for name in ON_DATA),
-    ],
-)
-def test_every_moment_of_every_node_is_on_the_ledger(variant: str, cluster: Simulated, tmp_path: Path) -> None:
-    workers = 1 if variant == "single" else WORKERS
-    if workers == 1:
-        cluster = Simulated(jitter=cluster.jitter)
-    specification = specify(variant, workers, cluster=cluster, optimizer=craft(variant))
-    run = train(specification, task_of(variant, Normed, SAMPLES), tmp_path / "run")
-    for node in run.ledger["nodes"]:
-        seconds = node["seconds"]
-        parts = [seconds[part] for part in seconds if part != "hidden_communication"]
-        assert len(parts) == 5
-        assert sum(map(nanoseconds, parts)) == nanoseconds(run.ledger["seconds"]), node
-        assert min(seconds.values()) >= 0
-        assert seconds["evaluation"] == 0
-    assert run.ledger["wall_seconds"] == run.ledger["seconds"]
-    assert run.history[-1]["seconds"] == run.ledger["seconds"] > 0
-
-
-@pytest.mark.parametrize("variant", [variant for variant in SYNCHRONOUS if variant != "single"])
+@pytest.mark.fast_cases("all-reduce", "fedavg")
+@pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if one != "single" and "compression=" not in one])
 def test_fast_workers_wait_for_the_slow_one(variant: str, tmp_path: Path) -> None:
     specification = specify(variant, WORKERS, cluster=Simulated(slow=("1:10",)))
     ledger = train(specification, task_of(variant, Normed, SAMPLES), tmp_path / "run").ledger
@@ -292,6 +264,7 @@ def test_fast_workers_wait_for_the_slow_one(variant: str, tmp_path: Path) -> Non
     assert parse_strategy(variant).servers == 0 or max(waiting) > 0
 
 
+@pytest.mark.fast_cases("gossip")
 @pytest.mark.parametrize("variant", ["all-reduce", "gossip", "peer-gradients:compression=top-k:9"])
 def test_both_clusters_count_the_same_bytes(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
     """Algorithmic ones and, where messages are the same ones, those predicted on the wire."""

@@ -15,6 +15,7 @@ from manyhands.training.kernels import NoKernel, library
 GetPool = Callable[[int], ProcessPool]
 
 
+@pytest.mark.fast_cases("scaffold")
 @pytest.mark.parametrize("name", ["all-reduce", "gossip", "scaffold", "fedprox:mu=0.1"])
 def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, tmp_path: Path) -> None:
     try:

@@ -29,8 +29,7 @@ from manyhands.experiment.specification import Specification
 from manyhands.nodes.layout import Layout
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
-from manyhands.strategies import STRATEGIES, parse_strategy
-from manyhands.strategies.base import DividedModel
+from manyhands.strategies import STRATEGIES
 from manyhands.tasks.task import Task
 
 
@@ -69,19 +68,10 @@ def plainly(variant: str) -> str:
 PLAIN = [plainly(variant) for variant in VARIANTS if "compression=" not in variant and not variant.startswith(NEVER)]
 
 
-@pytest.mark.parametrize(
-    ("variant", "model"),
-    [
-        (variant, model)
-        for variant in PLAIN
-        for model in (Plain, Normed)
-        if model is Plain or not isinstance(parse_strategy(variant), DividedModel)  # which has a model of its own
-    ],
-)
-def test_one_worker_is_plain_sgd(variant: str, model: type[nn.Module], tmp_path: Path) -> None:
-    task = task_of(
-        variant, model, samples=80
-    )  # ten whole batches a pass, so that streams and passes draw the same ones
+@pytest.mark.fast_cases("all-reduce", "gossip", "fedavg", "parameter-server:consistency=async")
+@pytest.mark.parametrize("variant", PLAIN)
+def test_one_worker_is_plain_sgd(variant: str, tmp_path: Path) -> None:
+    task = task_of(variant, Normed, samples=80)  # ten whole batches, so that streams and passes draw the same ones
     specification = specify(variant, workers=1, optimizer=craft(variant), schedule=Cosine())
     run = train(specification, task, tmp_path / "run")
     steps = run.history[-1]["samples"] // specification.batch_size

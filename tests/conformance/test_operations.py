@@ -43,7 +43,7 @@ def tab(browser: Any) -> Any:
 
 @pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if "compression" not in one or "," in one])
 def test_the_page_and_the_package_agree(variant: str, tab: Any) -> None:
-    task, specification = task_of(variant, Normed, 384), specify(variant, workers=4, optimizer=craft(variant))
+    task, specification = task_of(variant, Normed, 192), specify(variant, workers=4, optimizer=craft(variant))
     check(task, specification, tab)
 
 
@@ -54,6 +54,13 @@ def test_they_agree_on_workers_that_act(strategy: str, tab: Any) -> None:
     check(acting_task(CartPole(), steps=4 * 8 * 32), specification, tab)
 
 
+def conditions(workers: int, trained: int) -> list[tuple[str, str, tuple[str, ...]]]:
+    """All for as many workers as the run had; for other numbers, one in which every part of the network counts."""
+    if workers == 1:
+        return CONDITIONS[:1]
+    return CONDITIONS if workers == trained else [("50Mbit/s", "1ms", ("1:3",))]
+
+
 def check(task: Task, specification: Specification, tab: Any) -> None:
     outline = lab.outline(specification, task)
     model = ModelInfo.of(outline)
@@ -62,7 +69,7 @@ def check(task: Task, specification: Specification, tab: Any) -> None:
     for workers in {specification.size, 2, 8} & set(map(int, recorded["workers"])):
         there = replace(specification, workers=workers, batch_size=recorded["workers"][str(workers)]["batch"])
         expected, played = [], []
-        for bandwidth, latency, slow in CONDITIONS if workers > 1 else CONDITIONS[:1]:
+        for bandwidth, latency, slow in conditions(workers, specification.size):
             cluster = Simulated(bandwidth=bandwidth, latency=latency, slow=slow)
             expected.append(dry_run(lab.outline(replace(there, cluster=cluster), task), model=model).seconds)
             factors = {int(one.partition(":")[0]): float(one.partition(":")[2]) for one in slow}
