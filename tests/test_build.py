@@ -26,6 +26,7 @@ def build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(which("c++") is None, reason="no C++ compiler on this machine")
 def test_the_package_finds_what_the_build_compiles(build: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("CXX", raising=False)

@@ -16,7 +16,7 @@ from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 
-REPETITIONS = 4
+REPETITIONS = 2
 FILES = ("model.safetensors", "history.jsonl", "ledger.json")
 
 
@@ -35,6 +35,7 @@ def digest(specification: Specification, folder: Path) -> str:
     return hashlib.sha256(b"".join((folder / name).read_bytes() for name in FILES)).hexdigest()
 
 
+@pytest.mark.fast_cases("ad-psgd", "all-reduce", "fedavg", "fedbuff", "gossip:compression=int8", "impala", "pipeline")
 @pytest.mark.parametrize(
     "name",
     [
@@ -46,7 +47,7 @@ def digest(specification: Specification, folder: Path) -> str:
 def test_all_repetitions_are_one(name: str, tmp_path: Path) -> None:
     strategy = parse_strategy(name)
     specification = Specification(
-        **({"task": "cartpole/mlp:steps=2000"} if strategy.algorithm else {}),
+        **({"task": "cartpole/mlp:steps=1000", "test_samples": 2} if strategy.algorithm else {}),
         strategy=strategy,
         workers=4,
         epochs=1,

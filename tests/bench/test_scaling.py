@@ -226,6 +226,7 @@ def test_processes_from_one_end_to_the_other(tmp_path: Path) -> None:
     assert not any("warm" in name for name in runs)
 
 
+@pytest.mark.slow
 @pytest.mark.namespaces
 def test_emulated_hosts_measure_bytes_too(tmp_path: Path, emulation: None) -> None:
     cluster = Processes(hosts=3, network="1Gbit/s", threads=1, cpus=0.5)

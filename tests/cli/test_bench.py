@@ -25,6 +25,12 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture(autouse=True)
+def known_peak(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Measuring it takes seconds; the tests of the benchmark itself do that."""
+    monkeypatch.setattr("manyhands.bench.batch_size.measure_peak", lambda experiment: (512, 1e11))
+
+
 def test_help_names_the_kinds(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--help"]) == 0
     text = capsys.readouterr().out

@@ -74,6 +74,7 @@ def test_a_terminal_gets_live_progress(tmp_path: Path) -> None:
     assert place == "run"
 
 
+@pytest.mark.slow
 def test_a_study_in_a_terminal_without_colours(tmp_path: Path) -> None:
     argv = [*COMPARE, "parameter-server:consistency=ssp:3,servers=2", "--out", "study", "--jobs", "1"]
     sent = in_a_terminal(["-m", "manyhands", *argv], tmp_path, NO_COLOR="1")
@@ -85,9 +86,11 @@ def test_a_study_in_a_terminal_without_colours(tmp_path: Path) -> None:
     assert drawn[-1] == "study/report.html"
 
 
+@pytest.mark.fast_cases("train")
 @pytest.mark.parametrize(
     ("argv", "how"),
     [(TINY, "continue with: manyhands train --resume run"), (COMPARE, "run the same command again to continue")],
+    ids=["train", "compare"],
 )
 def test_ctrl_c_leaves_the_terminal_sane_and_tells_how_to_go_on(argv: list[str], how: str, tmp_path: Path) -> None:
     argv = ["-m", "manyhands", *argv, "--epochs", "1000", "--out", "run"]
@@ -100,6 +103,7 @@ def test_ctrl_c_leaves_the_terminal_sane_and_tells_how_to_go_on(argv: list[str],
     assert sent.rindex(SHOW) > sent.rindex(HIDE)
 
 
+@pytest.mark.slow
 def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
     for argv in (TINY, COMPARE):
         done = subprocess.run([sys.executable, "-m", "manyhands", *argv], cwd=tmp_path, capture_output=True)

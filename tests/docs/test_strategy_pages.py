@@ -11,6 +11,8 @@ from manyhands.strategies import STRATEGIES
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = DOCS / "strategies"
+MEASURED = ("compression", "large-models")
+"""pages whose tables come from dry runs of large models"""
 sys.path.insert(0, str(DOCS))
 
 import draw  # noqa: E402
@@ -31,6 +33,7 @@ def test_a_page_has_the_facts_from_the_code(name: str) -> None:
         assert f"<!-- {block} -->\n" in text(name)
 
 
+@pytest.mark.fast_cases(*(page.stem for page in tables.PAGES if page.stem not in MEASURED))
 @pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.stem)
 def test_what_follows_from_the_code_is_up_to_date(page: Path) -> None:
     assert tables.updated(page) == page.read_text(encoding="utf-8"), "run python docs/tables.py"

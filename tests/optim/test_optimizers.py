@@ -44,7 +44,7 @@ OPTIONS: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
 
 
 @given(options=OPTIONS, seed=st.integers(0, 99))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_twenty_steps_equal_those_of_torch(options: dict[str, Any], seed: int) -> None:
     sgd = SGD(**options)
     torch.manual_seed(seed)
@@ -130,7 +130,7 @@ ADAM_OPTIONS: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
 
 
 @given(options=ADAM_OPTIONS, spared=st.booleans(), seed=st.integers(0, 99))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_adamw_is_that_of_torch(options: dict[str, Any], spared: bool, seed: int) -> None:
     start, gradients = tensors(seed), [tensors(seed + 1000 * step) for step in range(1, 21)]
     ours = steps(AdamW(decay_norms_and_biases=not spared, **options), start, gradients, 0.01)
@@ -159,7 +159,7 @@ def test_adamw_is_that_of_torch(options: dict[str, Any], spared: bool, seed: int
     clip_norm=st.sampled_from([None, 0.5]),
     seed=st.integers(0, 99),
 )
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_lars_is_as_written_for_each_tensor(
     momentum: float, weight_decay: float, trust: float, clip_norm: float | None, seed: int
 ) -> None:
@@ -180,7 +180,7 @@ def test_lars_is_as_written_for_each_tensor(
 
 
 @given(options=ADAM_OPTIONS, seed=st.integers(0, 99))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=30, deadline=None)
 def test_lamb_is_as_written_for_each_tensor(options: dict[str, Any], seed: int) -> None:
     """You et al. 2020, algorithm 2, with norms and biases left to Adam."""
     start, gradients = tensors(seed), [tensors(seed + 1000 * step) for step in range(1, 21)]

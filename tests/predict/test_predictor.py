@@ -127,6 +127,7 @@ def test_with_slow_workers_and_uplinks_too(strategy: str, cluster: Simulated) ->
     assert prediction.epoch_seconds.value == pytest.approx(whole.seconds, rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "cluster", "tolerance"),
     [
@@ -137,9 +138,12 @@ def test_with_slow_workers_and_uplinks_too(strategy: str, cluster: Simulated) ->
         ("all-reduce", Simulated(jitter=0.2), 0.03),
     ],
 )
-def test_where_steps_do_not_repeat_the_prediction_is_near(strategy: str, cluster: Simulated, tolerance: float) -> None:
-    task = make_task(8 * 40 * 320)
-    prediction, whole = both(configuration(strategy, 40, cluster), task)
+def test_where_steps_do_not_repeat_the_prediction_is_near(
+    strategy: str, cluster: Simulated, tolerance: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("manyhands.predict.predictor.MOST_STEPS", 3000)  # fewer than an epoch has
+    task = make_task(8 * 10 * 320)
+    prediction, whole = both(configuration(strategy, 10, cluster), task)
     assert not prediction.exact
     assert prediction.epoch_seconds.value == pytest.approx(whole.seconds, rel=tolerance)
 

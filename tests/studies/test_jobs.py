@@ -24,10 +24,12 @@ os.sched_getaffinity = lambda _: {0, 1, 2, 3}
 import torch
 torch.set_num_threads(4)
 from manyhands.cli.main import main
-sys.exit(main(["compare", "--strategy", "single", "fedavg", "--epochs", "1", "--jobs", "2", "--quiet"]))
+sys.exit(main(["compare", "--strategy", "single", "fedavg", "--samples", "512", "--epochs", "1",
+               "--jobs", "2", "--quiet"]))
 """
 
 
+@pytest.mark.slow
 def test_a_run_can_have_several_cores(tmp_path: Path) -> None:
     """Copies of a process that has used several threads cannot use them again."""
     subprocess.run([sys.executable, "-c", MANY_CORES], cwd=tmp_path, check=True)

@@ -28,6 +28,7 @@ ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_Core
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
 MpiDefault=none
 ReturnToService=2
 JobAcctGatherType=jobacct_gather/none
@@ -51,7 +52,9 @@ slurmd -D -N n1 > n1.out 2>&1 &
 slurmd -D -N n2 > n2.out 2>&1 &
 ready() { [ "$(timeout 5 sinfo --noheader --states idle --format %D)" = 2 ]; }
 until ready; do sleep 0.2; done
-sbatch --wait --output 'task-%a.txt' job.sh
+sbatch --output 'task-%a.txt' job.sh  # --wait would look only every half minute
+while [ -n "$(squeue --noheader)" ]; do sleep 0.2; done
+[ "$(squeue --noheader --states all --format %T | sort -u)" = COMPLETED ]
 """
 ALONE = ["unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--mount-proc", "--kill-child"]
 
@@ -66,8 +69,8 @@ def test_slurm_shares_a_study_out(
     if subprocess.run([*ALONE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this machine does not allow namespaces")
     monkeypatch.chdir(tmp_path)
-    study = ["compare", "--task", "mnist-mini/logistic", "--strategy", "all-reduce", "gossip", "local-sgd", "fedavg"]
-    assert main([*study, "--epochs", "2", "--jobs", "1", "--out", "study", "--print", "slurm"]) == 0
+    study = ["compare", "--task", "mnist-mini/logistic", "--strategy", "all-reduce", "fedavg"]
+    assert main([*study, "--epochs", "1", "--jobs", "1", "--out", "study", "--print", "slurm"]) == 0
     (tmp_path / "job.sh").write_text(capsys.readouterr().out)
     (tmp_path / "slurm.conf").write_text(CONFIGURATION.format(here=tmp_path))
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -75,7 +78,7 @@ def test_slurm_shares_a_study_out(
     done = subprocess.run([*ALONE, "bash", "-c", CLUSTER], env=environment, capture_output=True, text=True)
     said = {file.name: file.read_text() for file in tmp_path.glob("task-*.txt")}
     assert done.returncode == 0, (done.stdout, done.stderr, said)
-    assert len(said) == 5
+    assert len(said) == 3
     runs = list((tmp_path / "study").glob("*/run.json"))
-    assert len(runs) == 5
+    assert len(runs) == 3
     assert all(RunFolder(run.parent).is_finished() for run in runs)

@@ -495,6 +495,7 @@ def test_runs_side_by_side_are_the_same_as_one_after_another(tmp_path: Path) -> 
         assert ours.read_history() == theirs.read_history()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "sched_getaffinity"), reason="only Linux copies processes safely")
 @pytest.mark.parametrize("which", ["all", "the command"])
 def test_ctrl_c_lets_every_run_save_what_it_has(which: str, tmp_path: Path) -> None:

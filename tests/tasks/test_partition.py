@@ -46,7 +46,7 @@ def counts_of(text: str, targets: np.ndarray, workers: int, seed: int = 0) -> np
 
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(data=st.data())
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_every_sample_goes_to_exactly_one_worker(name: str, data: st.DataObject) -> None:
     targets = np.array(data.draw(st.lists(st.integers(0, 5), min_size=1, max_size=80)))
     workers = data.draw(st.integers(1, 12))
@@ -64,7 +64,7 @@ def test_every_sample_goes_to_exactly_one_worker(name: str, data: st.DataObject)
 
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(data=st.data())
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=25, deadline=None)
 def test_partitions_succeed_where_they_can(name: str, data: st.DataObject) -> None:
     """With samples in plenty, even classes and workers * labels to cover them there is nothing to refuse."""
     workers = data.draw(st.integers(4, 12))

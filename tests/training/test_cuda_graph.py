@@ -28,7 +28,7 @@ FP32 = Precision(name="fp32", why="")
 
 def make_task(model: str | Callable[[], nn.Module], **options: Any) -> Task:
     if isinstance(model, str):
-        width = {"width": 4} if model == "resnet18" else {}
+        width = {"width": 4, "depths": "1-1"} if model == "resnet18" else {}
         model = partial(build, model, (3, 16, 16), 10, **width)
     samples = torch.rand(60, 3, 16, 16, generator=torch.Generator().manual_seed(0)), torch.arange(60) % 10
     return Task(model=model, train=samples, test=samples, mean=(0.5,) * 3, std=(0.5,) * 3, **options)

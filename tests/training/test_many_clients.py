@@ -26,7 +26,7 @@ SHAPES = {"logistic": (1, 6, 6), "lenet5": (1, 28, 28), "pfl-cnn": (1, 12, 12), 
 
 def make_learner(model: str | Callable[[], nn.Module], shape: tuple[int, ...] = (1, 6, 6)) -> Learner:
     if isinstance(model, str):
-        shape, options = SHAPES[model], {"width": 4} if model == "resnet18" else {}
+        shape, options = SHAPES[model], {"width": 4, "depths": "1-1"} if model == "resnet18" else {}
         model = partial(build, model, shape, 10, **options)
     inputs = torch.rand(200, *shape, generator=torch.Generator().manual_seed(0))
     samples = inputs, torch.arange(200) % 10
@@ -67,6 +67,7 @@ def compare(learner: Learner, optimizer: Optimizer, **options: Any) -> None:
         assert own == pytest.approx(other, rel=1e-4)
 
 
+@pytest.mark.fast_cases("lenet5-adamw:epsilon=0.01", "resnet18-sgd:momentum=0.9,nesterov=True,weight_decay=0.01")
 @pytest.mark.parametrize(
     "optimizer", [SGD(momentum=0.9, nesterov=True, weight_decay=0.01), AdamW(epsilon=0.01)], ids=str
 )

@@ -30,11 +30,11 @@ class Workers:
         self.states: list[dict[str, Tensor]] = [{} for _ in range(count)]
         self.sent: list[list[Tensor]] = [[] for _ in range(count)]
         """what each worker sent in collective operations"""
-        self._text, self._shapes, self._stream, self._seed = text, tuple(shapes), stream, seed
+        self._compression = COMPRESSIONS.parse(text)
+        self._shapes, self._stream, self._seed = tuple(shapes), stream, seed
 
     def coder(self, rank: int = 0) -> Coder:
-        compression = COMPRESSIONS.parse(self._text)
-        state, workers = self.states[rank], len(self.states)
+        compression, state, workers = self._compression, self.states[rank], len(self.states)
         return Coder(compression, self._shapes, state, stream=self._stream, seed=self._seed, rank=rank, workers=workers)
 
     def residual(self, rank: int = 0) -> Tensor:

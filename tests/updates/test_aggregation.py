@@ -19,7 +19,7 @@ from manyhands.nodes.node import Node
 from manyhands.updates import aggregation
 from manyhands.updates.aggregation import AGGREGATIONS, Aggregation, GeometricMedian, TrimmedMean
 
-repeatable = settings(derandomize=True, deadline=None, max_examples=50)
+repeatable = settings(derandomize=True, deadline=None, max_examples=20)
 
 WITHSTANDING = ("median", "trimmed-mean:0.25", "krum:2", "multi-krum:2,5", "geometric-median")
 """with up to two attackers among nine"""

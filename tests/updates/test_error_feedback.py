@@ -57,11 +57,16 @@ def test_the_residual_is_the_error_of_the_message(text: str) -> None:
         assert residual.norm() > 0
 
 
+@pytest.fixture(scope="module")
+def vectors() -> list[torch.Tensor]:
+    return [vector(step) for step in range(400)]
+
+
+@pytest.mark.fast_cases("sign", "int8")
 @pytest.mark.parametrize("text", [*LOSSY, *LOSSLESS])
-def test_residuals_stay_bounded(text: str) -> None:
+def test_residuals_stay_bounded(text: str, vectors: list[torch.Tensor]) -> None:
     """With errors larger than the vector, they would grow without bound."""
     workers = Workers(text, 1)
-    vectors = [vector(step) for step in range(400)]
     norms = []
     for each in vectors:
         workers.coder().encode(each)
@@ -71,14 +76,15 @@ def test_residuals_stay_bounded(text: str) -> None:
     assert sum(norms[300:]) <= 2 * sum(norms[200:300]) + 1e-9
 
 
+@pytest.mark.fast_cases("sign", "top-k:0.2")
 @pytest.mark.parametrize("text", LOSSY)
 def test_the_mean_of_many_messages_approaches_a_constant_vector(text: str) -> None:
     """Without feedback, top-k would never send the small numbers."""
-    workers, constant = Workers(text, 1), vector(3)
+    coder, constant = Workers(text, 1).coder(), vector(3)
     steps = 500
     decoded = torch.zeros(SIZE)
     for _ in range(steps):
-        decoded += workers.coder().decode(workers.coder().encode(constant))
+        decoded += coder.decode(coder.encode(constant))
     assert distance(decoded / steps, constant) <= 0.15
 
 

@@ -60,6 +60,12 @@ def revisions(out: Path) -> list[int]:
     return list(RunFolder(out).read_run()["source"]["revisions"])
 
 
+@pytest.mark.fast_cases(
+    "local-sgd-compression=top-k:0.1",
+    "fedavg-compression=sign",
+    "fedavg-aggregation=clipped:0.001",
+    "fedavg-secure=true",
+)
 @pytest.mark.parametrize(
     ("strategy", "option"),
     [
@@ -82,6 +88,7 @@ def test_an_option_for_updates_leaves_them_as_they_are(strategy: str, option: st
     assert tuple(dry.rows[-1]) == (last["completed"], last["seconds"], last["bytes"])
 
 
+@pytest.mark.fast_cases("fedbuff")
 @pytest.mark.parametrize("strategy", ["ad-psgd", "elastic-averaging:period=1", "fedasync", "fedbuff"])
 def test_a_huge_variance_does_not_round_away_the_parameters(strategy: str, tmp_path: Path) -> None:
     """int8 scales by the largest number. The order of messages depends on their size, so the runs differ a little."""

@@ -116,6 +116,7 @@ def test_what_is_not_counted_throughout_is_not_counted(readings: list[Any]) -> N
     assert Meter(Processes(), 2).total is None
 
 
+@pytest.mark.slow
 @pytest.mark.namespaces
 @pytest.mark.usefixtures("emulation")
 @pytest.mark.parametrize("strategy", ["all-reduce", "parameter-server", "peer-gradients:compression=top-k:0.1"])

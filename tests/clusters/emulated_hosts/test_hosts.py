@@ -285,6 +285,7 @@ class TestRemoval:
         assert until(lambda: not groups_of(launcher.pid))
         assert inside.isdisjoint(namespaces().values())
 
+    @pytest.mark.slow
     def test_while_it_starts(self, tmp_path: Path) -> None:
         command = [sys.executable, "-m", "manyhands", "train", *self.FLAGS, "--out", str(tmp_path / "run")]
         launcher = subprocess.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True)

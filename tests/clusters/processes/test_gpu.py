@@ -39,6 +39,7 @@ def weights(run: Path) -> Tensor:
     return torch.cat([tensor.flatten().double() for tensor in load_file(run / "model.safetensors").values()])
 
 
+@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize(
     "strategy",
     ["all-reduce", "all-reduce:collective=ring", "fedavg:secure=true", "gossip", "parameter-server", "push-sum"],

@@ -32,6 +32,7 @@ def start(folder: Path) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_an_interrupt_while_processes_start_gives_one_line(tmp_path: Path) -> None:
     command = start(tmp_path / "run")
     assert until(lambda: len(descendants(command.pid)) >= 3), command.communicate()  # two nodes, Python's tracker
@@ -62,7 +63,8 @@ def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: in
     assert run.read_run()["status"] == "stopped"
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.fast_cases("SIGINT")
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
 def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(number: signal.Signals, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     command = start(folder)

@@ -85,6 +85,7 @@ class Murderer:
                     child.kill()
 
 
+@pytest.mark.slow
 def test_after_a_node_was_killed_all_go_on_from_the_last_checkpoint(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -173,6 +174,7 @@ def test_a_node_that_hangs_is_given_up_after_the_timeout(tmp_path: Path) -> None
     saboteur.assert_nothing_is_left()
 
 
+@pytest.mark.slow
 def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(tmp_path: Path) -> None:
     (line,) = [n for n, text in enumerate(Path(jobs.__file__).read_text().splitlines(), 1) if text.endswith("  # here")]
     waits = "; ".join(rf"node {rank} waits for node {1 - rank} at jobs.py:{line}: .+" for rank in range(2))

@@ -40,6 +40,7 @@ def assert_trained(folder: Path, scratch: Path) -> None:
         torch.testing.assert_close(tensor, simulated[name], rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_torchrun_on_one_host(tmp_path: Path) -> None:
     command = [*TORCHRUN, "--standalone", "--nproc-per-node", "2", *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)

@@ -98,6 +98,7 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
 # ---- the results
 
 
+@pytest.mark.fast_cases("fedavg", "all-reduce")
 @pytest.mark.parametrize(
     "options",
     [
@@ -108,7 +109,7 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
         {"strategy": AllReduce(), "rounds": None, "epochs": 2},
         {"accumulate": 2, "warm_up": 2, "optimizer": SGD(momentum=0.5, weight_decay=0.1, decay_norms_and_biases=False)},
     ],
-    ids=lambda options: " ".join(map(str, options.values())),
+    ids=["fedavg", "fedprox", "scaffold", "moon", "all-reduce", "accumulation"],
 )
 def test_any_number_of_threads_or_processes_gives_the_same_bits(options: dict[str, Any], tmp_path: Path) -> None:
     contents = set()
@@ -207,6 +208,7 @@ def test_a_process_that_dies_ends_the_run_with_a_clear_message() -> None:
         executor.close()
 
 
+@pytest.mark.slow
 def test_no_process_outlives_the_simulation(tmp_path: Path) -> None:
     """Even if the simulation is killed."""
     script = tmp_path / "script.py"

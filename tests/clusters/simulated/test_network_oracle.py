@@ -103,6 +103,11 @@ def platform(seed: int) -> Platform:
     return Platform(network, transfers)
 
 
+@cache
+def exact_deliveries(seed: int) -> list[int]:
+    return deliveries_on_whole_nanoseconds(*platform(seed))
+
+
 def routes_of(platform: Platform) -> dict[int, tuple[int, ...]]:
     network, transfers = platform
     return {number: network.route(each.source, each.destination) for number, each in enumerate(transfers)}
@@ -154,17 +159,18 @@ def test_the_oracle_s_rates_are_max_min_fair(kind: Callable[..., Network]) -> No
             assert any(sum(on[link]) == capacities[link] and rates[flow] == max(on[link]) for link in route)
 
 
+@pytest.mark.fast_cases("in_racks")
 @each_kind
 def test_the_platforms_are_crowded(kind: Callable[..., Network]) -> None:
     """Most flows have to share, and shares differ: what follows would not be worth much otherwise."""
     cases = platforms(kind)
     assert len(cases) >= 50
     held_up, differing = 0, 0
-    for case in cases.values():
+    for seed, case in cases.items():
         network, transfers = case
         capacities, routes = [Fraction(link.bandwidth) for link in network.links], routes_of(case)
         differing += len(set(fair_rates(routes, capacities).values())) > 2
-        times = deliveries_on_whole_nanoseconds(network, transfers)
+        times = exact_deliveries(seed)
         for number, transfer in enumerate(transfers):
             begun = transfer.at + (0 if transfer.after is None else times[transfer.after])
             alone = transfer.size * NANO / min(capacities[link] for link in routes[number])
@@ -187,16 +193,18 @@ def test_rates_are_those_of_the_oracle(kind: Callable[..., Network]) -> None:
         assert rates == pytest.approx({flow: float(rate) for flow, rate in exact.items()}, rel=1e-12), seed
 
 
+@pytest.mark.fast_cases("in_racks")
 @each_kind
 def test_transfers_are_delivered_on_the_nanosecond_that_the_oracle_says(kind: Callable[..., Network]) -> None:
     """Binary fractions are good to 10⁻¹⁶ of a time: from ten seconds on, an end that is just on a nanosecond may be
     taken for one after it, and a later end with it."""
     for seed, (network, transfers) in platforms(kind).items():
-        exact = deliveries_on_whole_nanoseconds(network, transfers)
+        exact = exact_deliveries(seed)
         for number, (time, expected) in enumerate(zip(deliver(network, transfers), exact, strict=True)):
             assert abs(time - expected) <= (0 if expected < 10 * NANO else 2), (seed, number)
 
 
+@pytest.mark.fast_cases("in_racks")
 @each_kind
 def test_ending_on_whole_nanoseconds_changes_no_more_than_it_must(kind: Callable[..., Network]) -> None:
     """Against fluid, whose flows end at any moment, within the bound that the oracle derives: for most 1 or 2 ns."""

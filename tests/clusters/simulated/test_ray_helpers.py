@@ -1,7 +1,5 @@
 """Clients that a Ray cluster of three nodes computes; all nodes are on this machine."""
 
-import threading
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,7 +24,8 @@ def specify(strategy: str, executor: Any) -> Specification:
         cluster=Simulated(executor=executor),
         workers=6,
         epochs=3,
-        samples=1200,
+        samples=600,
+        test_samples=100,
         kernels="torch",
     )
 
@@ -41,19 +40,15 @@ def test_a_ray_cluster_gives_the_same_bits(ray_cluster: Any, tmp_path: Path) -> 
 
 
 def test_a_lost_machine_costs_only_time(ray_cluster: Any, tmp_path: Path) -> None:
-    long = replace(specify("fedavg", "threads"), epochs=8)
-    here = lab.train(long, out=tmp_path / "here")
+    specification = specify("fedavg", "threads")
+    here = lab.train(specification, out=tmp_path / "here")
     nodes = sum(node["Alive"] for node in ray.nodes())
     run = tmp_path / "there"
 
-    def lose_a_machine() -> None:
-        while len(RunFolder(run).read_history() if run.exists() else []) < 3:
-            time.sleep(0.01)
-        ray_cluster.remove_node(next(iter(ray_cluster.worker_nodes)), allow_graceful=False)
+    def lose_a_machine(row: dict[str, Any]) -> None:
+        if row["completed"] == 1:
+            ray_cluster.remove_node(next(iter(ray_cluster.worker_nodes)), allow_graceful=False)
 
-    thread = threading.Thread(target=lose_a_machine)
-    thread.start()
-    lab.train(replace(long, cluster=Simulated(executor="ray")), out=run)
-    thread.join()
+    lab.train(replace(specification, cluster=Simulated(executor="ray")), out=run, observer=lose_a_machine)
     assert until(lambda: sum(node["Alive"] for node in ray.nodes()) == nodes - 1)  # Ray notices it late
     assert (here / "model.safetensors").read_bytes() == (run / "model.safetensors").read_bytes()

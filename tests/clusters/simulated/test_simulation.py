@@ -166,12 +166,14 @@ def test_a_strategy_that_fails_is_a_defect_and_keeps_its_traceback(tmp_path: Pat
         simulate(Faulty(), tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_a_broadcast_to_two_thousand_workers(tmp_path: Path) -> None:
     ledger = simulate(FedAvg(), tmp_path / "run", workers=2000, task=make_task(2000), rounds=1)
     assert len(ledger["nodes"]) == 2001
     assert ledger["nodes"][2000]["messages_sent"] == 2000
 
 
+@pytest.mark.slow
 def test_an_all_reduce_of_two_thousand_workers(tmp_path: Path) -> None:
     ledger = simulate(AllReduce(), tmp_path / "run", workers=2000, task=make_task(2000))
     assert {node["messages_sent"] for node in ledger["nodes"]} == {2 * 1999}
