@@ -29,6 +29,7 @@ from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.experiment.cluster import Processes
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
@@ -67,7 +68,7 @@ class Pipelined:
     """Steps with torch's pipelines, in the stages of our division."""
 
     def __init__(self, driver: Driver, schedule: Callable[..., Any]) -> None:
-        division, rank = driver.experiment.division, driver.node.rank
+        division, rank = driver.experiment.placement.division, driver.node.rank
         assert division
         model = nn.Sequential(*modules_of(division.part(driver.learner.module, rank)))
         stage = PipelineStage(model, rank, PROCESSES, torch.device("cpu"))
@@ -99,15 +100,17 @@ def take_turns(
 ) -> tuple[list[tuple[float, float]], list[tuple[float, float]]]:
     """The seconds and the losses of each step, ours and torch's. Runs in each process."""
     keep_freed_memory()
-    driver = Driver(lab.prepare(specification, task), place.rank, dist.distributed_c10d._get_default_store(), None)
-    node, account, torchs = driver.node, driver.account, CASES[case](driver)
+    driver = Driver(
+        Runtime(lab.prepare(specification, task)), place.rank, dist.distributed_c10d._get_default_store(), None
+    )
+    node, account, torchs = driver.node, driver.timer, CASES[case](driver)
     seconds, losses = [], []
 
     async def batches() -> AsyncIterator[Batch]:
         """Those of the node. After each, torch takes its step."""
         for step in range(WARM_UP + steps):
             batch = node.next_batch(step)
-            inputs, targets = driver.learner.inputs(batch, node.place)
+            inputs, targets = driver.learner.loader.inputs(batch, node.place)
             dist.barrier()
             account.start()
             start = perf_counter()

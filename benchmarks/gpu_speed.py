@@ -17,6 +17,7 @@ from manyhands.bench.step_time import Steps
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import OneCycle
@@ -45,10 +46,10 @@ def rates(specification: Specification, task: Task, device: str) -> dict[str, li
     for name in ["cpu"] + [device, f"{device}{FREE}", f"{device}{CALLS}"] * (device != "cpu"):
         kernels: Literal["auto", "torch"] = "torch" if name.endswith(CALLS) else "auto"
         experiment = lab.prepare(replace(specification, device=name.partition(",")[0], kernels=kernels), task)
-        choose_hardware(experiment)
-        steps = Steps(experiment)
+        hardware = choose_hardware(experiment, threads=1)
+        steps = Steps(Runtime(experiment, hardware))
         values: list[float] = []
-        with nullcontext() if name.endswith(FREE) else repeatable(experiment.device):
+        with nullcontext() if name.endswith(FREE) else repeatable(hardware.device):
             steps.take()
             begin = time.perf_counter()
             steps.take()
@@ -70,9 +71,9 @@ def speed(model: str, shape: tuple[int, ...], batch: int, name: Literal["fp32", 
         specification = Specification(strategy=Single(), batch_size=batch, precision=name)
         found = rates(specification, task, device)
         experiment = lab.prepare(specification, task)
-        choose_hardware(experiment)
+        hardware = choose_hardware(experiment, threads=1)
         figures = {"what": f"{model}, batch {batch}, {name}", "unit": "steps/s", "rates": found}
-        return judged(figures, experiment.device.type, experiment.device_why)
+        return judged(figures, hardware.device.type, hardware.why)
 
     return act
 

@@ -19,6 +19,7 @@ import torch
 from manyhands.tasks.models import SIMPLE, build
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.training.fast_learners import LEARNERS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.memory import keep_freed_memory
@@ -36,9 +37,7 @@ def make_learner(model: str, native: bool) -> Learner:
     data = torch.randn(SAMPLES, *shape, generator=generator), torch.randint(10, (SAMPLES,), generator=generator)
     task = Task(model=lambda: build(model, shape, 10), train=data, test=data)
     precision, cpu = Precision(name="fp32", why=""), torch.device("cpu")
-    return Learner(
-        task, loss=CrossEntropy(), precision=precision, device=cpu, seed=0, kernels="native" if native else "torch"
-    )
+    return LEARNERS["native" if native else "torch"](task, loss=CrossEntropy(), precision=precision, device=cpu, seed=0)
 
 
 def seconds(learner: Learner, size: int, steps: int) -> float:

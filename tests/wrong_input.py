@@ -55,7 +55,6 @@ START: dict[str, list[str]] = {
 }
 """a valid command line for each command, to which one wrong option is added; commands that are not here need none"""
 WORK = (
-    "manyhands.clusters.processes.launch.launch",
     "manyhands.clusters.processes.pool.ProcessPool.__init__",
     "manyhands.bench.results.bench_folder",
     "manyhands.ui.server.serve",

@@ -9,7 +9,9 @@ __version__ = "0.2.0"
 _deprecated.install()
 
 if TYPE_CHECKING:
+    from manyhands.clusters.backend import Backend as Backend
     from manyhands.comparison import compare as compare
+    from manyhands.experiment.cluster import Cluster as Cluster
     from manyhands.experiment.cluster import Processes as Processes
     from manyhands.experiment.cluster import Simulated as Simulated
     from manyhands.experiment.specification import Specification as Specification
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
     from manyhands.tasks.task import Task as Task
 
 _HOMES = {
+    "Backend": "manyhands.clusters.backend",
+    "Cluster": "manyhands.experiment.cluster",
     "Environment": "manyhands.tasks.acting.environments",
     "Metric": "manyhands.tasks.task",
     "Node": "manyhands.nodes.node",

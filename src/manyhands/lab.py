@@ -1,6 +1,5 @@
 """Train a specification, and resume, replay, predict or evaluate a run."""
 
-import os
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -11,8 +10,11 @@ from typing import TYPE_CHECKING, TypeVar
 from torch import Size, Tensor
 from torch.nn import Module
 
-from manyhands.clusters.run import as_chosen, carry_out, check_same, check_source, command_for
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.backend import Backend, backend_of
+from manyhands.clusters.run import as_chosen, check_same, check_source, command_for, run_experiment
+from manyhands.clusters.simulated import dry_run as dry_runs
+from manyhands.clusters.simulated.backend import SimulatedBackend
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.errors import UserError
 from manyhands.experiment import checks
 from manyhands.experiment.cluster import Processes, Simulated
@@ -22,16 +24,16 @@ from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.members import as_happened
 from manyhands.experiment.recorder import Observer
 from manyhands.experiment.revisions import revised, revisions_of
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification, read_specification
 from manyhands.nodes.faults import Crash, LabelFlip
-from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import FromTask
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
 from manyhands.runs.migrations import changed_messages
 from manyhands.strategies.base import DividedModel
 from manyhands.system import terminal
-from manyhands.system.device import repeatable
+from manyhands.system.device import read_device, repeatable
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.models.shapes import without_weights
@@ -41,13 +43,11 @@ from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Metric, Task
 from manyhands.training.adoption import adopt, made_once
 from manyhands.training.evaluation import Evaluation
-from manyhands.training.precision import Precision
 from manyhands.training.reader import holds_open_files
 from manyhands.training.trial import examine
 
 if TYPE_CHECKING:
     from manyhands.clusters.processes.pool import ProcessPool
-    from manyhands.clusters.simulated.dry_run import DryRun, Outline
 
 AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
 
@@ -75,9 +75,15 @@ def train(
     the run has to stop early, it raises RunError, and the folder says why.
     """
     experiment = prepare(specification, task, data_dir)
+    if pool and isinstance(specification.cluster, Processes):
+        from manyhands.clusters.processes.backend import process_backend
+
+        backend: Backend = process_backend(pool)
+    else:
+        backend = backend_of(specification.cluster)
     if out and RunFolder(Path(out)).is_begun():
         check_same(Path(out), experiment)
-    return carry_out(experiment, Path(out) if out else None, observer, pool=pool)
+    return run_experiment(experiment, backend, Path(out) if out else None, observer)
 
 
 def resume(
@@ -96,7 +102,7 @@ def resume(
     run = RunFolder(Path(folder))
     experiment = prepare(as_chosen(run, read_specification(run, trust=trust)), task, data_dir)
     check_source(run.path, experiment)
-    return carry_out(experiment, run.path, observer)
+    return run_experiment(experiment, backend_of(experiment.specification.cluster), run.path, observer)
 
 
 def replay(
@@ -139,10 +145,10 @@ def replay(
         experiment.members.samplers = [change["samplers"] for change in changes if "samplers" in change]
     if out and RunFolder(Path(out)).is_begun():
         raise UserError(f"{out} has a run already: choose another --out")
-    layout = Layout.of(experiment.meta_module())
+    layout = experiment.layout
     if saved.get("model") != layout.to_json():
         raise UserError(f"{folder} has a different model from {experiment.task.name}: use the task of that run")
-    if change := revised(saved, revisions_of(specification, experiment.task, experiment.meta_module())):
+    if change := revised(saved, revisions_of(specification, experiment.task, experiment.architecture.meta_module)):
         terminal.warn([f"the replay may end with other weights than {folder}, because {change}"])
     ranks = range(specification.nodes)
     ends = [0, *(change["outcomes"] for change in changes), len(rows)]
@@ -151,22 +157,20 @@ def replay(
         for start, end in pairwise(ends)
     ]
     last = original.read_last_row()["completed"]
-    path = carry_out(experiment, Path(out) if out else None, observer, orders=orders if rows else None, repeated=last)
+    backend = SimulatedBackend(orders if rows else None)
+    path = run_experiment(experiment, backend, Path(out) if out else None, observer, repeated=last)
     RunFolder(path).update_run(replay_of=str(folder), command=command_for(saved, "--replay", folder))
     return path
 
 
-def dry_run(specification: Specification, *, task: Task | None = None, data_dir: Path | None = None) -> "DryRun":
+def dry_run(specification: Specification, *, task: Task | None = None, data_dir: Path | None = None) -> dry_runs.DryRun:
     """Predict the time of a simulated run, and the time and bytes of each node, without training.
 
     The same simulation runs the strategy's own code on tensors without values. Nothing is written. Raises UserError if
     the specification is impossible, and RunError if the strategy needs the values of tensors.
     """
-    from manyhands.clusters.simulated.dry_run import dry_run
-
-    if not isinstance(specification.cluster, Simulated):
-        raise UserError(f"a dry run needs a simulated cluster, not {specification.cluster.name}")
-    return dry_run(outline(specification, task, data_dir))
+    specification.cluster.require(Simulated, "a dry run")
+    return dry_runs.dry_run(outline(specification, task, data_dir))
 
 
 def evaluate(
@@ -185,15 +189,15 @@ def evaluate(
     run = RunFolder(Path(folder))
     specification = read_specification(run, trust=trust, trained=False)
     experiment = _prepare(Experiment, as_chosen(run, specification), task, data_dir, trains=False)
-    choose_hardware(experiment)
-    learner = experiment.make_learner()
+    runtime = Runtime(experiment, choose_hardware(experiment))
+    learner = runtime.make_learner()
     try:
         weights = learner.flatten(run.read_model())
     except (RuntimeError, KeyError):
         name = experiment.task.name
         raise UserError(f"{run.path / 'model.safetensors'} does not fit {name}: it has different tensors") from None
-    parts, evaluations = experiment.placed_task.test.parts(size := part_size(experiment.task)), []
-    with repeatable(experiment.device):
+    parts, evaluations = runtime.task.test.parts(size := part_size(experiment.task)), []
+    with repeatable(runtime.device):
         for number, part in enumerate(parts):
             progress(number / len(parts))
             evaluations.append(learner.evaluate(weights, part, first=number * size))
@@ -207,10 +211,8 @@ def prepare(specification: Specification, task: Task | None = None, data_dir: Pa
     return experiment
 
 
-def outline(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> "Outline":
+def outline(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Outline:
     """As `prepare`, for a dry run, which does not need the partition of the samples."""
-    from manyhands.clusters.simulated.dry_run import Outline
-
     return _prepare(Outline, specification, task, data_dir)
 
 
@@ -222,25 +224,23 @@ def _prepare(
     trains: bool = True,
 ) -> AnyExperiment:
     task = task or load_task(specification.task, data_dir, augment=specification.augment)
-    task = _with_model(_with_data(task, specification), specification, predicts=kind is not Experiment)
+    backend, task = backend_of(specification.cluster), _with_data(task, specification)
+    task = _for_other_processes(task) if backend.starts_processes else task
+    task = _with_model(task, specification, predicts=kind is not Experiment)
     specification = _for_task(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
         specification = replace(specification, evaluate_untrained=True)  # so there is a checkpoint from the start
-    undecided = Precision(name="fp32", why="not yet chosen")
-    experiment = kind(specification, task, undecided)
+    experiment = kind(specification, task)
     checks.check_task(experiment)
-    experiment.parts  # noqa: B018 - splits the samples now, which may raise UserError
+    members = experiment.members  # they need the split of the samples, whose errors come first
     checks.check_strategy(experiment)
-    experiment.members.check()
+    members.check()
     if trains:
         checks.check_batches(experiment)
-    specification.cluster.check(specification.nodes)
-    checks.check_device(specification)
-    if isinstance(specification.cluster, Simulated):
-        DeviceProfile.load(specification.cluster.profile)
-        specification.cluster.computing_factors(specification.size, specification.seed)
-        specification.cluster.link_factors(specification.size, specification.seed)
+    backend.check(experiment)
+    if specification.device != "auto":
+        read_device(specification.device)
     return experiment
 
 
@@ -263,12 +263,15 @@ def _with_data(task: Task, specification: Specification) -> Task:
         raise UserError(f"{task.name} has validation data already: remove --validation")
     if specification.validation:
         task = task.with_validation(specification.validation)
-    if isinstance(specification.cluster, Processes) and "WORLD_SIZE" not in os.environ:
-        for part in (task.train, task.validation, task.test):
-            if isinstance(part, Items):
-                part.example(2)  # it may open its files only now
-        task = task.without_open_files(partial(holds_open_files, when_sent=True))
     return task
+
+
+def _for_other_processes(task: Task) -> Task:
+    """The task without the open files of its Datasets, which cannot be sent."""
+    for part in (task.train, task.validation, task.test):
+        if isinstance(part, Items):
+            part.example(2)  # it may open its files only now
+    return task.without_open_files(partial(holds_open_files, when_sent=True))
 
 
 def _with_model(task: Task, specification: Specification, predicts: bool) -> Task:
@@ -336,8 +339,8 @@ def _load(model: Module, state: Mapping[str, Tensor]) -> Module:
 
 def _check_memory(experiment: Experiment) -> None:
     """Raise UserError if the weights and a gradient alone need more memory than this machine has."""
-    layout, own_processes = Layout.of(experiment.meta_module()), isinstance(experiment.specification.cluster, Processes)
+    layout, specification = experiment.layout, experiment.specification
     numbers = layout.parameters + layout.buffers + layout.frozen
-    nodes = experiment.specification.nodes if own_processes and "WORLD_SIZE" not in os.environ else 1
+    nodes = specification.nodes if backend_of(specification.cluster).starts_processes else 1
     purpose = f"{experiment.task.name} has {numbers:,} weights. Training needs at least"
     check_memory(4 * (2 * numbers - layout.frozen) * nodes, purpose, "model")

@@ -7,6 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from manyhands import lab
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.tasks.models.shapes import copy_of
@@ -26,12 +27,13 @@ class StartingPoint:
     def __init__(self, specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> None:
         self.specification = specification
         self._experiment = lab.prepare(specification, task, data_dir)
-        learner = self._experiment.make_learner()
-        self._node = cache(self._experiment.make_nodes(learner))
+        self._runtime = Runtime(self._experiment)
+        learner = self._runtime.make_learner()
+        self._node = cache(self._runtime.make_nodes(learner))
         self.model: nn.Module = copy_of(learner.module)  # nodes that have a part of it take this from the learner's
         """with the initial weights. Workers that make their own data act with the weights that it has at that time"""
         self.workers = len(self._experiment.workers)
-        self.samples = [len(part) for part in self._experiment.parts]
+        self.samples = self._experiment.split.sizes
         """how many training samples each worker holds"""
         acting = self._experiment.task.acting
         self.algorithm = acting.algorithm if acting else None
@@ -71,7 +73,7 @@ class StartingPoint:
     def _load(self, batch: Batch, worker: int) -> Any:
         if batch.actor:
             return batch.actor.data(self._copy(), batch)
-        task = self._experiment.placed_task
+        task = self._runtime.task
         return task.unpack(task.train.read(batch.indices, batch.seed(self.specification.seed, worker, "data")))
 
     def _copy(self) -> nn.Module:

@@ -17,6 +17,7 @@ from toys import Deep, DeepDropped, Dropped, Plain, toy
 
 from manyhands import lab
 from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES
 from manyhands.optim.optimizers import SGD
@@ -166,13 +167,13 @@ def distance(one: Tensor, other: Tensor) -> float:
 
 def initial_module(specification: Specification, task: Task) -> nn.Module:
     """The model with the weights that every node starts with."""
-    return lab.prepare(specification, task).make_learner().module
+    return Runtime(lab.prepare(specification, task)).make_learner().module
 
 
 def batches(specification: Specification, task: Task) -> Iterator[list[np.ndarray]]:
     """For each step the samples of each worker, drawn as the nodes draw them."""
     experiment = lab.prepare(specification, task)
-    make = experiment.make_nodes(experiment.make_learner())
+    make = Runtime(experiment).make_nodes(Runtime(experiment).make_learner())
     nodes = [make(rank) for rank in experiment.workers]
     while True:
         yield [node.next_batch().indices for node in nodes if node.sampler is not None]

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from toys import toy
 
 from manyhands import lab
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.optim.optimizers import SGD
@@ -181,7 +181,7 @@ def test_corrections_of_a_client_that_is_away_do_not_stay_with_the_server(name: 
     experiment, module = lab.prepare(specification, task), Linear()
     module.load_state_dict(run.tensors)
     present = [0, 1, 2] if back else [1, 2]
-    gradients = [flat_gradient(module, task, experiment.parts[rank]) for rank in present]
+    gradients = [flat_gradient(module, task, experiment.split.train[rank]) for rank in present]
     assert float(torch.stack(gradients).mean(0).norm()) < 2e-3
 
 

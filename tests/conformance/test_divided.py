@@ -329,5 +329,5 @@ def test_a_last_batch_that_is_not_full(tmp_path: Path) -> None:
 def test_a_worker_with_fewer_samples_than_micro_batches(tmp_path: Path) -> None:
     """Workers gather the weights for each micro-batch, so all must have the same number of them."""
     specification = specify("zero", 4, accumulate=4, batch_size=4, partition=PARTITIONS.parse("quantity:0.3"))
-    assert min(map(len, lab.prepare(specification, toy(Deep, 60)).parts)) < 4
+    assert min(map(len, lab.prepare(specification, toy(Deep, 60)).split.train)) < 4
     assert train(specification, toy(Deep, 60), tmp_path / "run").history[-1]["completed"] == 2

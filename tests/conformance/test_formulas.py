@@ -10,7 +10,6 @@ from toys import Normed
 from manyhands import lab
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import Specification
-from manyhands.nodes.layout import Layout
 from manyhands.strategies import STRATEGIES, formula, parse_strategy
 from manyhands.updates.compression import Uncompressed
 
@@ -30,7 +29,7 @@ EXCHANGED |= {"pipeline:schedule=zero-bubble": 3, "tensor-parallel": 3}
 
 def symbols(experiment: Experiment) -> dict[str, float]:
     """What the letters stand for in a run; see `manyhands.strategies.formula.SYMBOLS`."""
-    specification, layout = experiment.specification, Layout.of(experiment.meta_module())
+    specification, layout = experiment.specification, experiment.layout
     workers, steps = specification.size, experiment.plan.steps_per_epoch
     gradient, statistics = 4 * layout.parameters, 4 * layout.buffers
     common = {"n": workers, "P": gradient + statistics, "G": gradient, "B": statistics, "X": BATCH * (4 * FEATURES + 8)}

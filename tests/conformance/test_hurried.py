@@ -14,9 +14,10 @@ from toys import AllDawdling, Dawdling, Dropped, Normed, toy
 
 from manyhands import lab
 from manyhands.errors import RunError
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.heterogeneity import LogNormal
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.nodes.layout import Layout
@@ -109,7 +110,7 @@ def test_a_client_that_is_stopped_before_its_second_pass_keeps_its_own_model(nam
     given = specify(f"{name}:fraction=0.67,over_selection=0.5", **options)
     run = train(given, toy(), tmp_path / "run")
     assert run.history[-1]["samples"] == 3 * (80 + 2 * 160)
-    learner = lab.prepare(given, toy()).make_learner()
+    learner = Runtime(lab.prepare(given, toy())).make_learner()
     own, kept = given.strategy.personal(Layout.of(learner.module)), Checkpoint.load(RunFolder(run.folder))
     at_start = [kept.tensors_of(rank)["state/personal"].equal(learner.initial_weights[own]) for rank in range(3)]
     assert at_start == [True, False, False]

@@ -15,6 +15,7 @@ from manyhands import lab, seeds
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.updates.compression import Use
@@ -76,7 +77,7 @@ class Case:
     """The quantities of a run from which the formulas are made; M = 4 P bytes."""
 
     def __init__(self, experiment: Experiment) -> None:
-        learner = experiment.make_learner()
+        learner = Runtime(experiment).make_learner()
         self.parameters, self.model_bytes = learner.parameters, 4 * (learner.parameters + learner.buffers)
         self.rest = 4 * learner.buffers
         self.strategy: Any = experiment.specification.strategy
@@ -160,7 +161,7 @@ class Case:
     def blocks(self, rank: int) -> int:
         """Of each block, all shares of its weights but the next worker's, and all of its gradient but this worker's."""
         sent = 0
-        for block in self.experiment.make_learner().module:
+        for block in Runtime(self.experiment).make_learner().module:
             sizes = [len(part) for part in np.array_split(range(sum(p.numel() for p in block.parameters())), WORKERS)]
             gathers = 2 if self.strategy.stage == 3 else 1
             sent += 4 * (gathers * (sum(sizes) - sizes[(rank + 1) % WORKERS]) + sum(sizes) - sizes[rank])
@@ -172,7 +173,7 @@ class Case:
 
     def invitations(self, rank: int) -> int:
         """Rounds in which a worker is in the cohort; for the server the messages that it sends in all."""
-        server = self.experiment.make_nodes(self.experiment.make_learner())(WORKERS)
+        server = Runtime(self.experiment).make_nodes(Runtime(self.experiment).make_learner())(WORKERS)
         size = round(self.strategy.fraction * WORKERS)
         cohorts = [server.choose(server.workers, size, "cohort", number) for number in range(self.total)]
         return size * self.total if rank == WORKERS else sum(rank in cohort for cohort in cohorts)

@@ -24,7 +24,8 @@ from torch import Tensor, nn
 from toys import Normed, Plain, toy
 
 from manyhands import lab
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.checkpoint import Checkpoint
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.layout import Layout
 from manyhands.optim.schedule import Cosine
@@ -91,7 +92,7 @@ def test_one_worker_is_plain_sgd(variant: str, tmp_path: Path) -> None:
 
 def whole(run: Run, specification: Specification, task: Task) -> Tensor:
     """The weights of the run's model, with those of the worker where it has some of its own."""
-    learner = lab.prepare(specification, task).make_learner()
+    learner = Runtime(lab.prepare(specification, task)).make_learner()
     personal = specification.strategy.personal(Layout.of(learner.module))
     if personal is None:
         return run.weights

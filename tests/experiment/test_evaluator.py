@@ -14,9 +14,10 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from manyhands import lab
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
@@ -59,10 +60,10 @@ def run(specification: Specification, folder: Path, task: Task | None = None) ->
 
 def at_own_samples(weights: Tensor, experiment: Experiment, rank: int) -> tuple[float, float] | None:
     """Loss and accuracy of these weights on a client's test samples, by plain torch."""
-    part = torch.from_numpy(experiment.test_parts[rank])
+    part = torch.from_numpy(experiment.split.test[rank])
     if not len(part):
         return None
-    net, test = Net(), experiment.placed_task.test
+    net, test = Net(), experiment.split.changed_task.test
     vector_to_parameters(weights, net.parameters())
     logits, targets = net(test.inputs[part]), test.targets[part]
     return F.cross_entropy(logits, targets).item(), (logits.argmax(1) == targets).float().mean().item()
@@ -85,7 +86,7 @@ def test_every_client_is_tested_on_its_own_samples(tmp_path: Path) -> None:
     found = [at_own_samples(final_weights(folder), experiment, rank) for rank in range(6)]
     assert_told(rows[-1]["loss"], [client and client[0] for client in found])
     assert_told(rows[-1]["accuracy"], [client and client[1] for client in found])
-    sizes = [len(part) for part in experiment.test_parts]
+    sizes = [len(part) for part in experiment.split.test]
     whole = sum(size * (accuracy or 0) for size, accuracy in zip(sizes, rows[-1]["accuracy"], strict=True)) / TESTS
     assert history[-1]["test_accuracy"] == pytest.approx(whole, abs=1e-5)
     known = [accuracy for accuracy in rows[-1]["accuracy"] if accuracy is not None]
@@ -125,7 +126,7 @@ def test_the_weights_of_clients_are_tested_too(tmp_path: Path) -> None:
     found = {rank: at_own_samples(Watched.seen[rank], experiment, rank) for rank in row["ranks"]}
     assert_told(row["own_loss"], [found[rank] and found[rank][0] for rank in row["ranks"]])
     assert_told(row["own_accuracy"], [found[rank] and found[rank][1] for rank in row["ranks"]])
-    sizes = {rank: len(experiment.test_parts[rank]) for rank in row["ranks"]}
+    sizes = {rank: len(experiment.split.test[rank]) for rank in row["ranks"]}
     own = sum(sizes[rank] * client[1] for rank, client in found.items() if client) / sum(sizes.values())
     given = sum(sizes[rank] * (row["accuracy"][rank] or 0) for rank in row["ranks"]) / sum(sizes.values())
     assert history["personal_accuracy"] == pytest.approx(own, abs=1e-5)
@@ -154,7 +155,7 @@ def test_one_pass_over_the_test_set_and_what_the_cohort_is_tested_on(
     monkeypatch.setattr(Learner, "evaluate", counting)
     experiment, folder = run(specify("fedavg:fraction=0.34", cluster=Simulated(threads=1)), tmp_path / "run")
     cohorts = [row["ranks"] for row in folder.read_rows("clients.jsonl")]
-    own = sum(len(experiment.test_parts[rank]) for ranks in cohorts for rank in ranks)
+    own = sum(len(experiment.split.test[rank]) for ranks in cohorts for rank in ranks)
     assert looked["samples"] == 4 * TESTS + own
 
 
@@ -169,8 +170,8 @@ def test_a_method_without_local_steps_has_nothing_of_its_clients_to_test(tmp_pat
 def test_where_layers_stay_with_the_clients_each_is_tested_with_its_own(tmp_path: Path) -> None:
     specification = specify("fedper:fraction=0.5", rounds=2)
     experiment, folder = run(specification, tmp_path / "run")
-    checkpoint, learner = Checkpoint.load(folder), experiment.make_learner()
-    node = experiment.make_nodes(learner)(0)
+    checkpoint, learner = Checkpoint.load(folder), Runtime(experiment).make_learner()
+    node = Runtime(experiment).make_nodes(learner)(0)
     mask = specification.strategy.personal(node.layout)
     assert mask is not None
     found, right = [], 0.0
@@ -179,7 +180,7 @@ def test_where_layers_stay_with_the_clients_each_is_tested_with_its_own(tmp_path
         kept = checkpoint.tensors_of(rank).get("state/personal")
         weights[mask] = learner.initial_weights[mask] if kept is None else kept
         found.append(at_own_samples(weights, experiment, rank))
-        right += (found[-1] or (0, 0))[1] * len(experiment.test_parts[rank])
+        right += (found[-1] or (0, 0))[1] * len(experiment.split.test[rank])
     row, history = folder.read_rows("clients.jsonl")[-1], folder.read_history()[-1]
     assert_told(row["loss"], [client and client[0] for client in found])
     assert_told(row["accuracy"], [client and client[1] for client in found])
@@ -193,7 +194,7 @@ def test_where_layers_stay_with_the_clients_each_is_tested_with_its_own(tmp_path
 def test_clients_may_be_more_than_test_samples(tmp_path: Path) -> None:
     experiment, folder = run(specify(workers=40, partition="iid"), tmp_path / "run", make_task(tests=10))
     row = folder.read_rows("clients.jsonl")[-1]
-    assert [accuracy is None for accuracy in row["accuracy"]] == [not len(part) for part in experiment.test_parts]
+    assert [accuracy is None for accuracy in row["accuracy"]] == [not len(part) for part in experiment.split.test]
     assert row["ranks"] == list(range(40))
     assert [accuracy is None for accuracy in row["own_accuracy"]] == [accuracy is None for accuracy in row["accuracy"]]
     assert folder.read_history()[-1]["personalisation_gain"] is not None
@@ -255,8 +256,8 @@ def test_a_clients_samples_are_changed_in_training_and_in_testing(tmp_path: Path
     experiment, folder = run(specification, tmp_path / "run")
     task = make_task()
     for placed, plain, parts in (
-        (experiment.placed_task.train, task.train, experiment.parts),
-        (experiment.placed_task.test, task.test, experiment.test_parts),
+        (experiment.split.changed_task.train, task.train, experiment.split.train),
+        (experiment.split.changed_task.test, task.test, experiment.split.test),
     ):
         for rank, part in enumerate(parts):
             expected = torch.rot90(plain.inputs[part], rank, dims=(2, 3))
@@ -269,7 +270,7 @@ def test_a_clients_samples_are_changed_in_training_and_in_testing(tmp_path: Path
 
 def test_noise_is_the_same_every_time_and_another_with_another_seed() -> None:
     def inputs(seed: int) -> Tensor:
-        return lab.prepare(specify(partition="noise:0.3", seed=seed), make_task()).placed_task.test.inputs
+        return lab.prepare(specify(partition="noise:0.3", seed=seed), make_task()).split.changed_task.test.inputs
 
     assert torch.equal(inputs(1), inputs(1))
     assert not torch.equal(inputs(1), inputs(2))
@@ -291,7 +292,11 @@ def test_the_pictures_of_a_feature_skew_are_kept(tmp_path: Path) -> None:
 def test_a_tasks_own_groups_are_its_clients(tmp_path: Path) -> None:
     groups = np.arange(150) * 7 % 6
     experiment, folder = run(specify(partition="groups"), tmp_path / "run", make_task(groups=groups))
-    assert [part.tolist() for part in experiment.parts] == [np.flatnonzero(groups == own).tolist() for own in range(6)]
+    assert [part.tolist() for part in experiment.split.train] == [
+        np.flatnonzero(groups == own).tolist() for own in range(6)
+    ]
     assert folder.read_run()["specification"]["partition"] == "groups"
     few = lab.prepare(specify(partition="groups", samples=60), make_task(groups=groups))
-    assert [part.tolist() for part in few.parts] == [np.flatnonzero(groups[:60] == own).tolist() for own in range(6)]
+    assert [part.tolist() for part in few.split.train] == [
+        np.flatnonzero(groups[:60] == own).tolist() for own in range(6)
+    ]

@@ -66,7 +66,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
 
 def of(specification: Specification) -> dict[str, Any]:
     experiment = lab.prepare(specification)
-    return source_of(experiment.specification, experiment.task, experiment.meta_module())
+    return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
 
 
 def test_the_source_has_each_file_that_the_run_uses(source: Source, tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from manyhands import lab
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.experiment.stability import warnings
 from manyhands.optim.optimizers import SGD, AdamW, largest_step
@@ -23,7 +24,7 @@ ASYNC = "parameter-server:consistency=async"
 def warned(strategy: str, task: str = "mnist-mini/mlp", **options: Any) -> list[str]:
     specification = Specification(**{"task": task, "workers": 8, "strategy": parse_strategy(strategy)} | options)
     experiment = lab.prepare(specification)
-    return warnings(specification, experiment.plan, experiment.make_learner())
+    return warnings(specification, experiment.plan, Runtime(experiment).make_learner())
 
 
 @pytest.mark.parametrize("momentum", [0, 0.5, 0.9])

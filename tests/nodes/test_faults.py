@@ -18,6 +18,7 @@ from manyhands import lab
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import (
     FAULTS,
@@ -222,7 +223,7 @@ def weights_of(specification: Specification, folder: Path, task: Task | None = N
 
 
 def initial(specification: Specification) -> Tensor:
-    module = lab.prepare(specification, make_task()).make_learner().module
+    module = Runtime(lab.prepare(specification, make_task())).make_learner().module
     return torch.cat([tensor.detach().flatten() for _, tensor in sorted(module.state_dict().items())])
 
 
@@ -245,10 +246,10 @@ def test_a_parameter_server_can_be_attacked_too(tmp_path: Path) -> None:
 def test_wrong_labels_are_those_of_the_attackers_samples() -> None:
     specification = specify("fedavg", "label-flip:clients=1+2", partition=PARTITIONS.parse("dirichlet:0.5"), rounds=1)
     experiment = lab.prepare(specification, make_task())
-    true, trained = experiment.task.train.targets, experiment.placed_task.train.targets
-    for rank, part in enumerate(experiment.parts):
+    true, trained = experiment.task.train.targets, experiment.split.changed_task.train.targets
+    for rank, part in enumerate(experiment.split.train):
         assert torch.equal(trained[part], 2 - true[part] if rank in (1, 2) else true[part])
-    assert torch.equal(experiment.placed_task.test.targets, experiment.task.test.targets)
+    assert torch.equal(experiment.split.changed_task.test.targets, experiment.task.test.targets)
     assert torch.equal(true, make_task().train.targets)
 
 

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Specification, lab
+from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
@@ -25,7 +26,7 @@ def nodes(strategy: str) -> list[Node]:
     task = Task(model=Short, train=samples, test=samples)
     specification = Specification(strategy=parse_strategy(strategy), workers=2, optimizer=SGD(clip_norm=1))
     experiment = lab.prepare(specification, task)
-    return [experiment.make_nodes(experiment.make_learner())(rank) for rank in range(2)]
+    return [Runtime(experiment).make_nodes(Runtime(experiment).make_learner())(rank) for rank in range(2)]
 
 
 def test_a_batch_has_as_many_parts_as_samples_at_most() -> None:

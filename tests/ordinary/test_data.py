@@ -20,6 +20,7 @@ from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, t
 from manyhands.clusters.shipment import Shipment
 from manyhands.errors import UserError
 from manyhands.experiment import experiment
+from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
 
@@ -109,8 +110,8 @@ def test_partitions_use_the_targets_if_items_confirm_them(targets, reads_all):
     data = Rows(range(48))
     data.targets = targets
     specification = specify("fedavg", partition=PARTITIONS.parse("shards:1"))
-    parts = lab.prepare(specification, Task(model=mlp, train=data, test=DATA["test"])).parts
-    assert all(map(np.array_equal, parts, lab.prepare(specification, Task(model=mlp, **DATA)).parts))
+    parts = lab.prepare(specification, Task(model=mlp, train=data, test=DATA["test"])).split.train
+    assert all(map(np.array_equal, parts, lab.prepare(specification, Task(model=mlp, **DATA)).split.train))
     assert (len(data.reads) == 48) == reads_all
 
 
@@ -181,7 +182,7 @@ def test_an_open_file_is_never_shared(kind, notes, tmp_path, monkeypatch):
     monkeypatch.setattr(experiment, "SLOW_BATCH", 0)
     monkeypatch.setattr(experiment, "SLOW_RUN", 0)
     task = Task(model=mlp, train=kind(tmp_path / "rows"), test=DATA["test"])
-    assert not lab.prepare(specify(), task).reads_ahead
+    assert not Runtime(lab.prepare(specify(), task)).reads_ahead
     sent = Shipment.of(lab.prepare(specify("fedavg", cluster=Processes()), task).task).open()
     assert len(sent.notes) == notes
     assert torch.equal(sent.train.read(np.arange(48), 0)[0], X[:48])

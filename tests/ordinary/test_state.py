@@ -12,6 +12,7 @@ from torch import nn
 from manyhands import RunView, Simulated, Task, lab, train
 from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import AdamW
 
@@ -71,7 +72,9 @@ def test_another_model_object_is_another_run(tmp_path):
 def test_a_large_model_is_rehearsed_unless_it_is_only_predicted(monkeypatch):
     monkeypatch.setattr("manyhands.training.trial.LARGE", 10)
     task = Task(model=partial(of_parts, [Masked]), **DATA)
-    assert [Layout.of(make(specify(), task).meta_module()).buffers for make in (lab.prepare, lab.outline)] == [0, 6]
+    assert [
+        Layout.of(make(specify(), task).architecture.meta_module).buffers for make in (lab.prepare, lab.outline)
+    ] == [0, 6]
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -197,4 +200,4 @@ def test_notes_and_caches_of_a_model_are_no_state():
         return x
 
     task = Task(model=partial(With, noting, unsaved=torch.zeros(0)), **DATA)
-    assert lab.prepare(specify(), task).make_learner().buffers == 0
+    assert Runtime(lab.prepare(specify(), task)).make_learner().buffers == 0

@@ -13,6 +13,7 @@ from torch import nn
 
 from manyhands import Metric, Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
 
 WEIGHTS = torch.tensor([1.0, 2.0, 10.0])
@@ -167,7 +168,7 @@ def test_no_accuracy_comes_from_an_auxiliary_head():
 
 
 def test_the_last_layer_is_the_one_that_computes_last():
-    learner = lab.prepare(specify("moon"), Task(model=TwoHeads, **DATA)).make_learner()
+    learner = Runtime(lab.prepare(specify("moon"), Task(model=TwoHeads, **DATA))).make_learner()
     hidden = learner.module.body(X[:4]).tanh()
     learner.bind(learner.initial_weights)
     torch.testing.assert_close(learner.representation(learner.initial_weights, (X[:4], Y[:4])), hidden)
@@ -261,7 +262,7 @@ def test_torchmetrics_agree_with_scikit_learn(tmp_path):
 def test_evaluation_takes_batches_that_fit(monkeypatch):
     monkeypatch.setattr("manyhands.training.trial.EVALUATED_BYTES", 3 * 4 * 7 * 10)
     experiment, sizes = lab.prepare(specify(), Task(model=tagger, **TEXT)), []
-    learner = experiment.make_learner()
+    learner = Runtime(experiment).make_learner()
     learner.module.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
     loss = learner.evaluate(learner.initial_weights, experiment.task.test).loss
     assert sizes == [3] * 5 + [1]

@@ -14,6 +14,7 @@ from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.predict import calibrate, probes
 from manyhands.predict.calibrate import MESSAGES
@@ -79,7 +80,7 @@ def test_a_profile_gives_back_the_times_that_it_came_from() -> None:
     profile = profile_of(LINK)
     assert profile.task == "mnist-mini/lenet5"
     experiment = lab.prepare(Specification(task="mnist-mini/lenet5", workers=2))
-    learner = experiment.make_learner()
+    learner = Runtime(experiment).make_learner()
     flops = measure_cost(learner.module, learner.task.prepare(learner.task.train.inputs[:1])).forward_flops
     optimizer = profile.vector_ns(12 * learner.parameters) / 1e9
     assert optimizer == pytest.approx(1e-4, rel=1e-3)

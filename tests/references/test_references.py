@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from manyhands import Simulated, Specification, StartingPoint, Task, train
 from manyhands.config.values import Value
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import SGD, AdamW, SignSGD
 from manyhands.optim.schedule import Cosine, Step

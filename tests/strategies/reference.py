@@ -13,7 +13,8 @@ from numpy.typing import NDArray
 from torch import nn
 
 from manyhands import lab
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.checkpoint import Checkpoint
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
@@ -48,14 +49,14 @@ class World:
 
     def __init__(self, specification: Specification) -> None:
         experiment = lab.prepare(specification, task())
-        learner = experiment.make_learner()
-        make = experiment.make_nodes(learner)
+        learner = Runtime(experiment).make_learner()
+        make = Runtime(experiment).make_nodes(learner)
         self.nodes: list[Node] = [make(rank) for rank in range(specification.nodes)]
         self.workers, self.server = experiment.workers, self.nodes[-1]
         self.start: Vector = learner.initial_weights.double().numpy()
         self.inputs = experiment.task.train.inputs.double().numpy()
         self.targets = experiment.task.train.targets.numpy()
-        self.samples = np.array([len(part) for part in experiment.parts], dtype=float)
+        self.samples = np.array(experiment.split.sizes, dtype=float)
         assert len(set(self.samples)) > 1 or "iid" in str(specification.partition)
 
     def cohort(self, size: int, number: int) -> list[int]:

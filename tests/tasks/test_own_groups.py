@@ -21,12 +21,12 @@ TASK = Task(
 @pytest.mark.parametrize(("samples", "tests", "parts"), [(9, 6, [[4], [0, 2, 5], [1, 3]]), (6, 4, [[0, 2], [1, 3]])])
 def test_each_client_has_the_test_samples_of_its_group(samples: int, tests: int, parts: list[list[int]]) -> None:
     run = Specification(strategy=FedAvg(), workers=len(parts), partition=Groups(), samples=samples, test_samples=tests)
-    assert [part.tolist() for part in lab.prepare(run, TASK).test_parts] == parts
+    assert [part.tolist() for part in lab.prepare(run, TASK).split.test] == parts
 
 
 def test_groups_without_training_samples_are_still_tested() -> None:
     run = Specification(strategy=FedAvg(), workers=3, partition=Groups())
-    assert sum(map(len, lab.prepare(run, TASK).test_parts)) == 9
+    assert sum(map(len, lab.prepare(run, TASK).split.test)) == 9
 
 
 def test_each_test_sample_needs_a_group() -> None:

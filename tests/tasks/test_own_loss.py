@@ -235,7 +235,7 @@ def test_a_share_is_at_most_one(tmp_path: Path) -> None:
 def test_another_loss_or_metric_is_another_run() -> None:
     def source(**options: Any) -> Any:
         experiment = lab.prepare(specify(), task(**options))
-        return source_of(experiment.specification, experiment.task, experiment.meta_module())["files"]
+        return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)["files"]
 
     other = Metric(name="largest error", of=lambda outputs, targets: outputs[:, 0], higher_is_better=False)
     assert source() == source()

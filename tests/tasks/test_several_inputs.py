@@ -11,6 +11,7 @@ from torch.utils.data import TensorDataset
 
 from manyhands import RunView, Simulated, Specification, StartingPoint, Task, lab, train
 from manyhands.errors import UserError
+from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, DataParallel, FedAvg, Moon, Single, Strategy
 from manyhands.tasks.partition import Iid, Noise
@@ -61,9 +62,9 @@ def test_all_inputs_come_before_the_targets(data: object) -> None:
 
 def test_only_the_first_is_normalised_and_augmented() -> None:
     mine = task(augmentation=Augmentation(padding=1))
-    learner = lab.prepare(specify(Single()), mine).make_learner()
+    learner = Runtime(lab.prepare(specify(Single()), mine)).make_learner()
     batch = StartingPoint(specify(Single()), mine)._node(0).next_batch()
-    images, chosen, targets = learner.inputs(batch, rank=0)
+    images, chosen, targets = learner.loader.inputs(batch, rank=0)
     plain = mine.unpack(mine.train.each(lambda tensor: tensor[batch.indices]))
     assert images.shape == plain[0].shape
     assert not torch.equal(images, plain[0])

@@ -106,7 +106,7 @@ def test_micro_batches_add_up(learner: Learner) -> None:
     contrast = Contrast(MU, TEMPERATURE, other(learner, 3), other(learner, 4))
     results = []
     for micro in (8, None):
-        learner.micro_batch = micro
+        learner.loader.micro_batch = micro
         weights = other(learner, 2)
         losses = learner.train(weights, [batch(*range(10))], 0, SGD(), 1.0, None, contrast=contrast)
         results.append((weights, losses))

@@ -17,8 +17,8 @@ from manyhands.tasks.models import build
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
 from manyhands.training.cuda_graph import MOST, WARM_UP, CudaGraph
+from manyhands.training.fast_learners import LEARNERS
 from manyhands.training.kernels import choose_kernels
-from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy, OwnLoss
 from manyhands.training.precision import Precision
 
@@ -36,14 +36,13 @@ def make_task(model: str | Callable[[], nn.Module], **options: Any) -> Task:
 
 def train(task: Task, kernels: str, steps: int = 8, micro_batch: int | None = None) -> tuple[Tensor, list[float]]:
     """The last batches are smaller."""
-    learner = Learner(
+    learner = LEARNERS[kernels](
         task.to(CUDA),
         loss=CrossEntropy(label_smoothing=0.1),
         precision=FP32,
         device=CUDA,
         seed=0,
         micro_batch=micro_batch,
-        kernels=kernels,
     )
     weights = learner.initial_weights.clone()
     batches = [Batch(np.arange(12 - 4 * (step > 5)) + step, step) for step in range(steps)]

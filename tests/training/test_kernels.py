@@ -19,6 +19,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
 from manyhands.training import kernels
 from manyhands.training.adapters import adapt
+from manyhands.training.fast_learners import LEARNERS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
 from manyhands.training.precision import Precision
@@ -45,14 +46,13 @@ def make_task(model: Callable[[], nn.Module], shape: Sequence[int], samples: int
 
 def make_learner(task: Task, native: bool = True, smoothing: float = 0.0, micro_batch: int | None = None) -> Learner:
     loss = CrossEntropy(label_smoothing=smoothing)
-    return Learner(
+    return LEARNERS["native" if native else "torch"](
         task,
         loss=loss,
         precision=FP32,
         device=CPU,
         seed=0,
         micro_batch=micro_batch,
-        kernels="native" if native else "torch",
     )
 
 
@@ -100,7 +100,7 @@ def test_gradients_are_those_of_exact_arithmetic(name: str, samples: int) -> Non
 
     module = model().double()
     module.load_state_dict(learner.state_dict(learner.initial_weights))
-    inputs, targets = learner.inputs(batch, 0)
+    inputs, targets = learner.loader.inputs(batch, 0)
     exact = F.cross_entropy(module(inputs.double()), targets, label_smoothing=0.1 * (samples == 10))
     exact.backward()  # type: ignore[no-untyped-call]
     wanted = torch.cat([parameter.grad.flatten() for parameter in module.parameters() if parameter.grad is not None])

@@ -179,13 +179,13 @@ def test_augmentation_depends_on_seed_worker_and_batch_number_alone() -> None:
     augmentation = Augmentation(padding=2)
     learner, other = make_learner(augmentation=augmentation), make_learner(seed=1, augmentation=augmentation)
     indices = range(20)
-    given, _ = learner.inputs(batch(*indices, number=3), rank=0)
-    again, _ = learner.inputs(batch(*indices, number=3), rank=0)
+    given, _ = learner.loader.inputs(batch(*indices, number=3), rank=0)
+    again, _ = learner.loader.inputs(batch(*indices, number=3), rank=0)
     assert torch.equal(given, again)
     for different in (
-        learner.inputs(batch(*indices, number=4), rank=0),
-        learner.inputs(batch(*indices, number=3), rank=1),
-        other.inputs(batch(*indices, number=3), rank=0),
+        learner.loader.inputs(batch(*indices, number=4), rank=0),
+        learner.loader.inputs(batch(*indices, number=3), rank=1),
+        other.loader.inputs(batch(*indices, number=3), rank=0),
     ):
         assert not torch.equal(given, different[0])
 
@@ -251,8 +251,8 @@ def test_gradients_of_micro_batches_add_up_to_that_of_the_batch(micro_batch: int
     whole, cut = make_learner(plain_layers), make_learner(plain_layers, micro_batch=micro_batch)
     given = batch(3, 1, 4, 15, 9, 2, 6)
     if sent:
-        given = Batch(np.arange(0), 0, tensors=whole.inputs(given, rank=0))
-    assert len(cut.micro_batches(given)) == -(-7 // micro_batch)
+        given = Batch(np.arange(0), 0, tensors=whole.loader.inputs(given, rank=0))
+    assert len(cut.loader.micro_batches(given)) == -(-7 // micro_batch)
     expected, loss = whole.gradient(whole.initial_weights.clone(), given, rank=0)
     gradient, mean_loss = cut.gradient(cut.initial_weights.clone(), given, rank=0)
     assert (gradient - expected).norm() <= 1e-6 * expected.norm()
@@ -285,9 +285,9 @@ def test_batch_norm_sees_micro_batches() -> None:
 
 def test_each_micro_batch_has_random_numbers_of_its_own() -> None:
     learner = make_learner(augmentation=Augmentation(padding=2), micro_batch=1)
-    first, second = learner.micro_batches(batch(0, 0, number=3))
+    first, second = learner.loader.micro_batches(batch(0, 0, number=3))
     assert (first.number, first.part, second.part) == (3, 0, 1)
-    images = [learner.inputs(part, rank=0)[0] for part in (first, second, first, batch(0, number=3))]
+    images = [learner.loader.inputs(part, rank=0)[0] for part in (first, second, first, batch(0, number=3))]
     assert not torch.equal(images[0], images[1])
     assert torch.equal(images[0], images[2])
     assert torch.equal(images[0], images[3]), "the first is as the batch itself"
@@ -329,7 +329,7 @@ def test_a_wrapper_synchronises_in_the_last_micro_batch() -> None:
     wrapper: Any = Synchronised(learner.stepping)
     learner.bind(learner.initial_weights.clone())
     learner.collect(torch.zeros(learner.parameters))
-    learner.backward(batch(*range(5)), 0, wrapper)
+    learner.autograd(batch(*range(5)), 0, wrapper)
     assert wrapper.passes == [False, False, True]
-    learner.backward(batch(0, 1), 0, wrapper)
+    learner.autograd(batch(0, 1), 0, wrapper)
     assert wrapper.passes == [False, False, True, True]

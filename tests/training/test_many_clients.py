@@ -15,9 +15,9 @@ from manyhands.tasks.models import build
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import adapt
-from manyhands.training.learner import Learner
+from manyhands.training.learner import ClientSteps, Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
-from manyhands.training.many_clients import ClientSteps, ManyClients
+from manyhands.training.many_clients import ManyClients
 from manyhands.training.precision import Precision
 
 CUDA = torch.device("cuda")
@@ -57,9 +57,9 @@ def compare(learner: Learner, optimizer: Optimizer, **options: Any) -> None:
     steps = [5, 3, 6, 0, 5]
     alone, together = (make_clients(learner, steps, **options) for _ in range(2))
     expected = learner.train_many(alone, optimizer, None)
-    learner.many_clients = ManyClients(learner)
-    found = learner.train_many(together, optimizer, None)
-    assert learner.many_clients
+    many = ManyClients(learner)
+    found = many.train_many(together, optimizer, None)
+    assert not many.failed
     assert list(map(len, found)) == steps
     moved = (weights(alone) - learner.initial_weights.cpu()).norm()
     assert 0 < (weights(alone) - weights(together)).norm() < 1e-5 * moved, "to rounding, but computed in another way"
@@ -98,11 +98,11 @@ def test_other_terms_of_the_loss_count() -> None:
 def test_split_batches_draw_the_same_random_numbers() -> None:
     with emulated_gpu():
         learner = make_learner("pfl-cnn")
-        learner.micro_batch = 5
+        learner.loader.micro_batch = 5
         alone, together = (make_clients(learner, [2, 2]) for _ in range(2))
         learner.train_many(alone, SGD(), None)
-        learner.many_clients = ManyClients(learner)
-        learner.train_many(together, SGD(), None)
+        many = ManyClients(learner)
+        many.train_many(together, SGD(), None)
         assert weights(alone).equal(weights(together))
 
 
@@ -111,8 +111,8 @@ def test_the_processor_waits_once_for_all_steps() -> None:
     for steps in (3, 9):
         with emulated_gpu() as gpu:
             learner = make_learner("pfl-cnn")
-            learner.many_clients = ManyClients(learner)
-            learner.train_many(make_clients(learner, [steps] * 4), SGD(), None)
+            many = ManyClients(learner)
+            many.train_many(make_clients(learner, [steps] * 4), SGD(), None)
         found.append(gpu.waits.total())
     assert found[0] == found[1]
 
@@ -130,9 +130,9 @@ def test_as_many_clients_as_fit_into_the_memory(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(ManyClients, "_train", narrow)
     with emulated_gpu():
         learner = make_learner("logistic")
-        learner.many_clients = ManyClients(learner)
+        many = ManyClients(learner)
         for _ in range(2):
-            losses = learner.train_many(make_clients(learner, [2] * 10), SGD(), None)
+            losses = many.train_many(make_clients(learner, [2] * 10), SGD(), None)
             assert list(map(len, losses)) == [2] * 10
     assert sizes == [10, 5, *(2,) * 5, *(2,) * 5]
 
@@ -162,7 +162,7 @@ class Strange(nn.Module):
 def test_other_models_are_computed_for_one_client_after_another() -> None:
     with emulated_gpu():
         learner = make_learner(Strange)
-        learner.many_clients = ManyClients(learner)
+        many = ManyClients(learner)
         with pytest.warns(UserWarning, match="^clients are computed one after another: "):
-            losses = learner.train_many(make_clients(learner, [2, 2]), SGD(), None)
+            losses = many.train_many(make_clients(learner, [2, 2]), SGD(), None)
         assert list(map(len, losses)) == [2, 2]

@@ -1,6 +1,7 @@
 """Training steps never make the processor wait for a GPU: it has to be ahead, or the GPU stands still."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -10,6 +11,8 @@ import torch
 from emulated_gpu import emulated_gpu
 from manyhands import lab
 from manyhands.errors import RunError
+from manyhands.experiment.hardware import PLAIN_CPU
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import READ_TOGETHER
 from manyhands.optim.optimizers import LAMB, LARS, OPTIMIZERS, SGD, AdamW, Optimizer, decay_mask
@@ -123,9 +126,9 @@ def test_steps_of_a_node_do_not_wait() -> None:
     def take(steps: int) -> None:
         specification = Specification(strategy=Single(), device="cuda", batch_size=8)
         experiment = lab.prepare(specification, make_task("lenet5"))
-        experiment.device = CUDA
-        learner = experiment.make_learner()
-        node = experiment.make_nodes(learner)(0)
+        runtime = Runtime(experiment, replace(PLAIN_CPU, device=CUDA))
+        learner = runtime.make_learner()
+        node = runtime.make_nodes(learner)(0)
         for _ in range(steps):
             batch = node.next_batch()
             gradient, loss = learner.gradient(node.weights, batch, 0)
@@ -141,9 +144,9 @@ def test_steps_of_a_node_do_not_wait() -> None:
 @pytest.mark.parametrize("asked", [True, False])
 def test_a_diverged_run_stops_when_its_losses_are_read(asked: bool) -> None:
     """At the end of an epoch or round, and after some dozens of steps. The error names the first bad step."""
-    node = lab.prepare(Specification(strategy=Single()), make_task("logistic"))
+    runtime = Runtime(lab.prepare(Specification(strategy=Single()), make_task("logistic")))
     with emulated_gpu() as gpu:
-        node = node.make_nodes(node.make_learner())(0)
+        node = runtime.make_nodes(runtime.make_learner())(0)
         for step in range(READ_TOGETHER - 1):
             node.note_loss(torch.tensor(float("nan") if step >= 7 else 1.0, device="cuda"), 8, step)
         assert node.account.loss_sum == 0

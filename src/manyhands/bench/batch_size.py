@@ -17,6 +17,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import Single
 from manyhands.system.cores import available_cores
@@ -60,7 +61,7 @@ def prepare(
 
     By default, these are the usual sizes that fit the training set. Raises UserError for a size that does not fit.
     """
-    cluster = specification.cluster if isinstance(specification.cluster, Processes) else Processes()
+    cluster = Processes() if specification.cluster.clock == "simulated" else specification.cluster
     specification = replace(specification, strategy=Single(), cluster=cluster, workers=1)
     experiment: Experiment = lab.prepare(specification, task, data_dir)
     samples = len(experiment.task.train)
@@ -80,21 +81,20 @@ def measure_batch_sizes(
 
     The batch sizes take turns, so that other load on the machine affects all of them.
     """
-    cluster = experiment.specification.cluster
-    assert isinstance(cluster, Processes)
+    cluster = experiment.specification.cluster.require(Processes, "this benchmark")
     threads, before = cluster.threads or available_cores(), torch.get_num_threads()
     torch.set_num_threads(threads)
     keep_freed_memory()
     try:
         progress.expect(1 + len(batch_sizes) * (1 + repeats))
         progress("the precision and the peak")
-        choose_hardware(experiment)
-        with repeatable(experiment.device):
-            size, peak = measure_peak(experiment)
+        runtime = Runtime(experiment, choose_hardware(experiment))
+        with repeatable(runtime.device):
+            size, peak = measure_peak(runtime)
             timers = []
             for batch in batch_sizes:
                 progress(f"warming up with batch {batch}")
-                timers.append(_Timer(experiment, batch))
+                timers.append(_Timer(runtime, batch))
             for repeat in range(repeats):
                 for timer in timers:
                     progress(f"batch {timer.batch}, repeat {repeat + 1} of {repeats}")
@@ -103,25 +103,25 @@ def measure_batch_sizes(
         torch.set_num_threads(before)
     bench.result.conditions = {
         **bench.result.conditions,
-        "device": str(experiment.device),
-        "precision": experiment.precision.name,
+        "device": str(runtime.device),
+        "precision": runtime.hardware.precision.name,
         "threads": str(threads),
         "peak": f"{peak / 1e9:,.1f} GFLOP/s ({size} × {size} matrix product)",
         "repeats": str(repeats),
     }
-    table = _table(experiment, timers, peak)
+    table = _table(runtime, timers, peak)
     bench.result.tables, bench.result.sentences = [table], _sentences(table.rows)
 
 
 class _Timer:
     """Measures steps with one batch size."""
 
-    def __init__(self, experiment: Experiment, batch: int) -> None:
+    def __init__(self, runtime: Runtime, batch: int) -> None:
         self.batch = batch
         self.seconds: list[float] = []
         # The batch size of the specification also limits its micro-batches.
-        specification = replace(experiment.specification, batch_size=batch)
-        self._steps = Steps(replace(experiment, specification=specification))
+        specification = replace(runtime.experiment.specification, batch_size=batch)
+        self._steps = Steps(Runtime(replace(runtime.experiment, specification=specification), runtime.hardware))
         seconds = [self._take(1) for _ in range(WARM_UP)][-1]
         self._steps_per_repeat = max(1, math.ceil(REPEAT_SECONDS / max(seconds, 1e-6)))
 
@@ -135,27 +135,27 @@ class _Timer:
         return (time.perf_counter() - start) / steps
 
 
-def measure_peak(experiment: Experiment) -> tuple[int, float]:
+def measure_peak(runtime: Runtime) -> tuple[int, float]:
     """The fastest n × n matrix product in the precision of the run: n, and its median rate 2 n³ / t in FLOP/s."""
-    dtype = torch.bfloat16 if experiment.precision.name == "bf16" else torch.float32
+    dtype = torch.bfloat16 if runtime.hardware.precision.name == "bf16" else torch.float32
     found: dict[int, float] = {}
-    sizes = (512, 1024, 2048, 8192) if experiment.device.type == "cuda" else (512, 1024, 2048)
+    sizes = (512, 1024, 2048, 8192) if runtime.device.type == "cuda" else (512, 1024, 2048)
     for n in sizes:
-        a, b = (torch.randn(n, n, device=experiment.device).to(dtype) for _ in range(2))
+        a, b = (torch.randn(n, n, device=runtime.device).to(dtype) for _ in range(2))
         rates: list[float] = []
         begin = time.perf_counter()
         while len(rates) < 4 or time.perf_counter() - begin < PEAK_SECONDS / 3:
             start = time.perf_counter()
             a @ b
-            synchronize(experiment.device)
+            synchronize(runtime.device)
             rates.append(2 * n**3 / (time.perf_counter() - start))
         found[n] = median(rates[1:])  # the first product prepares the kernel
     return max(found.items(), key=lambda item: item[1])
 
 
-def _table(experiment: Experiment, timers: Sequence[_Timer], peak: float) -> ResultTable:
-    samples, task = len(experiment.task.train), experiment.placed_task
-    forward = cost_of(task, task.model().to(experiment.device)).forward_flops
+def _table(runtime: Runtime, timers: Sequence[_Timer], peak: float) -> ResultTable:
+    samples, task = len(runtime.task.train), runtime.task
+    forward = cost_of(task, task.model().to(runtime.device)).forward_flops
     rows: list[Row] = []
     for timer in timers:
         step, batch = Spread.of(timer.seconds), timer.batch

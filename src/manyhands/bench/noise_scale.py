@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands import lab
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, Measure
 from manyhands.strategies import Single
@@ -164,11 +165,12 @@ def train_reference(
     experiment = lab.prepare(replace(specification, strategy=Single(), workers=1, device="cpu"), task)
     headline = experiment.task.metrics[0]
     headline.check_target(target, "--target")
-    learner = experiment.make_learner()
-    node = experiment.make_nodes(learner)(0)
+    runtime = Runtime(experiment)
+    learner = runtime.make_learner()
+    node = runtime.make_nodes(learner)(0)
     steps, batch_size = experiment.plan.steps_per_epoch, experiment.specification.batch_size
     # The noise is measured on other samples than those of the last update.
-    probe = Sampler(experiment.parts[0], batch_size, specification.seed, rank=1)
+    probe = Sampler(experiment.split.train[0], batch_size, specification.seed, rank=1)
     measured, evaluated = (even_steps(steps, count) for count in (MEASUREMENTS, EVALUATIONS))
     points: list[GradientNoise] = []
     before, score, reached = 0, 0.0, False
@@ -185,7 +187,7 @@ def train_reference(
         node.note_loss(loss, len(batch), batch.number)
         node.step(gradient)
         if place in evaluated:
-            score = learner.evaluate(node.weights, experiment.placed_task.test).value(headline)
+            score = learner.evaluate(node.weights, runtime.task.test).value(headline)
             show(node.account.samples, score)
             if reached := headline.is_reached(score, target):
                 break

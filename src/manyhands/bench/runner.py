@@ -67,18 +67,20 @@ class Runner:
 
     def __init__(self, bench: BenchFolder, cluster: Cluster, nodes: int, task: Task, progress: Progress) -> None:
         self.bench, self.cluster, self.nodes, self.task, self.progress = bench, cluster, nodes, task, progress
-        self.simulated = isinstance(cluster, Simulated)
+        self.simulated = cluster.clock == "simulated"
         self._stack = ExitStack()
         self._pool: ProcessPool | None = None
 
     def __enter__(self) -> Self:
         self._scratch = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="manyhands-bench-")))
-        if isinstance(self.cluster, Processes):
+        if not self.simulated:
             from manyhands.clusters.processes.pool import ProcessPool
 
             self.progress.expect(1)
             self.progress(f"starting {self.nodes} processes")
-            self._pool = self._stack.enter_context(ProcessPool(self.nodes, self.cluster))
+            self._pool = self._stack.enter_context(
+                ProcessPool(self.nodes, self.cluster.require(Processes, "a benchmark"))
+            )
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -87,17 +89,18 @@ class Runner:
     @property
     def conditions(self) -> dict[str, str]:
         """The cluster in words."""
-        if isinstance(self.cluster, Simulated):
-            profile = DeviceProfile.load(self.cluster.profile)
-            network = f"{self.cluster.bandwidth}, {self.cluster.latency}"
-            if self.cluster.racks > 1:
-                network += f", {self.cluster.racks} racks with {self.cluster.uplink or self.cluster.bandwidth} uplinks"
+        if self.simulated:
+            simulated = self.cluster.require(Simulated)
+            profile = DeviceProfile.load(simulated.profile)
+            network = f"{simulated.bandwidth}, {simulated.latency}"
+            if simulated.racks > 1:
+                network += f", {simulated.racks} racks with {simulated.uplink or simulated.bandwidth} uplinks"
             return {"cluster": "simulated", "network": network, "profile": f"{profile.name} ({profile.digest})"}
-        assert isinstance(self.cluster, Processes)
-        shown = {"cluster": "processes, over loopback", "threads per process": str(self.cluster.threads)}
-        if self.cluster.hosts:
-            shown["cluster"] = f"processes on {self.cluster.hosts} emulated hosts"
-            shown["network"] = f"{self.cluster.network} for each host, in each direction"
+        real = self.cluster.require(Processes)
+        shown = {"cluster": "processes, over loopback", "threads per process": str(real.threads)}
+        if real.hosts:
+            shown["cluster"] = f"processes on {real.hosts} emulated hosts"
+            shown["network"] = f"{real.network} for each host, in each direction"
         return shown
 
     def samples(self, run: Specification) -> int:
@@ -109,8 +112,8 @@ class Runner:
 
     def model_bytes(self, run: Specification) -> tuple[int, int]:
         """Bytes of the parameters, and of the float buffers."""
-        learner = lab.prepare(run, self.task).make_learner()
-        return 4 * learner.parameters, 4 * learner.buffers
+        layout = lab.prepare(run, self.task).layout
+        return 4 * layout.parameters, 4 * layout.buffers
 
     # ---- runs
 
@@ -178,8 +181,7 @@ class Runner:
 
     def _without(self, run: Specification, *, link: bool = False, compute: bool = False) -> Specification:
         """The same simulated run, but communication or computation takes no time."""
-        cluster = run.cluster
-        assert isinstance(cluster, Simulated)
+        cluster = run.cluster.require(Simulated)
         scaled = DeviceProfile.load(cluster.profile).scaled(
             compute=NOTHING if compute else 1.0, link=NOTHING if link else 1.0
         )

@@ -14,7 +14,7 @@ from manyhands.bench.results import BenchFolder, Progress
 from manyhands.bench.runner import RunCost, Runner
 from manyhands.bounds import Bounds, Count, check_bounds
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import Cluster, Processes, Simulated
+from manyhands.experiment.cluster import Cluster, Processes
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import AllReduce, ParameterServer, Single, Strategy
 from manyhands.tasks.task import Task
@@ -183,8 +183,9 @@ def _accuracy(plan: ScalingPlan, runner: Runner) -> tables.Found:
 
 def with_equal_shares(cluster: Cluster, nodes: int, cores: int) -> Cluster:
     """Give one worker the same threads and the same share of a core as each of many: T₁ and Tₙ must be comparable."""
-    if not isinstance(cluster, Processes):
+    if cluster.clock == "simulated":
         return cluster
+    cluster = cluster.require(Processes, "a benchmark")
     threads = cluster.threads or max(1, cores // nodes)
     cpus = cluster.cpus or (min(1.0, cores / cluster.hosts) if cluster.hosts else 0.0)
     return replace(cluster, threads=threads, cpus=cpus)
@@ -200,7 +201,7 @@ def with_strategy(base: Specification, strategy: Strategy, **changes: Any) -> Sp
 
 def usual_workers(cluster: Cluster) -> tuple[int, ...]:
     """The default numbers of workers."""
-    if isinstance(cluster, Simulated):
+    if cluster.clock == "simulated":
         return (2, 4, 8, 16)
-    hosts = cluster.hosts if isinstance(cluster, Processes) else 0
+    hosts = cluster.require(Processes, "a benchmark").hosts
     return tuple(range(2, hosts + 1)) or (2,)

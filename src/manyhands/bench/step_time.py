@@ -19,6 +19,7 @@ from manyhands.bench.results import Spread
 from manyhands.clusters.processes.wire import nccl_group
 from manyhands.clusters.processes.worker_process import ProcessRank, agree_on_hardware
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
 from manyhands.system.device import synchronize
 
 REPEAT_SECONDS = 0.3
@@ -30,12 +31,12 @@ SMALL = 1e-3
 class Steps:
     """Training steps of one worker (forward, backward, update) on its own samples, as its strategy would take them."""
 
-    def __init__(self, experiment: Experiment, rank: int = 0) -> None:
-        self.learner = experiment.make_learner()
-        self._node = experiment.make_nodes(self.learner)(rank)
+    def __init__(self, runtime: Runtime, rank: int = 0) -> None:
+        self.learner = runtime.make_learner()
+        self._node = runtime.make_nodes(self.learner)(rank)
         self._node.plan = replace(self._node.plan, last_batch=None)  # all steps take as long
-        self._gradient = torch.zeros(self.learner.parameters, device=experiment.device)
-        self._device = experiment.device
+        self._gradient = torch.zeros(self.learner.parameters, device=runtime.device)
+        self._device = runtime.device
 
     def take(self, steps: int = 1, parallel: DistributedDataParallel | None = None) -> None:
         """Take some steps and wait until they are done. ``parallel`` wraps ``stepping`` of the learner."""
@@ -43,7 +44,10 @@ class Steps:
         self.learner.collect(self._gradient)
         for _ in range(steps):
             self.learner.clear(self._gradient)
-            self.learner.backward(self._node.next_batch(), self._node.rank, parallel)
+            if parallel:
+                self.learner.autograd(self._node.next_batch(), self._node.rank, parallel)
+            else:
+                self.learner.backward(self._node.next_batch(), self._node.rank)
             self._node.step(self._gradient, SMALL)
         synchronize(self._device)
 
@@ -82,9 +86,9 @@ class Overlap:
 
 def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> dict[str, list[float]]:
     """Time steps of all-reduce in DistributedDataParallel, as `Overlap` needs them. Runs in each process of a pool."""
-    experiment = _on_device(place, experiment)
-    group = nccl_group(experiment.device, range(place.world), None)
-    steps, hook = Steps(experiment, place.rank), _Hook(place.world, group)
+    runtime = _on_device(place, experiment)
+    group = nccl_group(runtime.device, range(place.world), None)
+    steps, hook = Steps(runtime, place.rank), _Hook(place.world, group)
     steps.take()  # binds the parameters before they are wrapped
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", FutureWarning)
@@ -97,17 +101,17 @@ def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> di
         hook.silent = False
 
     actions = {"step": lambda: steps.take(parallel=parallel), "computing": compute, "communication": hook.repeat}
-    return time_in_turns(actions, repeats, REPEAT_SECONDS, experiment.device)
+    return time_in_turns(actions, repeats, REPEAT_SECONDS, runtime.device)
 
 
 def time_alone(place: ProcessRank, experiment: Experiment, repeats: int) -> list[float]:
     """Seconds per step while every worker computes on its own. Runs in each process of a pool."""
-    experiment = _on_device(place, experiment)
-    steps = Steps(experiment, place.rank)
-    return time_in_turns({"step": steps.take}, repeats, REPEAT_SECONDS, experiment.device)["step"]
+    runtime = _on_device(place, experiment)
+    steps = Steps(runtime, place.rank)
+    return time_in_turns({"step": steps.take}, repeats, REPEAT_SECONDS, runtime.device)["step"]
 
 
-def _on_device(place: ProcessRank, experiment: Experiment) -> Experiment:
+def _on_device(place: ProcessRank, experiment: Experiment) -> Runtime:
     # DistributedDataParallel needs PyTorch's backward pass, and steps without it are compared with its steps.
     experiment = replace(experiment, specification=replace(experiment.specification, kernels="torch"))
     return agree_on_hardware(experiment, place, dist.distributed_c10d._get_default_store())

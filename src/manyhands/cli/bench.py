@@ -195,22 +195,20 @@ benchmarks:
 
 def _communication(argv: Sequence[str]) -> int:
     options = parse(Communication, argv, "manyhands bench communication", COMMUNICATION)
-    if not isinstance(options.cluster, Processes):
+    if options.cluster.clock == "simulated":
         raise UserError("communication is measured between processes: remove --cluster simulated")
 
     from manyhands.bench import communication as measure
 
-    hosts = options.cluster.hosts
-    processes = options.workers or max(2, hosts)
-    options.cluster.check(processes)
+    cluster = options.cluster.require(Processes, "this benchmark")
+    processes = options.workers or max(2, cluster.hosts)
+    cluster.check(processes)
     sizes = measure.sizes(
         measure.read_size(options.smallest), measure.read_size(options.largest), options.factor, processes
     )
     title = f"Communication among {processes} processes"
     with benchmark("communication", argv, title, {}, options.output) as (bench, say):
-        measure.measure_communication(
-            bench, options.cluster, options.operations, sizes, processes, options.repeats, say
-        )
+        measure.measure_communication(bench, cluster, options.operations, sizes, processes, options.repeats, say)
     return show_benchmark(bench.path, options.output)
 
 

@@ -134,7 +134,6 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     from manyhands.tasks.datasets.catalogue import CARDS
     from manyhands.tasks.models import build
     from manyhands.tasks.task import Samples, Task
-    from manyhands.training.precision import Precision
 
     dataset, _, name = model.partition("/")
     card = CARDS[dataset]
@@ -142,19 +141,20 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     make = partial(build, name, card.input_shape, len(card.classes))
     task = Task(name=model, model=make, train=noise, test=noise, classes=card.classes)
     specification = Specification(task=model, batch_size=BATCH)
-    experiment = Experiment(specification, task, Precision(name="fp32", why="not yet chosen"))
+    experiment = Experiment(specification, task)
 
     cores, threads, nodes = available_cores(), torch.get_num_threads(), Processes.default_workers
     torch.set_num_threads(max(1, cores // nodes))
-    choose_hardware(experiment, nodes=nodes)
-    processes = experiment.device_json()
+    processes = choose_hardware(experiment, nodes=nodes).to_json()
     torch.set_num_threads(threads)
-    choose_hardware(experiment, at_once=cores)
-    simulations, kernels = experiment.device_json(), experiment.kernels.to_json()
-    experiment.specification = replace(specification, device=experiment.device.type, precision="auto")
-    choose_hardware(experiment)
-    found = experiment.hardware_json()
-    return {"simulations": simulations, "processes": processes, "precision": found["precision"], "kernels": kernels}
+    simulations = choose_hardware(experiment, at_once=cores, threads=1).to_json()
+    there = replace(specification, device=simulations["device"]["chosen"], precision="auto")
+    return {
+        "simulations": simulations["device"],
+        "processes": processes["device"],
+        "precision": choose_hardware(Experiment(there, task), threads=1).precision.to_json(),
+        "kernels": simulations["kernels"],
+    }
 
 
 def _missing(findings: dict[str, Any]) -> Iterator[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from manyhands.cli.flags import FLAT, Output, Strict, parse
+from manyhands.runs.format import clock_of
 from manyhands.system import terminal
 
 DESCRIPTION = """Compute the times of a finished run on another network or other devices, without training again.
@@ -76,7 +77,7 @@ def run(argv: Sequence[str]) -> int:
         print(json.dumps(about | after | {"warnings": warnings}))
         return 0
     if not output.quiet:
-        clock = "simulated" if record["specification"]["cluster"]["name"] == "simulated" else "real"
+        clock = clock_of(record)
         headline = headline_of(record)
         print(
             f"test {headline.name} {measured(headline, after[headline.key])} after {duration(after['seconds'])} on the "

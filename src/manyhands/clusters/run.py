@@ -1,113 +1,65 @@
-"""Carries out a run in its folder: from the beginning, or what is left of it."""
+"""Runs an experiment in its folder: from the beginning, or what is left of it."""
 
 import json
 import shlex
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from manyhands.clusters.simulated.executor import choose_executor
-from manyhands.config.json_files import flatten
+from manyhands.clusters.backend import Backend
+from manyhands.config.json_files import Json, flatten
 from manyhands.errors import RunError, UserError
-from manyhands.experiment.checks import check_device
-from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import choose_hardware
-from manyhands.experiment.recorder import Checkpoint, Observer, Recorder, Starter
+from manyhands.experiment.recorder import Observer, Starter
 from manyhands.experiment.records import partition_json
 from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, own_code, with_defaults
 from manyhands.experiment.stability import warnings
+from manyhands.experiment.writer import Run
 from manyhands.nodes.layout import Layout
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, Stage, new_run_path
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.system import terminal
-from manyhands.system.cores import available_cores
-from manyhands.system.device import repeatable
+from manyhands.system.device import read_device, repeatable
 from manyhands.training.rehearsal import unmark
 
-if TYPE_CHECKING:
-    from manyhands.clusters.processes.pool import ProcessPool
 
-
-def carry_out(
-    experiment: Experiment,
-    path: Path | None,
-    observer: Observer | None,
-    orders: Sequence[Mapping[int, Sequence[int]]] | None = None,
-    repeated: int | None = None,
-    pool: "ProcessPool | None" = None,
+def run_experiment(
+    experiment: Experiment, backend: Backend, path: Path | None, observer: Observer | None, repeated: int | None = None
 ) -> Path:
-    """Do what is left of a run. If torchrun has started several processes, only the lead has the folder."""
-    specification, place = experiment.specification, None
-    if isinstance(specification.cluster, Processes):
-        from manyhands.clusters.processes import launch
-        from manyhands.clusters.processes.worker_process import ProcessRank
-
-        if place := ProcessRank.of_torchrun():
-            launch.check_world(specification, place.world)
-            if place.rank != experiment.coordinators[0]:
-                launch.join(experiment, place, observer)
-                return Path()
-
-    folder = RunFolder(path or new_run_path(Path("runs"), specification.strategy.name))
+    """Do what is left of a run, and return its folder; an empty path if another program has it."""
+    if backend.follow(experiment):
+        return Path()
+    folder = RunFolder(path or new_run_path(Path("runs"), experiment.specification.strategy.name))
     with folder.locked():
         experiment = _as_begun(folder, experiment)
         stage = _stage(folder, experiment)
         if stage != "new":
             _warn_of_revisions(folder, experiment, stage)
         if stage == "finished":
-            if place:  # the other processes wait for this one
-                launch.join(experiment, place, observer, folder, stage)
+            backend.dismiss(experiment)
             return folder.path
         resume, begun = stage == "stopped", folder.is_begun()
         if resume:
-            experiment = replace(experiment, specification=as_chosen(folder, specification))
-        if isinstance(specification.cluster, Simulated):
-            choose_hardware(
-                experiment, at_once=min(specification.cluster.threads or available_cores(), specification.size)
-            )
-            choose_executor(experiment)
+            experiment = replace(experiment, specification=as_chosen(folder, experiment.specification))
+        runtime = Runtime(experiment, backend.choose_hardware(experiment))
+        described = backend.describe(runtime)
         if not resume:
-            files = {"run.json": _description(experiment, folder.path), "partition.json": partition_json(experiment)}
-            folder.fill(files)
+            record = _description(runtime, described, folder.path)
+            folder.fill({"run.json": record, "partition.json": partition_json(experiment)})
             if observer is None:  # which would show them
                 terminal.warn(experiment.task.notes)
-        with _outcome(folder, resume, begun, observer):
-            if place:
-                launch.join(experiment, place, observer, folder, stage)
-            elif isinstance(specification.cluster, Simulated):
-                _simulate(experiment, folder, resume, observer, orders, repeated)
-            elif pool:
-                pool.run(experiment, folder, observer, resume=resume)
-            else:
-                launch.launch(experiment, folder, observer, resume=resume)
+        with _outcome(folder, resume, begun, observer), repeatable(runtime.device):
+            backend.run(runtime, Run(folder, observer, resume, repeated))
     return folder.path
-
-
-def _simulate(
-    experiment: Experiment,
-    folder: RunFolder,
-    resume: bool,
-    observer: Observer | None,
-    orders: Sequence[Mapping[int, Sequence[int]]] | None,
-    repeated: int | None,
-) -> None:
-    from manyhands.clusters.simulated.simulation import Simulation
-
-    recorder = Recorder(folder, experiment.specification, experiment.task.epoch_length, "simulated", observer, repeated)
-    checkpoint = Checkpoint.load(folder) if resume else None
-    if checkpoint:
-        experiment.note_device(folder)
-        recorder.go_on_from(checkpoint)
-    with repeatable(experiment.device):
-        Simulation(experiment, recorder, orders).run(checkpoint)
 
 
 def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
@@ -117,15 +69,15 @@ def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
     """
     if not folder.is_begun():
         return experiment
-    record, model = folder.read_run(), experiment.meta_module()
+    record, model = folder.read_run(), experiment.architecture.meta_module
     began_with = (record.get("source") or {}).get("revisions", ())
     if IN_BLOCKS not in began_with and REVISIONS[IN_BLOCKS].concerns(experiment.specification, experiment.task, model):
         experiment = replace(experiment, one_block=True)
     buffers = record.get("model", {}).get("buffers")
-    if buffers in (None, Layout.of(experiment.meta_module()).buffers):
+    if buffers in (None, experiment.layout.buffers):
         return experiment
     earlier = replace(experiment, task=experiment.task.with_model(unmark))
-    return earlier if Layout.of(earlier.meta_module()).buffers == buffers else experiment
+    return earlier if earlier.layout.buffers == buffers else experiment
 
 
 def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
@@ -137,7 +89,7 @@ def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
     if not folder.has_progress():
         return "new"
     checkpoint = Checkpoint.load(folder)
-    layout, division = Layout.of(experiment.meta_module()), experiment.division
+    layout, division = experiment.layout, experiment.placement.division
     whole, nodes = layout.parameters + layout.buffers, range(experiment.specification.nodes)
     checkpoint.check([len(division.all_places(rank)) if division else whole for rank in nodes])
     for path in folder.checkpoints():
@@ -161,19 +113,19 @@ def _warn_of_revisions(folder: RunFolder, experiment: Experiment, stage: Stage) 
 
 
 def _source(experiment: Experiment) -> dict[str, Any]:
-    return source_of(experiment.specification, experiment.task, experiment.meta_module())
+    return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
 
 
-def _description(experiment: Experiment, path: Path) -> dict[str, Any]:
+def _description(runtime: Runtime, of_backend: Json, path: Path) -> Json:
     """The content of ``run.json``."""
-    specification = experiment.specification
+    experiment, specification = runtime.experiment, runtime.experiment.specification
     source = _source(experiment)
-    learner = experiment.make_learner()
+    learner = runtime.make_learner()
     layout = Layout.of(learner.module)
-    samples = [len(part) for part in experiment.parts]
+    samples = experiment.split.sizes
     workers = [{"rank": rank, "role": "worker", "samples": samples[rank]} for rank in experiment.workers]
     servers = [{"rank": rank, "role": "server", "samples": 0} for rank in experiment.servers]
-    with repeatable(experiment.device):
+    with repeatable(runtime.device):
         warned = warnings(specification, experiment.plan, learner)
     tested = {"tested": OWN_MODELS} if specification.strategy.personal(layout) is not None else {}
     learning = {"algorithm": experiment.task.acting.algorithm.name} if experiment.task.acting else {}
@@ -190,8 +142,9 @@ def _description(experiment: Experiment, path: Path) -> dict[str, Any]:
         "versions": versions(),
         "hardware": hardware(),
         "revision": revision(),
-        **experiment.hardware_json(),
-        "executor": choose_executor(experiment).to_json() if isinstance(specification.cluster, Simulated) else None,
+        "clock": specification.cluster.clock,
+        "executor": None,
+        **of_backend,
         "model": layout.to_json(),
         "metrics": [metric.to_json() for metric in experiment.task.metrics],
         "source": source,
@@ -266,7 +219,8 @@ def as_chosen(run: RunFolder, specification: Specification) -> Specification:
         chosen.pop("device", None)
     specification = replace(specification, **chosen)
     try:
-        check_device(specification)
+        if specification.device != "auto":
+            read_device(specification.device)
     except UserError:
         return replace(specification, device="auto", kernels="auto")
     return specification

@@ -3,15 +3,14 @@
 from torch import Tensor, nn
 
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import kernels_for
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import LabelFlip
-from manyhands.nodes.layout import NORMS, Layout
+from manyhands.nodes.layout import NORMS
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline_timeline import check_schedule
-from manyhands.system.device import read_device
 from manyhands.system.tensors import floating, statistics_of
 from manyhands.tasks.batches import leaves
 from manyhands.tasks.metrics import Metric
@@ -38,7 +37,7 @@ def check_task(experiment: Experiment) -> None:
             "--task cartpole/mlp"
         )
     spec.strategy.check_task(task)
-    if spec.lora and experiment.divided:
+    if spec.lora and experiment.placement.divided:
         raise UserError(
             "--lora needs the whole model at each worker: use a strategy that does not divide it, such as all-reduce, "
             "without --mesh"
@@ -86,7 +85,7 @@ def check_strategy(experiment: Experiment) -> None:
     if spec.partition.skews:
         spec.partition.check_inputs(task.train.first(1).in_memory.inputs)
     strategy, optimizer = spec.strategy, spec.chosen_optimizer
-    strategy.check_model(Layout.of(experiment.meta_module()))
+    strategy.check_model(experiment.layout)
     _check_own_optimizer(experiment)
     _check_validation(experiment)
     _check_messages(experiment)
@@ -97,7 +96,7 @@ def check_strategy(experiment: Experiment) -> None:
         )
     check_division(experiment)
     if spec.kernels == "native":
-        experiment.choose_kernels()
+        kernels_for(experiment)
 
 
 def _check_own_optimizer(experiment: Experiment) -> None:
@@ -108,7 +107,7 @@ def _check_own_optimizer(experiment: Experiment) -> None:
     name, instead = spec.strategy.name, "use a built-in one, such as --optimizer sgd or adamw, with --schedule"
     if not callable(task.optimizer):
         raise UserError(f"--optimizer torch is the optimizer of the task, but {task.name} has none: {instead}")
-    if experiment.divided or spec.strategy.sharded:
+    if experiment.placement.divided or spec.strategy.sharded:
         raise UserError(f"the optimizer of {task.name} needs the whole model, but {name} divides it here: {instead}")
     optimizer = experiment.optimizer
     assert isinstance(optimizer, TorchOptimizer)
@@ -135,7 +134,7 @@ def _check_validation(experiment: Experiment) -> None:
             f"manyhands cannot tell whether a higher '{first.name}' is better: write Metric(name=…, of=…, "
             "higher_is_better=…)"
         )
-    if spec.keep == "best" and spec.strategy.personal(Layout.of(experiment.meta_module())) is not None:
+    if spec.keep == "best" and spec.strategy.personal(experiment.layout) is not None:
         raise UserError(
             f"the clients of {spec.strategy.name} have weights of their own, so --keep best cannot keep them"
         )
@@ -146,13 +145,13 @@ def _check_messages(experiment: Experiment) -> None:
     spec, task = experiment.specification, experiment.task
     if spec.strategy.pools_data and not task.acting:
         parts = [leaf for _, leaf in leaves(task.example(2))]
-        if len(parts) > 6 or not all(isinstance(part, Tensor) and part.shape[:1] == (2,) for part in parts):
+        if not all(isinstance(part, Tensor) and part.shape[:1] == (2,) for part in parts):
             raise UserError(
-                f"{spec.strategy.name} cuts batches and sends them, so they must be at most 6 tensors with one row for "
+                f"{spec.strategy.name} cuts batches and sends them, so they must be tensors with one row for "
                 "each sample: use all-reduce"
             )
     averages = spec.nodes > 1 and not spec.strategy.averages_gradients
-    if averages and task.traits and not task.traits.known and floating(experiment.meta_module()):
+    if averages and task.traits and not task.traits.known and floating(experiment.architecture.meta_module):
         for _, name, tensor in statistics_of(skeleton(task.model)):
             if not tensor.is_meta and not tensor.isfinite().all():
                 raise UserError(
@@ -163,12 +162,12 @@ def _check_messages(experiment: Experiment) -> None:
 
 def check_division(experiment: Experiment) -> None:
     """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
-    spec, divided = experiment.specification, experiment.divided
+    spec, divided = experiment.specification, experiment.placement.divided
     if divided and divided.divided_axis == "pipeline":
         most = divided.micro_batches * spec.accumulate
         for parts in {min(samples, most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
-    if not (division := experiment.division):
+    if not (division := experiment.placement.division):
         return
     division.check(spec.chosen_optimizer, spec.strategy.compression)
     if divided and divided.micro_batches > 1:
@@ -180,7 +179,7 @@ def check_division(experiment: Experiment) -> None:
     renormalises = any(getattr(layer, "max_norm", None) for layer in division.skeleton.modules())  # an nn.Embedding
     if traits is None or (traits.known and not (traced or renormalises)):
         return
-    route = experiment.tracer.route
+    route = experiment.architecture.tracer.route
     lost = [*route.assigned, *route.changed] if traced or division.shared_by > 1 else list(route.assigned)
     if lost:
         raise UserError(
@@ -213,12 +212,3 @@ def check_batches(experiment: Experiment) -> None:
         try_model(experiment.task, 1)
     except UserError as error:
         raise UserError(f"{error}. Some batches have a single sample: change --batch-size or --samples") from None
-
-
-def check_device(specification: Specification) -> None:
-    """Raise UserError if this machine lacks the device, or if hosts are emulated, which share only its processor."""
-    name, cluster = specification.device, specification.cluster
-    if name not in ("cpu", "auto") and isinstance(cluster, Processes) and cluster.hosts:
-        raise UserError("emulated hosts only work with --device cpu: use it, or remove --cluster.hosts")
-    if name != "auto":
-        read_device(name)

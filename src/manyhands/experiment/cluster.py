@@ -1,22 +1,33 @@
-"""The two kinds of cluster, simulated and real, with their options. Their code is imported only when used."""
+"""The options of each kind of cluster. Nothing here imports torch; the code of a cluster is its backend."""
 
 import socket
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 from manyhands.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne, check_bounds
-from manyhands.config.units import bytes_per_second, nanoseconds
+from manyhands.config.units import bytes_per_second, format_rate, nanoseconds
 from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
 
+C = TypeVar("C", bound="Cluster")
+
+MAX_HOSTS = 250
+RATES = (1e6 / 8, 32e9 / 8)
+"""least and most bytes per second of an emulated link: below, a token bucket holds packets for longer than TCP waits"""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster(Component):
-    """Base class of all kinds of cluster."""
+    """The options of a kind of cluster."""
 
-    default_workers: ClassVar[int]
+    backend: ClassVar[Callable[[], Any] | str]
+    """makes its `manyhands.Backend`; as the text ``MODULE:NAME``, it is imported only when it is used"""
+    clock: ClassVar[Literal["simulated", "real"]] = "real"
+    """times on different clocks are never compared, and a study lets runs on a real clock have the machine alone"""
+    default_workers: ClassVar[int] = 2
 
     def __init_subclass__(cls) -> None:
         name = cls.name
@@ -29,6 +40,12 @@ class Cluster(Component):
 
     def check(self, nodes: int) -> None:
         """Raise UserError if this cluster cannot have this many nodes."""
+
+    def require(self, kind: type[C], purpose: str = "this") -> C:
+        """The cluster itself, for a ``purpose`` that only one kind serves; raises UserError if it is another."""
+        if not isinstance(self, kind):
+            raise UserError(f"{purpose} needs a {kind.name} cluster, not {self.name}")
+        return self
 
 
 CLUSTERS: Family[Cluster] = Family("cluster", Cluster)
@@ -68,6 +85,8 @@ class Simulated(Cluster):
     links: Heterogeneity = Even()
     """how many times slower than --cluster.bandwidth the link of each worker is, in both directions"""
 
+    backend = "manyhands.clusters.simulated.backend:SimulatedBackend"
+    clock = "simulated"
     default_workers = 8
 
     def __post_init__(self) -> None:
@@ -126,7 +145,7 @@ class Processes(Cluster):
     slow: tuple[str, ...] = ()
     """nodes whose emulated host is slower, as RANK:FACTOR, e.g. 3:4 gives node 3 a quarter of the cores"""
 
-    default_workers = 2
+    backend = "manyhands.clusters.processes.backend:process_backend"
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -138,8 +157,6 @@ class Processes(Cluster):
                 raise UserError(f"--cluster.{name} is for emulated hosts: add --cluster.hosts, or remove it")
         self.slow_factors()
         if self.hosts:
-            from manyhands.clusters.emulated_hosts.hosts import check_count, check_rate
-
             check_count(self.hosts)
             check_rate(bytes_per_second(self.network))
             if self.delay:
@@ -159,6 +176,20 @@ class Processes(Cluster):
     def slow_factors(self) -> dict[int, float]:
         """The factor by which each slow node is slower."""
         return _slow_factors(self.slow)
+
+
+def check_count(count: int) -> None:
+    """Raise UserError for an impossible number of hosts."""
+    if not 1 <= count <= MAX_HOSTS:
+        raise UserError(f"--cluster.hosts must be between 1 and {MAX_HOSTS}, not {count}")
+
+
+def check_rate(rate: float) -> None:
+    """Raise UserError for a rate that links cannot have."""
+    if not RATES[0] <= rate <= RATES[1]:
+        least, most = map(format_rate, RATES)
+        shown = format_rate(rate) if 0 <= rate < inf else str(rate)
+        raise UserError(f"--cluster.network must be between {least} and {most} for emulated hosts, not {shown}")
 
 
 def _slow_factors(slow: tuple[str, ...]) -> dict[int, float]:

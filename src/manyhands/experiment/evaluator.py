@@ -1,6 +1,6 @@
 """Evaluates a run at the end of an epoch or round: the run's model, and in federated methods also its clients.
 
-Every test sample belongs to one client (`Experiment.test_parts`), so a single pass over the test set gives the accuracy
+Every test sample belongs to one client (`DataSplit.test`), so a single pass over the test set gives the accuracy
 at each client. The clients' own weights are tested on their own samples.
 """
 
@@ -15,7 +15,7 @@ from torch import Tensor
 
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.recorder import Clients, RunProgress
-from manyhands.nodes.layout import Layout
+from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.system.tensors import evaluation_mode
@@ -63,11 +63,14 @@ class AtClient(NamedTuple):
 class Evaluator:
     """Makes the evaluations of one experiment, with any of its learners."""
 
-    experiment: Experiment
-    layout: Layout
+    runtime: Runtime
     _tested: tuple[int, int] = (0, 0)
     """how many test samples the evaluation under way, or the last one, has seen, and of how many"""
     _counting: Lock = field(default_factory=Lock)
+
+    @property
+    def experiment(self) -> Experiment:
+        return self.runtime.experiment
 
     def progress(self, training: float) -> RunProgress:
         """How far the run is; ``training``: the share of the training that is done."""
@@ -85,13 +88,13 @@ class Evaluator:
     @cached_property
     def personal(self) -> Tensor | None:
         """Which weights are personal, that is, stay with each client: bool [P]; None if the strategy has none."""
-        mask = self._strategy.personal(self.layout)
-        return None if mask is None else mask.to(self.experiment.device)
+        mask = self._strategy.personal(self.experiment.layout)
+        return None if mask is None else mask.to(self.runtime.device)
 
     @cached_property
     def _owners(self) -> np.ndarray:
         """The client that each test sample belongs to, int64 [m]."""
-        parts = self.experiment.test_parts
+        parts = self.experiment.split.test
         owners = np.empty(len(self.experiment.task.test), np.int64)
         owners[np.concatenate(parts)] = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
         return owners
@@ -103,7 +106,7 @@ class Evaluator:
         """
         if self.personal is not None:
             return []
-        task = self.experiment.placed_task
+        task = self.runtime.task
         size = part_size(task)
         parts = task.test.parts(size)
         owners: list[np.ndarray | None] = [None] * len(parts)
@@ -136,7 +139,7 @@ class Evaluator:
 
         The images are the first test samples with this mistake, as PNG in base64. Empty if the inputs are not images.
         """
-        test = self.experiment.placed_task.test
+        test = self.runtime.task.test
 
         def image(place: int) -> Tensor | None:
             batch = test.read(np.array([place]), 0)
@@ -174,23 +177,22 @@ class Evaluator:
 
     def at_client(self, learner: Learner, node: Node, weights: Tensor | None) -> AtClient:
         """Evaluate a client. ``weights``: the run's weights, needed only if clients have personal ones."""
-        train_loss = node.account.loss_sum / node.account.loss_samples if node.account.loss_samples else None
         own = given = None
         if self.tests_at(node):
-            task = self.experiment.placed_task
-            samples = task.test.select(self.experiment.test_parts[node.rank])
+            task = self.runtime.task
+            samples = task.test.select(self.experiment.split.test[node.rank])
             if self._has_own(node):
                 own = learner.evaluate(node.weights, samples, measured=False)
             if self.personal is not None:
                 assert weights is not None
                 given = learner.evaluate(mixed := self._given(node, weights, self.personal), samples)
-                if task.validation is not None and len(places := self.experiment.validation_parts[node.rank]):
+                if task.validation is not None and len(places := self.experiment.split.validation[node.rank]):
                     given = replace(given, validation=learner.evaluate(mixed, task.validation.select(places)))
-        return AtClient(train_loss, own, given)
+        return AtClient(node.account.mean_loss, own, given)
 
     def tests_at(self, node: Node) -> bool:
         """Whether a client has a model to test, which takes time; many clients only have a training loss."""
-        return bool(len(self.experiment.test_parts[node.rank])) and (self.personal is not None or self._has_own(node))
+        return bool(len(self.experiment.split.test[node.rank])) and (self.personal is not None or self._has_own(node))
 
     def _has_own(self, node: Node) -> bool:
         """Whether a client has weights from its own local steps."""

@@ -1,23 +1,59 @@
 """Chooses the device, the precision and the kernels of a run; ``auto`` finds out which are faster."""
 
+from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
+from typing import Any, Self
 
 import torch
 
 from manyhands.experiment.experiment import Experiment
-from manyhands.system.device import faster_device, read_device, repeatable
-from manyhands.training.precision import Precision, choose, time_step
+from manyhands.system.device import CPU, faster_device, read_device, repeatable
+from manyhands.training.kernels import Kernels, choose_kernels
+from manyhands.training.precision import FP32, Precision, choose, time_step
 from manyhands.training.specimen import Specimen
+
+
+@dataclass(frozen=True)
+class Hardware:
+    """Where and how a process computes."""
+
+    device: torch.device
+    why: str
+    """the reason for the device, in one line"""
+    precision: Precision
+    kernels: Kernels
+
+    def to_json(self) -> dict[str, Any]:
+        """The entries ``device``, ``precision`` and ``kernels`` of ``run.json``."""
+        return {
+            "device": {"chosen": self.device.type, "why": self.why},
+            "precision": self.precision.to_json(),
+            "kernels": self.kernels.to_json(),
+        }
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any], device: torch.device) -> Self:
+        """What another process has chosen, on this one's ``device`` of that kind."""
+        precision, kernels = Precision.from_json(data["precision"]), Kernels.from_json(data["kernels"])
+        return cls(device, data["device"]["why"], precision, kernels)
+
+
+PLAIN_CPU = Hardware(CPU, "every machine has it", FP32, Kernels(name="torch", why="it computes every model"))
+"""for work whose speed does not matter"""
 
 _FASTER: dict[tuple[object, ...], tuple[torch.device, str]] = {}
 """what ``--device auto`` has measured, so that runs of a comparison do not measure it again"""
 
 
-def choose_hardware(experiment: Experiment, *, at_once: int = 1, nodes: int = 1) -> None:
-    """Give an experiment the device, precision and kernels of its specification; ``auto`` measures in this process.
+def choose_hardware(
+    experiment: Experiment, *, at_once: int = 1, nodes: int = 1, threads: int | None = None
+) -> Hardware:
+    """The device, precision and kernels of an experiment's specification; ``auto`` measures in this process.
 
     ``at_once``: the training steps that the processor computes at the same time, each on one core.
     ``nodes``: the nodes on this machine, which would share its GPUs.
+    ``threads``: that compute one step; by default as many as this process has.
 
     Raises UserError if this machine does not have the device.
     """
@@ -30,16 +66,32 @@ def choose_hardware(experiment: Experiment, *, at_once: int = 1, nodes: int = 1)
             return choose(specification.precision, partial(specimen.build, task), batch, specimen.loss, device)
 
     if specification.device != "auto":
-        experiment.device, experiment.device_why = read_device(specification.device), "asked for"
+        device, why = read_device(specification.device), "asked for"
     else:
         key = task.name, *(tensor.shape for tensor in batch), specification.precision, at_once, nodes
         if key not in _FASTER:
             _FASTER[key] = faster_device(
                 lambda device: step_seconds(experiment, precision(device), device), at_once, nodes
             )
-        experiment.device, experiment.device_why = _FASTER[key]
-    experiment.precision = precision(experiment.device)
-    experiment.kernels = experiment.choose_kernels()
+        device, why = _FASTER[key]
+    chosen = precision(device)
+    return Hardware(device, why, chosen, kernels_for(experiment, chosen, device, threads or torch.get_num_threads()))
+
+
+def kernels_for(
+    experiment: Experiment, precision: Precision = FP32, device: torch.device = CPU, threads: int = 1
+) -> Kernels:
+    """The kernels of the specification. Raises UserError if it asks for some that cannot train the task."""
+    obstacle = "clients have a contrastive loss" if experiment.specification.strategy.contrastive else ""
+    return choose_kernels(
+        experiment.specification.kernels,
+        experiment.task,
+        experiment.loss,
+        precision,
+        device,
+        threads=threads,
+        obstacle="no worker has the whole model" if experiment.placement.divided else obstacle,
+    )
 
 
 def step_seconds(experiment: Experiment, precision: Precision, device: torch.device) -> float:

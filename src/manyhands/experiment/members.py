@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.errors import UserError
-from manyhands.experiment.recorder import Checkpoint
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash, When
 from manyhands.training.mesh import Mesh, Ranks

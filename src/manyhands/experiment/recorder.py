@@ -1,24 +1,22 @@
-"""Writes a run's files: a row and a checkpoint at each evaluation, and the results at the end."""
+"""Writes a run's files: a row at each evaluation, and the results at the end."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from math import inf, isfinite, nan
-from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
-from safetensors.torch import load, save
 from torch import Tensor
 
-from manyhands.errors import RunError, UserError
+from manyhands.errors import RunError
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, LOSS, Measure, headline_of
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace, encode
 from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
 from manyhands.runs.format import OrderRow
-from manyhands.runs.migrations import migrated
 from manyhands.runs.statistics import spread, worst_decile
 from manyhands.training.evaluation import Evaluation
 
@@ -60,71 +58,6 @@ class Starter(Protocol):
 
     def start(self, record: dict[str, Any], *, resumed: bool) -> None:
         """Called with the content of ``run.json``."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Checkpoint:
-    """All that a run needs to resume: numbers and vectors of each node, and numbers of the cluster."""
-
-    completed: int
-    rows: int
-    """number of rows of the history written before it"""
-    cluster: dict[str, Any]
-    nodes: dict[int, dict[str, Any]]
-    tensors: dict[str, Tensor]
-    """named RANK/NAME"""
-
-    @property
-    def begun(self) -> int:
-        """The steps that were done in the current epoch, if the workers have changed in the middle of it."""
-        steps: list[int] = [numbers.get("begun", 0) for numbers in self.nodes.values()]
-        return max(steps)
-
-    def tensors_of(self, rank: int) -> dict[str, Tensor]:
-        return self._by_rank.get(str(rank), {})
-
-    @cached_property
-    def _by_rank(self) -> dict[str, dict[str, Tensor]]:
-        by_rank: dict[str, dict[str, Tensor]] = {}
-        for key, tensor in self.tensors.items():
-            rank, _, name = key.partition("/")
-            by_rank.setdefault(rank, {})[name] = tensor
-        return by_rank
-
-    def save(self, folder: RunFolder) -> None:
-        data = {
-            "completed": self.completed,
-            "rows": self.rows,
-            "cluster": self.cluster,
-            "nodes": {str(rank): numbers for rank, numbers in self.nodes.items()},
-        }
-        tensors = {key: value.detach().cpu().contiguous().clone() for key, value in self.tensors.items()}
-        folder.write_checkpoint(data, save(tensors))
-
-    @classmethod
-    def load(cls, folder: RunFolder) -> "Checkpoint":
-        """Read the newest checkpoint from which the run can go on; raises UserError if there is none."""
-        state, tensors = folder.read_last_checkpoint()
-        data = migrated("checkpoint", state | {"tensors": load(tensors)}, folder.path / "checkpoints")
-        return cls(
-            completed=data["completed"],
-            rows=data["rows"],
-            cluster=data["cluster"],
-            nodes={int(rank): numbers for rank, numbers in data["nodes"].items()},
-            tensors=data["tensors"],
-        )
-
-    def check(self, weights: Sequence[int]) -> None:
-        """Raise UserError unless the checkpoint has as many nodes, each with this number of weights."""
-        count, nodes = self.cluster.get("nodes", len(self.nodes)), len(weights)  # nodes that only waited are not saved
-        if count != nodes or not self.nodes.keys() <= set(range(nodes)):
-            raise UserError(f"the checkpoint is of another run, with {count} nodes instead of {nodes}")
-        for rank, expected in enumerate(weights):
-            saved = self.tensors_of(rank).get("weights")
-            if saved is not None and saved.shape != (expected,):
-                raise UserError(
-                    f"the checkpoint is of another model, with {saved.numel():,} weights instead of {expected:,}"
-                )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -193,7 +126,6 @@ class Recorder:
     specification: Specification
     epoch_length: int
     """in samples, or in steps in environments"""
-    clock: Literal["simulated", "real"]
     observer: Observer | None = None
     repeated: int | None = None
     """if this run repeats another one: the epochs or rounds that the other one had, whatever the metrics say now"""
@@ -289,7 +221,7 @@ class Recorder:
             row |= clients.figures()
             self.folder.append_row(CLIENTS, clients.row(completed))
         elif len(workers) > 1:
-            losses = [_mean(node.loss_sum, node.loss_samples) for node in workers]
+            losses = [node.mean_loss for node in workers]
             self.folder.append_row(WORKERS, {"completed": completed, "train_loss": list(map(_short, losses))})
         if figures:
             row["figures"] = dict(figures)
@@ -298,7 +230,7 @@ class Recorder:
         over = self._over(completed, evaluation)
         if over or completed == self.specification.evaluate_every:  # early on, for those who watch the run
             traces = {rank: node.trace for rank, node in enumerate(nodes)}
-            write_trace(self.folder, traces, self.clock, self.specification.size)
+            write_trace(self.folder, traces, self.specification.cluster.clock, self.specification.size)
         if self.observer:
             self.observer(row)
         return over
@@ -346,7 +278,7 @@ class Recorder:
             self.folder.write_json(EPISODE, episode)
         save_model(self.folder)
         ledgers = {rank: node.ledger for rank, node in enumerate(nodes)}
-        write_ledger(self.folder, ledgers, self.clock, self.specification.size, seconds)
+        write_ledger(self.folder, ledgers, self.specification.cluster.clock, self.specification.size, seconds)
 
 
 def _finite(value: float) -> float | None:

@@ -13,7 +13,7 @@ ALL_SAMPLES = "samples"
 def partition_json(experiment: Experiment) -> dict[str, Any]:
     """The content of ``partition.json``: which samples the workers have."""
     partition, task = experiment.specification.partition, experiment.task
-    parts = experiment.parts  # first, because the partition may read the labels
+    parts = experiment.split.train  # first, because the partition may read the labels
     targets, classes = task.labels(task.train), task.classes if task.train.labels() is not None else ()
     content: dict[str, Any] = {
         "partition": str(partition),
@@ -22,9 +22,9 @@ def partition_json(experiment: Experiment) -> dict[str, Any]:
         "counts": class_counts(parts, targets.clip(0, max(0, len(classes) - 1)), max(1, len(classes))),
     }
     if experiment.specification.strategy.unit == "round":
-        content["test_samples"] = [len(part) for part in experiment.test_parts]
+        content["test_samples"] = [len(part) for part in experiment.split.test]
     if task.clients:
         content["clients"] = list(task.clients)
     if partition.skews:
-        content["sample_images"] = sample_images(experiment.placed_task.train.in_memory.inputs, targets, parts)
+        content["sample_images"] = sample_images(experiment.split.changed_task.train.in_memory.inputs, targets, parts)
     return content

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
-from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
@@ -62,7 +61,7 @@ _PRODUCTS |= {"scaled_dot_product_attention", "conv1d", "conv2d", "conv3d", "con
 
 def _miscounted_operations(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Simulated times were right for models whose only products are those of dense and convolutional layers."""
-    if not isinstance(specification.cluster, Simulated):
+    if specification.cluster.clock != "simulated":
         return False
     layers = [layer for layer in model.modules() if type(layer).__name__ not in _COUNTED_RIGHT]
     if any(parameter.dim() > 1 for layer in layers for parameter in layer.parameters(recurse=False)):

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import ceil
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from manyhands.nodes.trace import Kind, Trace
 
@@ -186,6 +186,38 @@ class NodeAccount:
     trace: Trace = field(default_factory=Trace)
     travelled: int = 0
     """when the last message arrived that travelled while the node did something else (ns)"""
+
+    @property
+    def mean_loss(self) -> float | None:
+        """The training loss since the last row; None if the node has not trained."""
+        return self.loss_sum / self.loss_samples if self.loss_samples else None
+
+    def forget_losses(self) -> None:
+        """To be called when a row has them."""
+        self.loss_sum, self.loss_samples = 0.0, 0
+
+    def state(self) -> dict[str, Any]:
+        """All but the trace, for JSON."""
+        return {
+            "samples": self.samples,
+            "loss": [self.loss_sum, self.loss_samples],
+            "environment_steps": self.environment_steps,
+            "ledger": self.ledger.state(),
+            "figures": dict(self.figures),
+        }
+
+    @classmethod
+    def from_state(cls, state: Mapping[str, Any]) -> Self:
+        """The inverse of `state`."""
+        loss_sum, loss_samples = state.get("loss", (0.0, 0))
+        return cls(
+            samples=state["samples"],
+            loss_sum=loss_sum,
+            loss_samples=loss_samples,
+            environment_steps=state.get("environment_steps", 0),
+            ledger=Ledger(**state["ledger"]),
+            figures=dict(state.get("figures", {})),
+        )
 
     def book(self, kind: Kind, start: int, end: int, name: str = "") -> None:
         """Add a span of time (ns on the cluster's clock) to the ledger and the trace, unless it is empty."""

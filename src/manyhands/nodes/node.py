@@ -27,7 +27,7 @@ from manyhands.nodes.calls import missing
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
 from manyhands.nodes.faults import Fault
 from manyhands.nodes.layout import Layout, Ranges
-from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.trace import Kind
@@ -985,12 +985,8 @@ class Node:
             "begun": self.begun,
             "over": self.over,
             "progress": self.progress,
-            "samples": self.account.samples,
-            "loss": [self.account.loss_sum, self.account.loss_samples],
-            "environment_steps": self.account.environment_steps,
             "sampler": self.sampler.state() if self.sampler else None,
-            "ledger": self.account.ledger.state(),
-            "figures": dict(self.account.figures),
+            **self.account.state(),
         }
 
     def saved_tensors(self) -> dict[str, Tensor]:
@@ -1009,15 +1005,11 @@ class Node:
         self.completed, self.progress = numbers["completed"], numbers["progress"]
         self.over = numbers.get("over", False)
         self.begun = numbers.get("begun", 0)
-        self.account.loss_sum, self.account.loss_samples = numbers.get("loss", (0.0, 0))
+        self.account = replace(NodeAccount.from_state(numbers), trace=self.account.trace)
         if self.sampler:
             self.sampler.restore(numbers["sampler"])
             for step in range(self.sampler.drawn, numbers.get("drawn", 0)):
                 self.next_batch(step)  # the worker was away
-        self.account.samples = numbers["samples"]
-        self.account.environment_steps = numbers.get("environment_steps", 0)
-        self.account.ledger = Ledger(**numbers["ledger"])
-        self.account.figures = dict(numbers.get("figures", {}))
         experience: dict[str, Tensor] = {}
         for key, value in tensors.items():
             kind, _, name = key.partition("/")

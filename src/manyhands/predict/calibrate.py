@@ -18,6 +18,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.predict import probes
 from manyhands.predict.compression_times import time_compressions
@@ -65,18 +66,18 @@ def calibrate(
         task=task, strategy=AllReduce(), cluster=cluster, workers=2, batch_size=max(batch_sizes), device="cpu"
     )
     experiment = lab.prepare(specification, quick_task(task, data_dir))
-    choose_hardware(experiment)
+    runtime = Runtime(experiment, choose_hardware(experiment))
     with ProcessPool(2, cluster) as pool:
         rounds = []
         for stage in stages()[:ROUNDS]:
             progress(stage)
-            rounds.append(_round(experiment, batch_sizes, pool))
+            rounds.append(_round(runtime, batch_sizes, pool))
         progress("messages")
         messages = pool.call(probes.time_messages, MESSAGES, REPEATS)
         progress("all-reduce")
         reduces = pool.call(probes.time_all_reduce, MESSAGES, REPEATS)
         progress("overlap")
-        overlaps = pool.call(probes.time_overlap, experiment, max(batch_sizes), 2**20, ROUNDS, probes.BLOCK)
+        overlaps = pool.call(probes.time_overlap, runtime, max(batch_sizes), 2**20, ROUNDS, probes.BLOCK)
         progress("compression")
         whole_core = replace(pool.options, cpus=1.0) if pool.hosts else None
         compression = pool.call(time_compressions, REPEATS, options=whole_core)[0]
@@ -105,7 +106,7 @@ def _profile(
     overlaps: list[Json],
 ) -> DeviceProfile:
     """Everything that follows from the measurements on both nodes."""
-    device, points, compute_spread = probes.fit_device(experiment.make_learner(), steps)
+    device, points, compute_spread = probes.fit_device(Runtime(experiment).make_learner(), steps)
     talking, backend, network = probes.fit_backend(link, messages, reduces)
     slowdown, collective = (
         [behind / alone for node in overlaps for alone, behind in zip(node[a], node[b], strict=True)]
@@ -144,10 +145,10 @@ class _Round(NamedTuple):
     """the same with `WRAPPED`"""
 
 
-def _round(experiment: Experiment, batch_sizes: Sequence[int], pool: ProcessPool) -> _Round:
+def _round(runtime: Runtime, batch_sizes: Sequence[int], pool: ProcessPool) -> _Round:
     def steps(sizes: tuple[int, ...], cpus: float) -> Nodes:
         options = replace(pool.options, cpus=cpus) if pool.hosts else None
-        return pool.call(probes.time_steps, experiment, sizes, BLOCKS, probes.BLOCK, options=options)
+        return pool.call(probes.time_steps, runtime, sizes, BLOCKS, probes.BLOCK, options=options)
 
     batch = middle(batch_sizes)
     share = pool.cpus(pool.options) if pool.hosts else 1.0
@@ -155,7 +156,7 @@ def _round(experiment: Experiment, batch_sizes: Sequence[int], pool: ProcessPool
         steps(tuple(batch_sizes), 1.0),
         steps((batch,), share),
         steps((batch,), share / 2),
-        *(_trained(strategy, experiment, batch, pool) for strategy in (PLAIN, WRAPPED)),
+        *(_trained(strategy, runtime.experiment, batch, pool) for strategy in (PLAIN, WRAPPED)),
     )
 
 

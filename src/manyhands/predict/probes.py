@@ -20,10 +20,10 @@ from torch import Tensor
 from manyhands.clusters.processes.wire import Kind, Wire
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.clusters.simulated.devices import PERIOD_NS
-from manyhands.clusters.simulated.profile import Backend
+from manyhands.clusters.simulated.profile import BackendCosts
 from manyhands.config.json_files import Json
 from manyhands.config.units import format_rate
-from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
@@ -42,9 +42,7 @@ PAUSE = 0.015
 # ---- in the processes
 
 
-def time_steps(
-    place: ProcessRank, experiment: Experiment, sizes: Sequence[int], blocks: int, block: float
-) -> list[Json]:
+def time_steps(place: ProcessRank, runtime: Runtime, sizes: Sequence[int], blocks: int, block: float) -> list[Json]:
     """Time training steps of a node on its own. For each batch size, the result has one value per block:
 
     - ``step``: wall-clock seconds of the mean step in a block of ``block`` seconds
@@ -53,7 +51,7 @@ def time_steps(
 
     The sizes take turns, so that changes over time do not look like effects of the size.
     """
-    learner, node = _node_of(place, experiment)
+    learner, node = _node_of(place, runtime)
     results: list[Json] = [{"batch": size} | {part: [] for part in PARTS} for size in sizes]
     for repeat in range(-1, blocks):  # the first is a warm-up
         for size, result in zip(sizes, results, strict=True):
@@ -65,18 +63,18 @@ def time_steps(
     return results
 
 
-def time_one_size(place: ProcessRank, experiment: Experiment, size: int, block: float) -> float:
+def time_one_size(place: ProcessRank, runtime: Runtime, size: int, block: float) -> float:
     """Wall-clock seconds of the mean training step of a node on its own, in a block after one warm-up step."""
-    learner, node = _node_of(place, experiment)
+    learner, node = _node_of(place, runtime)
     draw = _batches(node, size)
     learner.gradient(node.weights, draw(), node.rank)
     dist.barrier()
     return _steps(learner, node, draw, block)[0]
 
 
-def _node_of(place: ProcessRank, experiment: Experiment) -> tuple[Learner, Node]:
-    learner = experiment.make_learner()
-    return learner, experiment.make_nodes(learner)(place.rank)
+def _node_of(place: ProcessRank, runtime: Runtime) -> tuple[Learner, Node]:
+    learner = runtime.make_learner()
+    return learner, runtime.make_nodes(learner)(place.rank)
 
 
 def _batches(node: Node, size: int) -> Callable[[], Batch]:
@@ -165,14 +163,14 @@ def time_all_reduce(place: ProcessRank, sizes: Sequence[int], repeats: int) -> l
 
 
 def time_overlap(
-    place: ProcessRank, experiment: Experiment, batch: int, size: int, blocks: int, block: float
+    place: ProcessRank, runtime: Runtime, batch: int, size: int, blocks: int, block: float
 ) -> dict[str, list[float]]:
     """Time gradients and all-reduces of ``size`` bytes, alone and at the same time. The result has one value per block:
 
     - ``alone``, ``behind``: seconds of a gradient, without and with all-reduces at the same time
     - ``reduce_alone``, ``reduce_behind``: seconds of an all-reduce, without and with gradients at the same time
     """
-    learner, node = _node_of(place, experiment)
+    learner, node = _node_of(place, runtime)
     draw = _batches(node, batch)
     result: dict[str, list[float]] = {"alone": [], "behind": [], "reduce_alone": [], "reduce_behind": []}
 
@@ -267,7 +265,7 @@ def fit_device(learner: Learner, nodes: Nodes) -> tuple[Json, list[Json], float]
     return device, points, max(max(abs(point["residual"]), point["half_width"] / point["seconds"]) for point in points)
 
 
-def fit_backend(link: LinkSpeed | None, messages: Nodes, reduces: Nodes) -> tuple[Json, Backend, dict[str, str]]:
+def fit_backend(link: LinkSpeed | None, messages: Nodes, reduces: Nodes) -> tuple[Json, BackendCosts, dict[str, str]]:
     """Fit the cost of messages and of all-reduce to the results of `time_messages` and `time_all_reduce`.
 
     Returns the measurements for the profile, the backend's numbers, and the network. Without emulated hosts (no
@@ -293,7 +291,7 @@ def fit_backend(link: LinkSpeed | None, messages: Nodes, reduces: Nodes) -> tupl
         "collective_alpha": step,
         "collective_beta": 2 * per_byte,
     }
-    backend = Backend(
+    backend = BackendCosts(
         send_seconds=send,
         receive_seconds=receive,
         transfer_share=sharing,

@@ -66,7 +66,7 @@ def retime(
     seconds = {row.completed: row.seconds for row in result.rows}
     if missing := [row for row in history if row.get("completed") not in seconds]:
         raise UserError(f"{run} has a row for {missing[0].get('completed')}, but this version does not evaluate there")
-    if change := revised(record, revisions_of(specification, experiment.task, experiment.meta_module())):
+    if change := revised(record, revisions_of(specification, experiment.task, experiment.architecture.meta_module)):
         warning = f"retimed although {change}: its history may not fit the new times"
         terminal.warn([f"{run} is {warning}"])
         record["warnings"] = list(dict.fromkeys([*record.get("warnings", ()), f"this run was {warning}"]))

@@ -3,6 +3,7 @@
 ``docs/run-folder.md`` explains all entries. Files may have more; entries that only people read are not checked.
 """
 
+from collections.abc import Mapping
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.bounds import Count, Finite, NotNegative, Whole, WithinOne
@@ -113,6 +114,7 @@ class RunRecord(Formatted):
     specification: SpecificationRecord
     versions: NotRequired[dict[str, Any]]
     hardware: NotRequired[dict[str, Any]]
+    clock: NotRequired[Literal["simulated", "real"]]
     device: NotRequired[DeviceRecord]
     precision: NotRequired[PrecisionRecord]
     kernels: NotRequired[KernelsRecord]
@@ -365,3 +367,9 @@ class UnplayableRecord(TypedDict):
     """The same, if the strategy cannot be played on another network."""
 
     unplayable: str
+
+
+def clock_of(record: Mapping[str, Any]) -> str:
+    """``simulated`` or ``real``, from ``run.json``."""
+    usual = "simulated" if record["specification"]["cluster"]["name"] == "simulated" else "real"
+    return str(record.get("clock", usual))

@@ -30,7 +30,7 @@ from manyhands.runs.files import (
     workers_row,
 )
 from manyhands.runs.folder import CLIENTS, EPISODE, OPERATIONS, WORKERS, read_record
-from manyhands.runs.format import RunRecord, StudyRecord
+from manyhands.runs.format import RunRecord, StudyRecord, clock_of
 
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
@@ -193,7 +193,7 @@ class RunView:
         """The clock that measures ``seconds``: ``simulated`` or ``real``."""
         if self.ledger is not None:
             return str(self.ledger["clock"])
-        return "simulated" if self.specification["cluster"]["name"] == "simulated" else "real"
+        return clock_of(self.record)
 
 
 @dataclass(frozen=True, kw_only=True)

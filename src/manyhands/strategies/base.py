@@ -3,13 +3,14 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast
 
 from manyhands.bounds import LARGEST, check_bounds
 from manyhands.config.options import first_line
 from manyhands.config.own_code import is_of_package
 from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
+from manyhands.nodes.calls import Call
 from manyhands.strategies.pipeline_schedules import GPipe, PipelineSchedule
 from manyhands.training.mesh import Mesh, Ranks
 from manyhands.updates.compression import Compression, Uncompressed
@@ -22,20 +23,21 @@ if TYPE_CHECKING:
     from manyhands.tasks.sampler import Batch
     from manyhands.tasks.task import Task
 
+T = TypeVar("T")
 Kept = Mapping[int, "dict[str, Tensor]"]
 """what each node has in `Node.kept`, by rank"""
 
 
-def from_options(compute: Callable[[Any], bool]) -> bool:
+def from_options(compute: Callable[[Any], T]) -> T:
     """Like ``property``, for what a strategy can do with its options. The class answers for the default options."""
-    return cast(bool, _FromOptions(compute))
+    return cast(T, _FromOptions(compute))
 
 
 @dataclass(frozen=True)
 class _FromOptions:
-    compute: Callable[[Any], bool]
+    compute: Callable[[Any], object]
 
-    def __get__(self, strategy: object, kind: type) -> bool:
+    def __get__(self, strategy: object, kind: type) -> object:
         return self.compute(kind() if strategy is None else strategy)
 
 
@@ -67,8 +69,10 @@ class Strategy(Component):
     """whether the result depends on the order in which messages arrive"""
     evaluates_while_training: ClassVar[bool] = False
     """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""
+    needs: ClassVar[frozenset[Call]] = frozenset()
+    """which of the calls it makes that a cluster may lack (`manyhands.nodes.calls`); such a cluster refuses the run"""
     polls: ClassVar[bool] = False
-    """whether nodes look for messages without waiting, or wait only until a given time"""
+    """whether nodes look for messages without waiting, or wait only until a given time; the same as needing ``poll``"""
     symmetric: ClassVar[bool] = False
     """whether all workers do the same, and meet only in collective operations; dry runs then simulate one for all"""
     supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
@@ -244,6 +248,7 @@ class DividedModel(Strategy):
     call ``gradient`` here, also for other strategies with `--mesh`.
     """
 
+    needs = frozenset({"forward"})
     divisible = True
     averages_gradients = True
     supported_faults = frozenset[str]()

@@ -25,6 +25,7 @@ class DDPPO(Strategy):
     url = "https://arxiv.org/abs/1911.00357"
     sends = "2 · (n − 1)/n · G per step"
     algorithm = "ppo"
+    needs = frozenset({"next_number", "halt"})
 
     @from_options
     def order_matters(self) -> bool:

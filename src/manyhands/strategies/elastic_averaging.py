@@ -31,6 +31,7 @@ class ElasticAveraging(Strategy):
     url = "https://arxiv.org/abs/1412.6651"
     sends = "P every k steps; server: n · P every k steps"
     servers = 1
+    needs = frozenset({"next_number"})
     evaluates_while_training = True
     order_matters = True
     joint_steps = False

@@ -100,8 +100,8 @@ class Grid:
         if strategy.pools_data:  # all workers use the same samples
             partitions = (Iid(),)
         clusters: list[Cluster] = [base.cluster]
-        if self.stragglers and isinstance(base.cluster, Simulated):
-            clusters = [replace(base.cluster, slow=slow) for slow in self.stragglers]
+        if self.stragglers and base.cluster.clock == "simulated":
+            clusters = [replace(base.cluster.require(Simulated, "--stragglers"), slow=slow) for slow in self.stragglers]
         conditions = list(product(partitions, clusters))
         if self.one_at_a_time:
             conditions = [pair for pair in conditions if pair[0] == partitions[0] or pair[1] == clusters[0]]
@@ -112,8 +112,8 @@ class Grid:
         for (count, mesh, lora), (partition, slowed), faults in product(shapes, conditions, wrong):
             run = replace(base, strategy=strategy, workers=count, mesh=mesh, lora=lora, partition=partition)
             run = replace(run, faults=faults)
-            if self.stragglers and isinstance(slowed, Simulated):
-                _check_stragglers(slowed, run.size)
+            if self.stragglers and slowed.clock == "simulated":
+                _check_stragglers(slowed.require(Simulated), run.size)
             runs.append(replace(run, cluster=slowed))
         return runs
 
@@ -200,7 +200,7 @@ def label(specification: Specification, differ: Sequence[str]) -> str:
         "workers": f"×{workers}" if workers != 1 else "",
         "mesh": str(specification.mesh or ""),
         "lora": f"lora {specification.lora}" if specification.lora else "",
-        "cluster": "real" if isinstance(cluster, Processes) else "",
+        "cluster": "real" if cluster.clock == "real" else "",
         "partition": str(partition) if not isinstance(partition, Iid) else "",
         "stragglers": f"slow {'+'.join(slow)}" if slow else "",
         "faults": "+".join(map(str, specification.faults)),
@@ -243,14 +243,13 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
     from manyhands.nodes.layout import Layout
     from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.registry import outline_task
-    from manyhands.training.precision import Precision
 
     outline = outline_task(task)
     layout = Layout.of(without_weights(outline.model))
     suitable = []
     for strategy in all_strategies():
         with suppress(UserError):
-            experiment = Experiment(Specification(strategy=strategy), outline, Precision(name="fp32", why=""))
+            experiment = Experiment(Specification(strategy=strategy), outline)
             check_task(experiment)
             strategy.check_model(layout)
             check_division(experiment)

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 
 from manyhands import lab
 from manyhands.errors import BusyError, RunError, UserError
-from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.recorder import Observer
 from manyhands.experiment.source import identity, new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, with_defaults
@@ -116,7 +115,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
 
 def _train_all(runs: "list[_Run]", jobs: int | None, display: Display) -> None:
     """Train the simulated runs side by side, if there is room for several, and all others one after another."""
-    simulated = [run for run in runs if isinstance(run.planned.specification.cluster, Simulated)]
+    simulated = [run for run in runs if run.planned.specification.cluster.clock == "simulated"]
     jobs = usual_jobs(len(simulated)) if jobs is None else min(jobs, len(simulated))
     if jobs >= 2:
         side_by_side([run.train for run in simulated], jobs, [partial(run.shown, display) for run in simulated])
@@ -154,7 +153,7 @@ class _Planned:
     def of(cls, specification: Specification, task: Task) -> "_Planned":
         """Raises UserError if the specification is impossible."""
         experiment = lab.prepare(specification, task)
-        source = source_of(experiment.specification, experiment.task, experiment.meta_module())
+        source = source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
         content = json.loads(json.dumps(experiment.specification.to_json()))
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
         return cls(specification=specification, content=content, source=source, task=used, given=task)
@@ -175,7 +174,7 @@ class _Planned:
     def name(self) -> str:
         """The name of a new folder: ``gossip-topology=complete-x8-seed0-3f2a9c``."""
         one = self.specification
-        real = "-real" if isinstance(one.cluster, Processes) else ""
+        real = "-real" if one.cluster.clock == "real" else ""
         return f"{plain_name(str(one.strategy))[:60]}{real}-x{one.size}-seed{one.seed}-{self.identity[:6]}"
 
 

@@ -54,9 +54,6 @@ class Kernels:
         return cls(name=data["chosen"], why=data["why"])
 
 
-UNDECIDED = Kernels(name="torch", why="not yet chosen")
-
-
 def choose_kernels(
     wanted: str,
     task: Task,

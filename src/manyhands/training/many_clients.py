@@ -5,10 +5,9 @@ step of a hundred clients needs about as many calls as a step of one. The result
 client, up to rounding.
 """
 
+import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import zip_longest
-from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -16,30 +15,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
+from manyhands.config.own_code import in_one_line
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system.tensors import cut, floating, to_device, trainable
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Samples, Task
 from manyhands.training.cuda_graph import CudaGraph
-from manyhands.training.loss import PLAIN, Contrast, CrossEntropy, Objective
+from manyhands.training.learner import ClientSteps, Learner
+from manyhands.training.loss import CrossEntropy, Objective
 from manyhands.training.traits import irregularity
-
-if TYPE_CHECKING:
-    from manyhands.training.learner import Learner
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class ClientSteps:
-    """The local steps of one client: the arguments of `Learner.train` that differ between clients."""
-
-    rank: int
-    weights: Tensor
-    """float32 [P], changed in place"""
-    batches: Sequence[Batch]
-    lr: float
-    objective: Objective = PLAIN
-    contrast: Contrast | None = None
 
 
 def obstacle(module: nn.Module, task: Task, loss: object, optimizer: Optimizer) -> str:
@@ -60,7 +45,7 @@ def obstacle(module: nn.Module, task: Task, loss: object, optimizer: Optimizer) 
 class ManyClients:
     """Computes clients together with the model of a learner, as many as fit into the GPU's memory."""
 
-    def __init__(self, learner: "Learner") -> None:
+    def __init__(self, learner: Learner) -> None:
         assert isinstance(learner.loss, CrossEntropy)
         self._learner, module, self._smoothing = learner, learner.module, learner.loss.label_smoothing
         self._parameters, self._statistics = trainable(module), floating(module)
@@ -74,11 +59,27 @@ class ManyClients:
         """computes the gradients and losses of clients"""
         self._most = 2**30
         """clients that fit into the memory, as far as is known"""
+        self.failed = False
+        """whether vmap has met an operation of the model that it does not know"""
+
+    def train_many(
+        self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
+    ) -> list[list[float]]:
+        """As `Learner.train_many`, which computes those that cannot be computed together."""
+        if not self.failed and self.takes(clients):
+            try:
+                return self.train(clients, optimizer, mask)
+            except RuntimeError as error:
+                if isinstance(error, torch.OutOfMemoryError):
+                    raise
+                self.failed = True
+                warnings.warn(f"clients are computed one after another: {in_one_line(error)}", stacklevel=2)
+        return self._learner.train_many(clients, optimizer, mask)
 
     def takes(self, clients: Sequence[ClientSteps]) -> bool:
         """Whether `train` can compute these clients, whose batches it does not split: batch norm and dropout would."""
         batches = [batch for client in clients for batch in client.batches]
-        most = self._learner.micro_batch if self._statistics or self._dropouts else None
+        most = self._learner.loader.micro_batch if self._statistics or self._dropouts else None
         return (
             all(batch.tensors is None and (most is None or len(batch) <= most) for batch in batches)
             and not any(client.contrast for client in clients)
@@ -143,7 +144,9 @@ class ManyClients:
         for given, (indices, shares) in zip(steps, tables, strict=True):
             active = len(given)
             own = parameters[:active]
-            *inputs, targets = (one.view(*shares.shape, *one.shape[1:]) for one in learner.fetch(indices.flatten()))
+            *inputs, targets = (
+                one.view(*shares.shape, *one.shape[1:]) for one in learner.loader.fetch(indices.flatten())
+            )
             masks = self._masks(given, clients)
             changing = [part[:active] for part in buffers]
             gradient, loss = self._gradients(own, *changing, *masks, shares, targets, *inputs)
@@ -184,12 +187,12 @@ class ManyClients:
         return masks
 
 
-def _shapes(learner: "Learner", layers: Sequence[nn.Module]) -> list[torch.Size]:
+def _shapes(learner: Learner, layers: Sequence[nn.Module]) -> list[torch.Size]:
     """The shape of what each layer gets for one sample."""
     found: list[torch.Size] = []
     hooks = [layer.register_forward_pre_hook(lambda _, given: found.append(given[0].shape[1:])) for layer in layers]
     if layers:
-        *inputs, _ = learner.fetch(torch.zeros(1, dtype=torch.int64, device=learner.device))
+        *inputs, _ = learner.loader.fetch(torch.zeros(1, dtype=torch.int64, device=learner.device))
         learner.outputs(learner.initial_weights.clone(), *inputs)
     for hook in hooks:
         hook.remove()

@@ -60,6 +60,8 @@ class Precision:
         return cls(name=data["chosen"], why=data["why"], channels_last=data["channels_last"])
 
 
+FP32 = Precision(name="fp32", why="every device has it")
+
 LEAST_GAIN = 1.1
 """``auto`` chooses bf16 only if it is at least this many times as fast as fp32"""
 LAYER_TOLERANCE = 0.05

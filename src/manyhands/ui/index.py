@@ -19,7 +19,7 @@ from manyhands.report.numbers import Number
 from manyhands.report.series import strategy_colours
 from manyhands.runs.files import finite, last_row
 from manyhands.runs.folder import read_record
-from manyhands.runs.format import RunRecord, StudyRecord
+from manyhands.runs.format import RunRecord, StudyRecord, clock_of
 from manyhands.runs.reading import condition
 
 MOST_FOLDERS = 20_000  # folders that are searched; the page says if there are more
@@ -173,7 +173,7 @@ class Index:
 def _described(record: Json) -> Json:
     """The settings of a run, from its specification."""
     given = record["specification"]
-    strategy, cluster = str(given["strategy"]["name"]), given["cluster"]
+    strategy = str(given["strategy"]["name"])
     try:
         one = read_strategy(given["strategy"])  # to check a whole specification can take long
         written, unit = str(one), one.unit
@@ -187,7 +187,7 @@ def _described(record: Json) -> Json:
         "colour": strategy_colours([strategy])[strategy],
         "task": str(given["task"]),
         "workers": int(given["workers"]),
-        "clock": "simulated" if cluster["name"] == "simulated" else "real",
+        "clock": clock_of(record),
         "condition": condition(given),
         "seed": int(given.get("seed") or 0),
         "unit": unit,

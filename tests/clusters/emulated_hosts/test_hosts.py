@@ -19,8 +19,9 @@ from proc import TWO_WORKERS, alive, descendants
 from manyhands import lab
 from manyhands.clusters.emulated_hosts.cgroups import PREFIX
 from manyhands.clusters.emulated_hosts.hosts import RATES, Hosts, bucket, check_machine, check_rate
-from manyhands.clusters.processes.launch import check_world
+from manyhands.clusters.processes.backend import TorchrunBackend
 from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.specification import Specification
@@ -112,7 +113,7 @@ def test_hosts_are_no_more_than_nodes_and_slow_nodes_are_among_them(tmp_path: Pa
 def test_torchrun_and_accelerators_are_refused() -> None:
     specification = Specification(task="mnist-mini/logistic", strategy=LocalSGD(), workers=2, cluster=options())
     with pytest.raises(UserError, match=r"^torchrun has its own hosts: remove --cluster.hosts, or .*"):
-        check_world(specification, 2)
+        TorchrunBackend(ProcessRank(0, 2, 0, 2)).check(lab.prepare(specification))
     with pytest.raises(UserError, match=r"^emulated hosts only work with --device cpu"):
         lab.prepare(replace(specification, device="cuda"))
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.clusters.processes import account as module
-from manyhands.clusters.processes.account import Account, Stopwatch, Transfer
+from manyhands.clusters.processes.account import Stopwatch, Timer, Transfer
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.system.device import CPU
 
@@ -33,16 +33,16 @@ def hands(monkeypatch: pytest.MonkeyPatch) -> Hands:
     return hands
 
 
-def account_of(watch: Stopwatch, device: torch.device = CPU) -> Account:
+def account_of(watch: Stopwatch, device: torch.device = CPU) -> Timer:
     """An account of as much of a node as it takes."""
     node: Any = SimpleNamespace(account=NodeAccount(), arithmetic="compute")
-    account = Account(node, watch, device)
+    account = Timer(node, watch, device)
     watch.start()
     account.start()
     return account
 
 
-def spans(account: Account) -> list[tuple[str, int, int]]:
+def spans(account: Timer) -> list[tuple[str, int, int]]:
     return [(span.kind, span.start, span.end) for span in account.node.account.trace.spans]
 
 

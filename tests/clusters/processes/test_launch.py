@@ -17,7 +17,7 @@ from proc import alive, descendants
 from safetensors.torch import load
 
 from manyhands import lab
-from manyhands.clusters.processes.launch import check_world
+from manyhands.clusters.processes.backend import TorchrunBackend
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
@@ -214,6 +214,10 @@ def test_the_place_of_a_process_is_what_torchrun_says(monkeypatch: pytest.Monkey
     for name, value in given.items():
         monkeypatch.setenv(name, value)
     assert ProcessRank.of_torchrun() == ProcessRank(rank=3, world=4, local_rank=1, local_world=2)
+
+
+def check_world(specification: Specification, world: int) -> None:
+    TorchrunBackend(ProcessRank(0, world, 0, world)).check(lab.prepare(specification))
 
 
 def test_torchrun_must_start_a_process_for_each_node() -> None:

@@ -13,10 +13,11 @@ import torch.distributed as dist
 from manyhands import lab
 from manyhands.clusters.processes import account as module
 from manyhands.clusters.processes import node as node_module
-from manyhands.clusters.processes.account import Account, Stopwatch
+from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import Header, Kind
 from manyhands.experiment.cluster import Processes
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.strategies import LocalSGD
@@ -67,33 +68,30 @@ def node(clock: Clock) -> ProcessNode:
     specification = Specification(
         task="mnist-mini/logistic", strategy=LocalSGD(), workers=2, samples=64, cluster=Processes()
     )
-    experiment = lab.prepare(specification)
-    node = experiment.make_nodes(experiment.make_learner(), ProcessNode)(0)
-    meter: Any = SimpleNamespace()
-    watch = Stopwatch(meter)
+    runtime = Runtime(lab.prepare(specification))
 
     def takes_time(**results: Any) -> SimpleNamespace:
         return SimpleNamespace(**{name: partial(clock.work, result=result) for name, result in results.items()})
 
+    learner = takes_time(gradient=(torch.ones(2), 1.0), train=[1.0])
+    learner.device, learner.loader = runtime.device, takes_time(tensors=())
     header = Header(Kind.DATA, 1, 0.0, 0, ())
-    driver: Any = SimpleNamespace(
-        experiment=experiment,
-        watch=watch,
-        account=Account(node, watch),
-        learner=takes_time(gradient=(torch.ones(2), 1.0), tensors=(), train=[1.0]),
+    links = SimpleNamespace(
         channel=takes_time(halt=None, announced=1, next_number=0, until_halted=[]),
         wire=takes_time(send=8, receive_header=header, receive_tensors=(), ask=None, arriving=None),
+        timeout=120.0,
+        group_for=lambda ranks, tensor: None,
+    )
+    kind = partial(
+        ProcessNode,
+        learner=learner,
+        links=links,
+        watch=Stopwatch(SimpleNamespace()),
         # These two book their own time.
         ddp=SimpleNamespace(mean_gradient=lambda batch: torch.ones(2)),
-        end_round=lambda: None,
-        leave_notice=lambda: None,
-        strategy=specification.strategy,
-        timeout=120.0,
-        mean_group=None,
-        groups={node.workers: None},
+        rounds_end=SimpleNamespace(end_round=lambda: None, leave_notice=lambda: None),
     )
-    node.driver, node.order = driver, []
-    return node
+    return runtime.make_nodes(runtime.make_learner(), kind)(0)
 
 
 def carry_out(call: Any) -> None:
@@ -112,7 +110,7 @@ def test_a_call_books_the_strategys_arithmetic_and_then_its_own_time(
 ) -> None:
     clock.now += 100
     carry_out(CALLS[name](node))
-    account = node.driver.account
+    account = node.timer
     span = node.account.trace.spans[0]
     assert (span.kind, span.name, span.start, span.end) == ("compute", "vector arithmetic", 0, 100)
     assert account.booked == clock.now, "the rest would count as arithmetic in the next call"

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.simulated.profile import Backend, DeviceProfile
+from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.experiment.cluster import Simulated
 
 
@@ -21,7 +21,7 @@ def clockwork(folder: Path, rendezvous: bool = False, **options: Any) -> Simulat
         flops_per_second=1e30,
         overhead_seconds=1e-3,
         memory_bytes_per_second=1e30,
-        backend=Backend(rendezvous=rendezvous),
+        backend=BackendCosts(rendezvous=rendezvous),
     )
     path = folder / "clockwork.json"
     path.write_text(json.dumps(profile.to_json()))

@@ -9,7 +9,7 @@ import pytest
 import torch
 from scripted import Scripted, simulate
 
-from manyhands.clusters.simulated.profile import Backend, DeviceProfile
+from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce
@@ -21,7 +21,7 @@ SIZE = 125_000
 
 
 def cluster(tmp_path: Path, network: str = "1ms", slowdown: float = 1.0, **backend: Any) -> Simulated:
-    profile = replace(NOMINAL, name="test", backend=Backend(**backend), overlap_slowdown=slowdown)
+    profile = replace(NOMINAL, name="test", backend=BackendCosts(**backend), overlap_slowdown=slowdown)
     path = tmp_path / "profile.json"
     path.write_text(json.dumps(profile.to_json()))
     return Simulated(profile=str(path), latency=network)

@@ -16,7 +16,8 @@ from safetensors.torch import load_file
 from scripted import make_task, simulate
 
 from manyhands import lab
-from manyhands.clusters.run import carry_out
+from manyhands.clusters.run import run_experiment
+from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
@@ -134,7 +135,7 @@ def replayed(order: dict[int, list[int]], folder: Path) -> list[dict[str, Any]]:
     specification = Specification(
         strategy=FedAvg(deadline="20ms"), workers=2, batch_size=8, rounds=1, cluster=Simulated(executor="threads")
     )
-    carry_out(lab.prepare(specification, make_task()), folder, None, orders=[order])
+    run_experiment(lab.prepare(specification, make_task()), SimulatedBackend([order]), folder, None)
     return [json.loads(line) for line in (folder / "history.jsonl").read_text().splitlines()]
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ from manyhands.cli.main import main
 from manyhands.clusters.simulated.executor import Choice, Executor, choose_executor
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.hardware import PLAIN_CPU
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import AllReduce, FedAvg, parse_strategy
@@ -67,8 +70,7 @@ def specify(executor: str = "auto", threads: int | None = 2, **options: Any) -> 
 
 def choice(task: Task, kernels: str = "torch", **options: Any) -> Choice:
     experiment = lab.prepare(specify(**{"rounds": 1000} | options), task)
-    experiment.kernels = Kernels(name=kernels, why="")
-    return choose_executor(experiment)
+    return choose_executor(Runtime(experiment, replace(PLAIN_CPU, kernels=Kernels(name=kernels, why=""))))
 
 
 def test_processes_compute_if_threads_would_wait_for_each_other() -> None:
@@ -197,7 +199,7 @@ def test_errors_reach_the_simulation(tmp_path: Path) -> None:
 
 
 def test_a_process_that_dies_ends_the_run_with_a_clear_message() -> None:
-    executor = Executor(lab.prepare(specify(), images()), threads=2, kind="processes")
+    executor = Executor(Runtime(lab.prepare(specify(), images())), threads=2, kind="processes")
     try:
         helper = executor._helpers[0]
         assert helper._process.pid
@@ -215,7 +217,7 @@ def test_no_process_outlives_the_simulation(tmp_path: Path) -> None:
     script.write_text(
         f"import sys, time; sys.path.insert(0, {str(Path(__file__).parent)!r})\n"
         "from test_executor import *\n"
-        "executor = Executor(lab.prepare(specify(), images()), threads=2, kind='processes')\n"
+        "executor = Executor(Runtime(lab.prepare(specify(), images())), threads=2, kind='processes')\n"
         "print(*[helper._process.pid for helper in executor._helpers], flush=True)\n"
         "time.sleep(1000)\n"
     )

@@ -9,13 +9,13 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Simulated, Specification, lab
+from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.system.device import CPU
 from manyhands.tasks.acting.actor import Acting, Actor
 from manyhands.tasks.acting.algorithms import DQN, PPO, Algorithm, log_probs_of
-from manyhands.tasks.acting.copies import TensorCopies
-from manyhands.tasks.acting.environments import CartPole, GridWorld
+from manyhands.tasks.acting.environments import CartPole, GridWorld, TensorCopies
 from manyhands.tasks.acting.policy import mlp
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.sampler import Batch, TurnSampler
@@ -177,10 +177,10 @@ def test_clients_that_were_stopped_take_whole_batches_in_the_next_round(
 
 
 def test_probabilities_are_the_same_when_a_worker_acts_and_learns() -> None:
-    learner = lab.prepare(Specification(batch_size=16, workers=2), acting_task(CartPole())).make_learner()
+    learner = Runtime(lab.prepare(Specification(batch_size=16, workers=2), acting_task(CartPole()))).make_learner()
     learner.precision = Precision(name="bf16", why="a test")
     learner.bind(learner.initial_weights + 0.1 * torch.randn(len(learner.initial_weights)))
-    inputs, targets = learner.inputs(following(make_worker()), 0)
+    inputs, targets = learner.loader.inputs(following(make_worker()), 0)
     with learner.precision.autocast(CPU):
         outputs = learner.module(inputs)
     assert outputs.dtype == torch.float32

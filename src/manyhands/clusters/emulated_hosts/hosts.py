@@ -20,18 +20,14 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from math import inf
 from typing import Any
 
 from manyhands.clusters.emulated_hosts import namespaces
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
-from manyhands.config.units import format_rate
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import check_count, check_rate
 
 INTERFACE = "eth0"
-MAX_HOSTS = 250
-RATES = (1e6 / 8, 32e9 / 8)
-"""lowest and highest bytes per second of a link: below, a token bucket holds packets for longer than TCP waits"""
 QUEUE_SECONDS = 0.05
 """the queue at a port of the switch, in seconds at the rate; it fills when several hosts send to one"""
 MIN_QUEUE = 100_000
@@ -245,20 +241,6 @@ def bucket(rate: float) -> tuple[int, int, int]:
     packet = min(65_536, max(_SEGMENT, round(rate * _PACKET_SECONDS)))
     burst = max(round(1.2 * rate * _PACKET_SECONDS), packet + _SEGMENT)
     return packet, burst, max(MIN_QUEUE, round(rate * QUEUE_SECONDS))
-
-
-def check_count(count: int) -> None:
-    """Raise UserError for an impossible number of hosts."""
-    if not 1 <= count <= MAX_HOSTS:
-        raise UserError(f"--cluster.hosts must be between 1 and {MAX_HOSTS}, not {count}")
-
-
-def check_rate(rate: float) -> None:
-    """Raise UserError for a rate that links cannot have."""
-    if not RATES[0] <= rate <= RATES[1]:
-        least, most = map(format_rate, RATES)
-        shown = format_rate(rate) if 0 <= rate < inf else str(rate)
-        raise UserError(f"--cluster.network must be between {least} and {most} for emulated hosts, not {shown}")
 
 
 def check_machine() -> None:

@@ -9,7 +9,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
-from manyhands.clusters.processes.account import Account, Moment, Transfer
+from manyhands.clusters.processes.account import Moment, Timer, Transfer
 from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.collectives import NATIVE, HalfRing, Native
 from manyhands.nodes.node import Node
@@ -21,8 +21,8 @@ from manyhands.training.mesh import Ranks
 class DdpGradient:
     """One worker's part of it; ``group``: all workers."""
 
-    def __init__(self, learner: Learner, node: Node, account: Account, group: dist.ProcessGroup | None) -> None:
-        self.learner, self.node, self.account, self.group = learner, node, account, group
+    def __init__(self, learner: Learner, node: Node, timer: Timer, group: dist.ProcessGroup | None) -> None:
+        self.learner, self.node, self.timer, self.group = learner, node, timer, group
         self.module: DistributedDataParallel | None = None
         self.gradient = torch.zeros(learner.parameters, device=learner.device)
         self._starts: list[Moment] = []
@@ -36,14 +36,14 @@ class DdpGradient:
         self.learner.bind(node.weights)
         self.learner.collect(self.gradient)
         if self.module is None:
-            self.account.arithmetic()
-            with self.account.paused("preparing"):
+            self.timer.arithmetic()
+            with self.timer.paused("preparing"):
                 self.module = self._wrap(batch)
         self.learner.clear(self.gradient)
         self._starts, self._ends = [], {}
         with expecting():
-            loss = self.learner.backward(batch, node.rank, self.module)
-        starts, ends, end = self._starts, self._ends, self.account.moment()
+            loss = self.learner.autograd(batch, node.rank, self.module)
+        starts, ends, end = self._starts, self._ends, self.timer.moment()
 
         def book(now: Moment) -> None:
             transfers = [
@@ -51,9 +51,9 @@ class DdpGradient:
                 for number, start in enumerate(starts)
             ]
             # The computation ends with the last bucket. What comes after it is exposed communication.
-            self.account.operate(transfers[-1].start, transfers, end.before(now), "gradient")
+            self.timer.operate(transfers[-1].start, transfers, end.before(now), "gradient")
 
-        self.account.later(book)
+        self.timer.later(book)
         node.note_loss(loss, len(batch), batch.number)
         return self.gradient
 
@@ -75,7 +75,7 @@ class DdpGradient:
         # The first backward pass rearranges the buckets, which changes the order of sums. We do it here and ignore its
         # result, so that resumed and uninterrupted runs give the same sums.
         with expecting():
-            self.learner.backward(self.learner.micro_batches(batch)[0], self.node.rank, parallel)
+            self.learner.autograd(self.learner.loader.micro_batches(batch)[0], self.node.rank, parallel)
         self.node.buffers = buffers
         return parallel
 
@@ -88,8 +88,8 @@ class DdpGradient:
 
     def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         number = len(self._starts)
-        self._starts.append(self.account.moment())
-        if self.account.watch.paused_at is None:  # the pass in `_wrap` does not count
+        self._starts.append(self.timer.moment())
+        if self.timer.watch.paused_at is None:  # the pass in `_wrap` does not count
             count(self.node, bucket.buffer(), self.node.workers)
         buffer = bucket.buffer().div_(len(self.node.workers))
         work = dist.all_reduce(buffer, group=self.group, async_op=True)
@@ -97,7 +97,7 @@ class DdpGradient:
         future: torch.futures.Future[list[Tensor]] = work.get_future()
 
         def conclude(done: torch.futures.Future[list[Tensor]]) -> Tensor:
-            self._ends[number] = self.account.moment()
+            self._ends[number] = self.timer.moment()
             return done.value()[0]
 
         return future.then(conclude)

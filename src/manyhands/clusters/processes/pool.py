@@ -35,10 +35,11 @@ from manyhands.clusters.processes.worker_process import (
 from manyhands.clusters.shipment import Shipment
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.members import Members
-from manyhands.experiment.recorder import Checkpoint, Follower, Observer, RunProgress, Starter
+from manyhands.experiment.recorder import Follower, Observer, RunProgress, Starter
 from manyhands.runs.folder import ORDER, RunFolder
 
 GRACE = 5.0
@@ -151,10 +152,10 @@ class ProcessPool:
             experiment.members.restore(Checkpoint.load(folder).cluster)
         before = folder.newest_checkpoint()
         while True:
-            formed = replace(experiment, formed=experiment.members.state())
-            arguments = formed, folder.path, resume, watched
+            current = replace(experiment, membership=experiment.members.state())
+            arguments = current, folder.path, resume, watched
             try:
-                results = self._carry_out(train, arguments, nodes, options, grouped=False, look=look)
+                results = self._call_workers(train, arguments, nodes, options, grouped=False, look=look)
             except Killed as error:
                 if (newest := folder.newest_checkpoint()) == before:
                     raise
@@ -194,7 +195,7 @@ class ProcessPool:
         nodes = nodes or self.nodes
         if options:
             self._fit(options, nodes)
-        return self._carry_out(run_function, (function, *arguments), nodes, self._now, grouped=True)
+        return self._call_workers(run_function, (function, *arguments), nodes, self._now, grouped=True)
 
     # ---- hosts
 
@@ -251,7 +252,7 @@ class ProcessPool:
         if nodes > self.nodes:
             raise UserError(f"{nodes} nodes need {nodes} processes, but the pool has {self.nodes}")
 
-    def _carry_out(
+    def _call_workers(
         self,
         function: Callable[..., Any],
         arguments: tuple[Any, ...],
@@ -270,9 +271,10 @@ class ProcessPool:
         try:
             if self._workers:
                 own = self._workers[:nodes]
-                for worker in own if all(one.process.is_alive() for one in own) else ():
-                    with contextlib.suppress(BrokenPipeError):  # it has just died; `_wait` reports it
-                        worker.pipe.send(call)
+                if all(worker.process.is_alive() for worker in own):
+                    for worker in own:
+                        with contextlib.suppress(BrokenPipeError):  # it has just died; `_wait` reports it
+                            worker.pipe.send(call)
             else:
                 for rank in range(self.nodes):  # one by one: if this is interrupted, the others must be known
                     self._workers.append(self._start(rank, call if rank < nodes else None))

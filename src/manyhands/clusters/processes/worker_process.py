@@ -1,4 +1,4 @@
-"""A worker process: it carries out calls of the launcher, such as its node's part of a run, one after another."""
+"""A worker process: it executes calls of the launcher, such as its node's part of a run, one after another."""
 
 import gc
 import json
@@ -31,15 +31,14 @@ from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import choose_hardware, step_seconds
-from manyhands.experiment.recorder import Checkpoint, Observer, Recorder
+from manyhands.experiment.hardware import Hardware, choose_hardware, step_seconds
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
+from manyhands.experiment.writer import Run
 from manyhands.runs.folder import RunFolder
 from manyhands.system.cores import available_cores
 from manyhands.system.device import read_device, repeatable
-from manyhands.training.kernels import Kernels
 from manyhands.training.memory import keep_freed_memory
-from manyhands.training.precision import Precision
 
 LOOPBACK = "127.0.0.1"
 BACKEND = "gloo"
@@ -108,7 +107,7 @@ def serve(
     call: Call | None,
     environment: dict[str, str],
 ) -> None:
-    """The main function of a worker process: carry out ``call``, then the calls from the pipe, until the pipe closes.
+    """The main function of a worker process: execute ``call``, then the calls from the pipe, until the pipe closes.
 
     ``port``: of the launcher's store, in which the processes find each other. They use this machine's loopback for it,
     so it takes no bandwidth from emulated links.
@@ -125,14 +124,14 @@ def serve(
         host.enter()
     while True:
         if call:
-            pipe.send(_carry_out(call, ProcessRank.on_hosts(rank, call.world, pool.hosts), store, pipe))
+            pipe.send(_execute(call, ProcessRank.on_hosts(rank, call.world, pool.hosts), store, pipe))
         try:
             call = pipe.recv()
         except EOFError:
             return
 
 
-def _carry_out(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> Shipment:
+def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> Shipment:
     """The result of a call. If it fails, this process ends, and the others notice it when they wait for this one."""
     try:
         function, arguments = call.work.open()
@@ -182,34 +181,21 @@ def train(
     """
     lead = place.rank == experiment.coordinators[0]
     with ProgressWriter(store) if lead and watched else nullcontext() as observer:
-        return run_node(experiment, place, store, RunFolder(path) if lead else None, resume, observer)
+        run = Run(RunFolder(path), observer, resume) if lead else None
+        return run_node(experiment, place, store, run, resume=resume)
 
 
 def run_node(
-    experiment: Experiment,
-    place: ProcessRank,
-    store: Store,
-    folder: RunFolder | None,
-    resume: bool,
-    observer: Observer | None,
+    experiment: Experiment, place: ProcessRank, store: Store, run: Run | None, *, resume: bool
 ) -> tuple[int, int] | None:
-    """Run one node to the end, whoever started the process; returns what `Driver.run` does."""
+    """Run one node to the end, whoever started the process; only the lead has the ``run``. See `Driver.run`."""
     keep_freed_memory()
-    experiment = agree_on_hardware(experiment, place, store)
-    recorder, checkpoint = None, None
-    if folder:
-        recorder = Recorder(folder, experiment.specification, experiment.task.epoch_length, "real", observer)
-        if resume:
-            experiment.note_device(folder)
-            checkpoint = Checkpoint.load(folder)
-            recorder.go_on_from(checkpoint)
-        else:
-            folder.update_run(**experiment.hardware_json())
-    with repeatable(experiment.device):
-        return Driver(experiment, place.rank, store, recorder).run(checkpoint, resume)
+    runtime = agree_on_hardware(experiment, place, store)
+    with repeatable(runtime.device):
+        return Driver(runtime, place.rank, store, run).run(resume=resume)
 
 
-def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) -> Experiment:
+def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) -> Runtime:
     """The experiment on the device of this process. Node 0 chooses the device, precision and kernels for all.
 
     The processes of a machine take its GPUs in turn, and share them if there are more processes than GPUs.
@@ -217,25 +203,18 @@ def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) 
     wanted = "cpu" if options_of(experiment.specification).hosts else experiment.specification.device
     experiment = replace(experiment, specification=replace(experiment.specification, device=wanted))
     if place.rank == 0:
-        choose_hardware(experiment, nodes=min(place.local_world, experiment.specification.size))
-        store.set("hardware", json.dumps(experiment.hardware_json()))
-    hardware = json.loads(store.get("hardware"))
-    chosen, precision, kernels = (hardware[part] for part in ("device", "precision", "kernels"))
-    device = read_device(chosen["chosen"] if wanted == "auto" else wanted)
+        own = choose_hardware(experiment, nodes=min(place.local_world, experiment.specification.size))
+        store.set("hardware", json.dumps(own.to_json()))
+    chosen = json.loads(store.get("hardware"))
+    device = read_device(chosen["device"]["chosen"] if wanted == "auto" else wanted)
     if device.type == "cuda":
         index = place.local_rank % torch.cuda.device_count() if device.index is None else device.index
         device = torch.device("cuda", index)
         torch.cuda.set_device(device)
-    experiment = replace(
-        experiment,
-        device=device,
-        device_why=chosen["why"],
-        precision=Precision.from_json(precision),
-        kernels=Kernels.from_json(kernels),
-    )
+    hardware = Hardware.from_json(chosen, device)
     if device.type == "cuda":
-        step_seconds(experiment, experiment.precision, device)  # loads the kernels now, not on the clock of the run
-    return experiment
+        step_seconds(experiment, hardware.precision, device)  # loads the kernels now, not on the clock of the run
+    return Runtime(experiment, hardware)
 
 
 def set_threads(options: Processes, place: ProcessRank) -> None:
@@ -244,8 +223,7 @@ def set_threads(options: Processes, place: ProcessRank) -> None:
 
 
 def options_of(specification: Specification) -> Processes:
-    assert isinstance(specification.cluster, Processes)
-    return specification.cluster
+    return specification.cluster.require(Processes)
 
 
 def loopback_interface() -> str:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
 from manyhands.clusters.simulated.network import Flows, Network, round_ns
-from manyhands.clusters.simulated.profile import Backend
+from manyhands.clusters.simulated.profile import BackendCosts
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
@@ -26,7 +26,7 @@ from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllRed
 class Costs:
     """The network and the backend of a cluster. Each node has its own host, and the workers come first."""
 
-    backend: Backend
+    backend: BackendCosts
     bandwidth: float
     """of each host's interface, in each direction, headers included (bytes/s)"""
     latency: int
@@ -39,7 +39,7 @@ class Costs:
     """bandwidth of each rack's uplink, in each direction, headers included (bytes/s)"""
 
     @classmethod
-    def of(cls, options: Simulated, backend: Backend, workers: int, nodes: int, seed: int) -> "Costs":
+    def of(cls, options: Simulated, backend: BackendCosts, workers: int, nodes: int, seed: int) -> "Costs":
         return cls(
             backend=backend,
             bandwidth=bytes_per_second(options.bandwidth),

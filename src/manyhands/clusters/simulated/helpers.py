@@ -22,8 +22,7 @@ from manyhands.errors import RunError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system.forks import fork, portable
 from manyhands.tasks.sampler import Batch
-from manyhands.training.learner import Learner
-from manyhands.training.many_clients import ClientSteps
+from manyhands.training.learner import ClientSteps, Learner
 
 NUMBERS = 2**20
 """weights of clients that are sent at once, if they are small; there is always room for two vectors"""

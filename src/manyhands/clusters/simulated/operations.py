@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
-from manyhands.clusters.simulated.profile import Backend, DeviceProfile
+from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.checks import check_batches, check_strategy
 from manyhands.experiment.cluster import Simulated
@@ -197,12 +197,11 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
                 continue
         try:
             there = replace(specification, workers=workers, batch_size=batch_size, cluster=_steady(specification))
-            outline = Outline(there, experiment.task, experiment.precision)
+            outline = Outline(there, experiment.task, model.learner.precision, counts_activations=False)
             check_strategy(outline)
             check_batches(outline)
             if workers not in (outline.mesh.copies, outline.mesh.pipeline, outline.mesh.tensor):
                 raise UserError("groups of workers communicate among themselves")
-            outline.activations = 0  # takes a while to find out, and does not matter here
             found[str(workers)] = {"batch": batch_size, **_record(outline, model)}
         except (UserError, RunError) as error:
             if workers == size:
@@ -218,9 +217,8 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
 
 def _unplayable(specification: Specification) -> str:
     """Why the operations alone do not give the time of a run; empty if they do."""
-    cluster, strategy = specification.cluster, specification.strategy
-    assert isinstance(cluster, Simulated)
-    if strategy.order_matters or strategy.polls:
+    cluster, strategy = specification.cluster.require(Simulated), specification.strategy
+    if strategy.order_matters or strategy.polls or "poll" in strategy.needs:
         return "the speed of each node changes what the model learns"
     if not type(strategy).__module__.startswith("manyhands."):  # it may print, or count how often it is called
         return "your own code runs only to train"
@@ -240,11 +238,10 @@ def _takes_same_steps(specification: Specification) -> bool:
 
 
 def _steady(specification: Specification) -> Simulated:
-    assert isinstance(specification.cluster, Simulated)
-    return replace(specification.cluster, slow=())
+    return replace(specification.cluster.require(Simulated), slow=())
 
 
-def _backend(backend: Backend) -> dict[str, Any]:
+def _backend(backend: BackendCosts) -> dict[str, Any]:
     """What messages cost besides the network, times in ns."""
     delay = backend.latency_seconds + backend.send_seconds + backend.receive_seconds
     return {

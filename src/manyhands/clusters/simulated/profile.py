@@ -31,7 +31,7 @@ def _nominal_compression() -> dict[str, Any]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Backend:
+class BackendCosts:
     """What communication costs besides the time on the wire, in the terms of LogGP (Alexandrov et al. 1995,
     https://doi.org/10.1145/215399.215427): o is a node's processor time for a message, L the delay of a message."""
 
@@ -74,7 +74,7 @@ class DeviceProfile:
     """how many times as long the backward pass takes as the forward pass"""
     overlap_slowdown: Positive = 1.0
     """κ: the factor by which the backward pass is slower while gradients are sent"""
-    backend: Backend = field(default_factory=Backend)
+    backend: BackendCosts = field(default_factory=BackendCosts)
     quota_slowdown: Positive = 1.0
     """the factor by which computing is slower on a share of a core, with its pauses, than on a whole core"""
     warm_up_seconds: NotNegative = 0.0

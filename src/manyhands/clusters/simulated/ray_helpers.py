@@ -18,33 +18,33 @@ from torch import Tensor
 from manyhands.clusters.shipment import check_sendable
 from manyhands.config.own_code import own_modules
 from manyhands.errors import RunError
-from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system.ray_cluster import connected
 from manyhands.tasks.sampler import Batch
-from manyhands.training.many_clients import ClientSteps
+from manyhands.training.learner import ClientSteps
 
 
 class RayCluster:
     """The cores of a cluster, each with the experiment."""
 
-    def __init__(self, experiment: Experiment) -> None:
+    def __init__(self, runtime: Runtime) -> None:
         self._connection = ExitStack()
         self._connection.enter_context(connected())
         for module in own_modules():  # other machines lack these files
             ray.cloudpickle.register_pickle_by_value(module)  # type: ignore[no-untyped-call]
         ray.util.register_serializer(Tensor, serializer=_to_numpy, deserializer=_from_numpy)
         try:
-            self._experiment = ray.put(replace(experiment))
+            self._runtime = ray.put(runtime)
         except Exception:
             self.close()
-            check_sendable(replace(experiment))
+            check_sendable(runtime)
             raise
         self.cores = int(ray.cluster_resources().get("CPU", 1))
 
     def helper(self) -> "RayHelper":
         """An actor with a core of its own."""
-        return RayHelper(self._experiment)
+        return RayHelper(self._runtime)
 
     def close(self) -> None:
         self._connection.close()
@@ -53,9 +53,9 @@ class RayCluster:
 class RayHelper:
     """Computes as a `Learner` does, somewhere in the cluster."""
 
-    def __init__(self, experiment: "ray.ObjectRef[Experiment]") -> None:
-        self._experiment = experiment
-        self._actor = _Computer.remote(experiment)  # type: ignore[attr-defined]
+    def __init__(self, runtime: "ray.ObjectRef[Runtime]") -> None:
+        self._runtime = runtime
+        self._actor = _Computer.remote(runtime)  # type: ignore[attr-defined]
 
     def _ask(self, method: str, *arguments: Any) -> Any:
         while True:
@@ -69,7 +69,7 @@ class RayHelper:
                 if error.actor_init_failed:
                     raise RunError(f"the Ray cluster cannot compute: {str(error).strip().splitlines()[-1]}") from None
                 # Its core is lost, too, so the new actor shares one with another.
-                self._actor = _Computer.options(num_cpus=0).remote(self._experiment)  # type: ignore[attr-defined]
+                self._actor = _Computer.options(num_cpus=0).remote(self._runtime)  # type: ignore[attr-defined]
             except RayError as error:
                 raise RunError(f"the Ray cluster failed: {str(error).partition(chr(10))[0]}") from None
 
@@ -97,9 +97,9 @@ class RayHelper:
 class _Computer:
     """What runs on the machines of the cluster."""
 
-    def __init__(self, experiment: Experiment) -> None:
+    def __init__(self, runtime: Runtime) -> None:
         torch.set_num_threads(1)
-        self._learner = experiment.make_learner()
+        self._learner = runtime.make_learner()
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor, Tensor]:
         weights = weights.clone()  # what Ray delivers cannot be changed

@@ -4,12 +4,21 @@ Every sample belongs to exactly one worker, and every worker has at least one sa
 """
 
 # These imports register the partitions, in the order in which users see them listed.
-from manyhands.tasks.partition.base import PARTITIONS, Iid, Indices, Mixed, Partition, class_counts, share_test_set
+from manyhands.tasks.partition.base import (
+    PARTITIONS,
+    FeatureSkew,
+    Iid,
+    Indices,
+    Mixed,
+    Partition,
+    class_counts,
+    share_test_set,
+)
 from manyhands.tasks.partition.labels import Dirichlet, DirichletPerWorker, Labels, RandomLabels, Shards, Similarity
 from manyhands.tasks.partition.sizes import ExponentialSizes, LinearSizes, Portions, QuantitySkew, SquareSizes
 
 # isort: split
-from manyhands.tasks.partition.features import FeatureSkew, Groups, Noise, Rotation, skewed
+from manyhands.tasks.partition.features import Groups, Noise, Rotation, skewed
 
 __all__ = [
     "PARTITIONS",

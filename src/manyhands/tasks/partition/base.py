@@ -16,8 +16,6 @@ from manyhands.errors import UserError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.tasks.partition.features import FeatureSkew
-
 
 Indices = NDArray[np.int64]
 
@@ -208,3 +206,28 @@ def share_test_set(
         owners[samples] = np.repeat(np.arange(workers), shares)
     counts = np.bincount(owners, minlength=workers)
     return np.split(np.argsort(owners, kind="stable"), np.cumsum(counts)[:-1])
+
+
+@dataclass(frozen=True)
+class FeatureSkew(Partition):
+    """Base of the partitions that change inputs. By itself it splits the samples like `iid`."""
+
+    owns: ClassVar[bool] = False
+
+    @property
+    def skews(self) -> "tuple[FeatureSkew, ...]":
+        return (self,)
+
+    def _owners(self, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
+        return Iid()._owners(targets, workers, rng)
+
+    def check(self, inputs: "Tensor") -> None:
+        """Raise UserError if inputs [n, …] of this type and shape cannot be changed."""
+        import torch
+
+        if not inputs.is_floating_point() and inputs.dtype != torch.uint8:
+            raise UserError(f"partition '{self}' can change only images and floating-point inputs, not {inputs.dtype}")
+
+    def change(self, inputs: "Tensor", worker: int, workers: int, rng: np.random.Generator) -> "Tensor":
+        """Some of a worker's inputs float32 [b, …], changed; images are numbers from 0 to 1."""
+        raise NotImplementedError

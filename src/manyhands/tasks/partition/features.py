@@ -7,13 +7,13 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from manyhands.bounds import Finite, Positive, Whole
 from manyhands.errors import UserError
-from manyhands.tasks.partition.base import PARTITIONS, Iid, Indices, Partition
+from manyhands.tasks.partition.base import PARTITIONS, FeatureSkew, Indices, Partition
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -21,31 +21,6 @@ if TYPE_CHECKING:
 
 _AT_ONCE = 1000
 """number of samples changed at once; keeps temporary tensors small"""
-
-
-@dataclass(frozen=True)
-class FeatureSkew(Partition):
-    """Base of the partitions that change inputs. By itself it splits the samples like `iid`."""
-
-    owns: ClassVar[bool] = False
-
-    @property
-    def skews(self) -> "tuple[FeatureSkew, ...]":
-        return (self,)
-
-    def _owners(self, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
-        return Iid()._owners(targets, workers, rng)
-
-    def check(self, inputs: "Tensor") -> None:
-        """Raise UserError if inputs [n, …] of this type and shape cannot be changed."""
-        import torch
-
-        if not inputs.is_floating_point() and inputs.dtype != torch.uint8:
-            raise UserError(f"partition '{self}' can change only images and floating-point inputs, not {inputs.dtype}")
-
-    def change(self, inputs: "Tensor", worker: int, workers: int, rng: np.random.Generator) -> "Tensor":
-        """Some of a worker's inputs float32 [b, …], changed; images are numbers from 0 to 1."""
-        raise NotImplementedError
 
 
 @PARTITIONS.register("noise")

@@ -1,0 +1,64 @@
+"""`Backend`: all that the laboratory asks of a cluster.
+
+A kind of cluster is three classes: its options (`Cluster`), its `Backend`, and its `Node`.
+"""
+
+from abc import ABC, abstractmethod
+from pkgutil import resolve_name
+from typing import ClassVar
+
+from manyhands.config.json_files import Json
+from manyhands.errors import UserError
+from manyhands.experiment.cluster import Cluster
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import Hardware, choose_hardware
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.writer import Run
+from manyhands.nodes.calls import CALLS, Call
+
+
+class Backend(ABC):
+    """Checks, describes and runs experiments. The methods are called in their order here; only `run` is required."""
+
+    offers: ClassVar[frozenset[Call]] = frozenset()
+    """which of the optional calls of `Node` its nodes have"""
+    starts_processes: ClassVar[bool] = False
+    """whether it sends the task to a process for each node on this machine, where each needs memory of its own"""
+
+    def check(self, experiment: Experiment) -> None:
+        """Raise UserError if this cluster cannot run the experiment. Nothing has been written yet."""
+        specification = experiment.specification
+        cluster = specification.cluster
+        cluster.check(specification.nodes)
+        for call, who in experiment.needs.items():
+            if call not in self.offers:
+                raise UserError(f"--cluster {cluster.name} cannot {CALLS[call]}, which {who} needs: choose another")
+
+    def follow(self, experiment: Experiment) -> bool:
+        """For clusters on which several programs run the same command, of which only one has the folder.
+
+        In all others, do their part of the run and return True.
+        """
+        return False
+
+    def dismiss(self, experiment: Experiment) -> None:  # noqa: B027 - most clusters have nobody who follows
+        """Tell those programs that the run has finished already."""
+
+    def choose_hardware(self, experiment: Experiment) -> Hardware:
+        """Where and how this process computes."""
+        return choose_hardware(experiment)
+
+    def describe(self, runtime: Runtime) -> Json:
+        """Its entries in ``run.json``. May still raise UserError."""
+        return runtime.hardware.to_json()
+
+    @abstractmethod
+    def run(self, runtime: Runtime, run: Run) -> None:
+        """Make the nodes, run the strategy at each of them, and give a `RunWriter` the end of each epoch or round."""
+
+
+def backend_of(cluster: Cluster) -> Backend:
+    """A new backend for a cluster."""
+    make = type(cluster).backend
+    backend: Backend = (resolve_name(make) if isinstance(make, str) else make)()
+    return backend

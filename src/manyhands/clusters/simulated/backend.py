@@ -1,0 +1,45 @@
+"""The backend of `Simulated`."""
+
+from collections.abc import Mapping, Sequence
+
+from manyhands.clusters.backend import Backend
+from manyhands.clusters.simulated.executor import choose_executor
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.simulation import Simulation
+from manyhands.config.json_files import Json
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import Hardware, choose_hardware
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.writer import Run
+from manyhands.nodes.calls import CALLS
+from manyhands.system.cores import available_cores
+
+
+class SimulatedBackend(Backend):
+    """All nodes in this process. ``orders``: of a run that is to be repeated, as `Simulation` takes them."""
+
+    offers = frozenset(CALLS)
+
+    def __init__(self, orders: Sequence[Mapping[int, Sequence[int]]] | None = None) -> None:
+        self._orders = orders
+
+    def check(self, experiment: Experiment) -> None:
+        super().check(experiment)
+        specification = experiment.specification
+        options = specification.cluster.require(Simulated)
+        DeviceProfile.load(options.profile)
+        options.computing_factors(specification.size, specification.seed)
+        options.link_factors(specification.size, specification.seed)
+
+    def choose_hardware(self, experiment: Experiment) -> Hardware:
+        """Several nodes compute at once, each in one thread."""
+        specification = experiment.specification
+        cores = specification.cluster.require(Simulated).threads or available_cores()
+        return choose_hardware(experiment, at_once=min(cores, specification.size), threads=1)
+
+    def describe(self, runtime: Runtime) -> Json:
+        return super().describe(runtime) | {"executor": choose_executor(runtime).to_json()}
+
+    def run(self, runtime: Runtime, run: Run) -> None:
+        Simulation(runtime, run, self._orders).run()

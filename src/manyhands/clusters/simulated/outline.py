@@ -1,0 +1,271 @@
+"""An experiment without values: sizes in place of samples, and shapes in place of weights. Dry runs use it."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from math import lcm
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from manyhands.clusters.simulated.meta_tensors import as_meta
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import PLAIN_CPU
+from manyhands.experiment.placement import Architecture
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.specification import Specification
+from manyhands.experiment.split import DataSplit, split_data
+from manyhands.nodes.layout import Layout
+from manyhands.nodes.node import Node
+from manyhands.optim.schedule import Plan
+from manyhands.tasks.partition import Iid
+from manyhands.tasks.sampler import Batch, Sampler
+from manyhands.training.division import Division
+from manyhands.training.kernels import Kernels
+from manyhands.training.learner import Learner
+from manyhands.training.memory import activation_bytes
+from manyhands.training.passes import try_pass
+from manyhands.training.precision import Precision
+from manyhands.training.stage import Of, Stage
+from manyhands.training.step import Outcome
+from manyhands.training.traced_division import TracedDivision
+from manyhands.training.traced_stage import cut_of
+from manyhands.training.trial import device_of, skeleton
+
+
+@dataclass(frozen=True, eq=False)
+class Outline(Experiment):
+    """An experiment that knows how many samples each worker has, but not which ones. That is quick to find out."""
+
+    precision: Precision = PLAIN_CPU.precision
+    """in which the memory for activations is counted"""
+    kernels: Kernels = PLAIN_CPU.kernels
+    """this and the next three make no difference to a dry run; programs may give them"""
+    device: torch.device = PLAIN_CPU.device
+    device_why: str = PLAIN_CPU.why
+    formed: Mapping[str, Any] = field(default_factory=dict)
+    steps: int | None = None
+    """steps per epoch; default: as many as the samples need"""
+    alike: bool = False
+    """whether one worker stands for all with the same part of the model, which do the same at the same time; `dry_run`
+    finds out if it may"""
+    numbers: torch.dtype = torch.float32
+    """the type of the weights and gradients that nodes hold and send"""
+    counts_activations: bool = True
+    """whether the ledgers have the memory for activations, which takes a while to find out"""
+
+    def stand_in(self, rank: int) -> int:
+        return rank % self.mesh.holders // self.mesh.tensor * self.mesh.tensor if self.alike else rank
+
+    @cached_property
+    def split(self) -> DataSplit:
+        """For each worker, an array as long as its number of samples."""
+        spec, samples, holders = self.specification, len(self.task.train), self.mesh.holders
+        if spec.strategy.pools_data or not isinstance(spec.partition, Iid) or spec.size > samples:
+            return split_data(spec, self.task, self.mesh)
+        each, longer = divmod(samples, spec.size // holders)
+        sizes = [each + (rank // holders < longer) for rank in range(spec.size)]
+        return DataSplit(spec, self.task, [np.broadcast_to(np.int64(0), size) for size in sizes])
+
+    @cached_property
+    def architecture(self) -> Architecture:
+        return Architecture(self.task, self.loss, dry=True, precision=self.precision)
+
+    @cached_property
+    def plan(self) -> Plan:
+        plan: Plan = super().plan
+        return replace(plan, steps_per_epoch=self.steps) if self.steps else plan
+
+    @property
+    def cycle(self) -> int:
+        """After how many steps the nodes do the same again. Workers that make their own data act only in some steps."""
+        steps = self.specification.strategy.cycle(self.specification.size)
+        return lcm(steps, self.task.acting.algorithm.batches) if self.task.acting else steps
+
+    @cached_property
+    def activations(self) -> int:
+        """See `Runtime.activations`."""
+        if self.placement.divided or not self.counts_activations:
+            return 0
+        return activation_bytes(self.task, max(self.batch_sizes), self.precision)
+
+    @cached_property
+    def stages(self) -> "dict[int, _DryStage]":
+        """What computes each part of a copy of the model, as far as it was needed."""
+        return {}
+
+    def _optimized_model(self) -> nn.Module:
+        return skeleton(self.task.model)
+
+    # ---- similar outlines, which share what takes a while to find out
+
+    def shortened(self, steps: int) -> "Outline":
+        """The same experiment with this many steps per epoch."""
+        return self.inform(replace(self, steps=steps))
+
+    def inform(self, other: "Outline") -> "Outline":
+        """Another outline of the same experiment, which knows all that this one has found out."""
+        return self._share(other, "architecture", "placement", "split", "stages", "activations", "optimizer")
+
+    def divided_as(self, specification: Specification) -> "Outline":
+        """The outline of a run that divides the same model in another way, in which one worker stands for many."""
+        return self._share(replace(self, specification=specification, alike=True), "architecture")
+
+    def _share(self, other: "Outline", *cached: str) -> "Outline":
+        vars(other).update({name: getattr(self, name) for name in cached})
+        return other
+
+
+@dataclass(frozen=True, eq=False)
+class DryRuntime(Runtime):
+    """Makes the nodes of an outline."""
+
+    experiment: Outline
+
+    @property
+    def activations(self) -> int:
+        return self.experiment.activations
+
+    def make_learner(self) -> Learner:
+        """A learner whose model has shapes, but no weights if it is large."""
+        outline = self.experiment
+        module = skeleton(outline.task.model)
+        return Learner(
+            replace(outline.task, model=lambda: module),
+            loss=outline.loss,
+            precision=outline.precision,
+            device=device_of(module),
+            seed=outline.specification.seed,
+        )
+
+    def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
+        place = node.rank % division.mesh.holders
+        known = self.experiment.stages.get(place)
+        stage = (_DryTracedStage if isinstance(division, TracedDivision) else _DryStage)(
+            known.chunks if known else division.part(division.skeleton, node.rank),
+            self.experiment.precision,
+            device_of(division.skeleton),
+            step=learner.step,
+            traits=replace(learner.traits, known=True),  # nothing will change that needs to be watched
+            model=division.skeleton,
+            place=node.groups["pipeline"].index(node.rank),
+            sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
+        )
+        if known:
+            stage.learn_from(known)
+        self.experiment.stages[place] = stage
+        count = stage.shares[-1].stop + Layout.of(stage.modules).buffers
+        return stage, as_meta(torch.empty(count, device="meta", dtype=self.experiment.numbers))
+
+    def _sampler(self, rank: int) -> Sampler | None:
+        sampler = super()._sampler(rank)
+        if sampler is None or sampler.actor:
+            return sampler
+        return _Unshuffled(sampler.samples, sampler.batch_size, sampler.seed, rank)
+
+
+class _Unshuffled(Sampler):
+    """Batches of the right sizes, always in the same order."""
+
+    def _take(self, count: int) -> np.ndarray:
+        if self.offset == len(self.samples):
+            self.passes, self.offset = self.passes + 1, 0
+        taken = self.samples[self.offset : self.offset + count]
+        self.offset += len(taken)
+        return taken
+
+
+class _DryStage(Stage):
+    """Layers of which only the shapes are known. Each is computed once for each shape of its inputs."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._width = 4
+        self._known: dict[Any, tuple[Tensor, int]] = {}
+        self._here: set[int] = set()
+        super().__init__(*arguments, **options)
+
+    def learn_from(self, other: "_DryStage") -> None:
+        """Know the shapes and costs that another stage with the same layers has found out, and tell it what is new."""
+        self._known, self._costs, self._examples = other._known, other._costs, other._examples
+
+    def bind(self, number: int, weights: Tensor) -> None:
+        pass
+
+    def bind_buffers(self, buffers: Tensor) -> None:
+        pass
+
+    def collect(self, number: int, gradient: Tensor) -> None:
+        pass
+
+    def has_weights(self, number: int) -> bool:
+        return not self.gathers or number in self._here
+
+    def set_weights(self, number: int, shares: Sequence[Tensor]) -> None:
+        self._here.add(number)
+        self._width = shares[0].element_size()
+
+    def free_weights(self, number: int) -> None:
+        self._here.discard(number)
+
+    @property
+    def weights_held(self) -> int:
+        return sum([self.sizes[number] for number in self._here]) * self._width
+
+    def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
+        key = layer, len(part), inputs.shape, inputs.dtype
+        if key not in self._known:
+            self._known[key] = self._try(layer, len(part), inputs)
+        outputs, size = self._known[key]
+        self._keep(layer, part.part, inputs, None, size)
+        return outputs
+
+    def _try(self, layer: nn.Module, samples: int, inputs: Tensor) -> tuple[Tensor, int]:
+        """The outputs of a layer without values, and the bytes that it keeps."""
+        plain = self._typed(layer, torch.zeros(inputs.shape, dtype=inputs.dtype, device=self.device))
+        if layer not in self._data and plain.is_floating_point():
+            plain.requires_grad_()
+        one = try_pass(layer, plain, self.precision)
+        self._costs[layer] = self.cost_of(layer, one.flops)
+        return as_meta(one.outputs), sum(one.kept.values())
+
+    def backward(self, layer: nn.Module, part: int, gradient: Tensor | None, of: Of) -> Tensor | None:
+        if of == "weights":
+            self.held -= self._later.pop((layer, part))[1]
+            return None
+        inputs, _, size = self._under_way.pop((layer, part))
+        if of == "inputs":
+            self._later[layer, part] = [], size
+        else:
+            self.held -= size
+        return None if layer in self._data else inputs
+
+    def compare(
+        self, outputs: Tensor, targets: Tensor, seed: Callable[[str], int]
+    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+        return None, lambda share: outputs
+
+
+class _DryTracedStage(_DryStage):
+    """The same for the chunks of a `TracedDivision`: a traced step of the whole model shows their shapes."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._data = {self._first} if self.place == 0 else set()
+        self._nothing = as_meta(torch.empty(0, device="meta"))
+
+    @property
+    def outer(self) -> int:
+        return self.sizes[0] if cut_of(self._first).outer else 0
+
+    def data(self, part: Batch) -> tuple[Tensor, Tensor]:
+        return self._nothing, self._nothing
+
+    def _try(self, layer: nn.Module, samples: int, inputs: Tensor) -> tuple[Tensor, int]:
+        cut = cut_of(layer)
+        self._costs[layer] = cut.cost
+        following = cut.tracer.route_for(samples).sections[cut.sections.stop :]
+        hidden = following[0].hidden if following else None
+        size = cut.tracer.kept(cut.sections, samples, pauses=self.gathers and len(self.chunks) > 1)
+        return self._nothing if hidden is None else as_meta(hidden), size

@@ -1,0 +1,222 @@
+"""An experiment on the hardware of this process. A cluster gets its learners and nodes from it."""
+
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any, TypeVar, overload
+
+import torch
+from torch import Tensor
+
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import PLAIN_CPU, Hardware
+from manyhands.nodes.layout import Layout
+from manyhands.nodes.ledger import NodeAccount
+from manyhands.nodes.node import Node
+from manyhands.nodes.trace import Trace, limit_for
+from manyhands.optim.optimizers import decay_mask
+from manyhands.system.cores import available_cores
+from manyhands.tasks.acting.actor import Actor
+from manyhands.tasks.sampler import Sampler, TurnSampler
+from manyhands.tasks.sources import Items
+from manyhands.tasks.task import Task
+from manyhands.training.division import Division
+from manyhands.training.fast_learners import LEARNERS
+from manyhands.training.learner import Learner
+from manyhands.training.loss import loss_of
+from manyhands.training.memory import activation_bytes
+from manyhands.training.reader import Reader, holds_open_files
+from manyhands.training.stage import Stage
+from manyhands.training.traced_division import TracedDivision
+from manyhands.training.traced_stage import PipelineStage, ZeroStage
+
+N = TypeVar("N", bound=Node)
+SLOW_BATCH, SLOW_RUN = 0.002, 0.5
+"""seconds of reading, for a batch and for all of them, from which on another process does it"""
+
+
+@dataclass(frozen=True, eq=False)
+class Runtime:
+    """Makes what computes, and combines the weights of the nodes into those of the run."""
+
+    experiment: Experiment
+    hardware: Hardware = PLAIN_CPU
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Another process finds out the rest by itself."""
+        return {"experiment": self.experiment, "hardware": self.hardware}
+
+    @property
+    def device(self) -> torch.device:
+        return self.hardware.device
+
+    @cached_property
+    def task(self) -> Task:
+        """The task as the workers see it, on the device."""
+        return self.experiment.planned(self.experiment.split.changed_task.to(self.device))
+
+    # ---- what computes
+
+    def make_learner(self) -> Learner:
+        """A new instance of the model. One thread at a time may compute with it."""
+        return LEARNERS[self.hardware.kernels.name](
+            self.task,
+            loss=loss_of(self.task, self.experiment.specification.loss),
+            precision=self.hardware.precision,
+            device=self.device,
+            seed=self.experiment.specification.seed,
+            micro_batch=self.experiment.specification.batch_size,
+        )
+
+    @cached_property
+    def reads_ahead(self) -> bool:
+        """Whether other processes read the training samples. That pays if it takes a while, and changes no result."""
+        task, spec = self.task, self.experiment.specification
+        seconds = task.traits.item_seconds if task.traits and isinstance(task.train, Items) else 0.0
+        slow = seconds * spec.batch_size > SLOW_BATCH and seconds * len(task.train) * spec.total > SLOW_RUN
+        return slow and sys.platform == "linux" and available_cores() > 1 and not holds_open_files(task.train)
+
+    def make_reader(self, workers: int) -> Reader | None:
+        """What reads ahead for this number of workers in this process; None if nothing does. Close it at the end."""
+        if not self.reads_ahead or self.experiment.placement.divided:
+            return None
+        processes = max(1, min(workers, available_cores() // 2))
+        return Reader(
+            self.task.train, processes, most=2 * min(workers, 64) * self.experiment.specification.accumulate + 2
+        )
+
+    @cached_property
+    def activations(self) -> int:
+        """The bytes that a worker with the whole model keeps from a forward pass for the backward pass."""
+        return (
+            0
+            if self.experiment.placement.division
+            else activation_bytes(self.experiment.task, max(self.experiment.batch_sizes), self.hardware.precision)
+        )
+
+    # ---- nodes
+
+    @overload
+    def make_nodes(self, learner: Learner) -> Callable[[int], Node]: ...
+    @overload
+    def make_nodes(self, learner: Learner, kind: Callable[..., N]) -> Callable[[int], N]: ...
+    def make_nodes(self, learner: Learner, kind: Callable[..., Node] = Node) -> Callable[[int], Node]:
+        """A function that makes the node of a rank. All nodes start with the weights of ``learner``.
+
+        ``kind`` gets the fields of `Node`. By default the node belongs to no cluster: it can hold samples and weights,
+        but not send or compute.
+        """
+        experiment, layout = self.experiment, Layout.of(learner.module)
+        spec, mesh, samples = experiment.specification, experiment.mesh, experiment.split.sizes
+        mask = decay_mask(learner.module).to(learner.device) if spec.chosen_optimizer.needs_decay_mask else None
+        accumulated = min(spec.accumulate, *filter(None, samples))  # the same at all workers
+
+        def make(rank: int) -> Node:
+            works = rank < spec.size
+            node = kind(
+                rank=rank,
+                role="worker" if works else "server",
+                workers=mesh.groups_of(rank)["data"] if works and mesh.holders > 1 else experiment.workers,
+                servers=experiment.servers,
+                coordinators=experiment.coordinators,
+                layout=layout,
+                initial_weights=learner.initial_weights,
+                plan=experiment.plan,
+                seed=spec.seed,
+                accumulated=accumulated,
+                optimizer=experiment.optimizer,
+                compression=spec.strategy.compression,
+                faults=experiment.faults.get(rank, ()),
+                sampler=self._sampler(rank),
+                samples_per_worker=samples,
+                decay_mask=mask,
+                shard=self._shard(rank, layout),
+                keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
+                uses_all=learner.traits.known,
+                reads_ahead=learner.loader.reader is not None,
+                activations=self.activations if works else 0,
+                evaluates_after=spec.evaluates_after,
+                account=NodeAccount(trace=Trace(limit_for(spec.nodes))),
+            )
+            if (divided := experiment.placement.divided) and (division := experiment.placement.division):
+                node.groups = mesh.groups_of(rank) | ({"model": experiment.workers} if division.shared_by > 1 else {})
+                node.part_gradient = partial(divided.gradient, node)
+                node.ties = division.ties(rank)
+                node.hold(*self._part(node, learner, division))
+            return node
+
+        return make
+
+    def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
+        """A node's part of the model, and the weights with which it begins."""
+        if node.decay_mask is not None:
+            node.decay_mask = node.decay_mask[division.places(node.rank)[0].to(self.device)]
+        if node.optimizer.clip_norm:
+            node.counted = division.counted(node.rank).to(self.device)
+        learner.bind(learner.initial_weights)
+        divided = self.experiment.placement.divided
+        kind: Callable[..., Stage] = Stage
+        if isinstance(division, TracedDivision):
+            kind = partial(
+                ZeroStage if division.pauses else PipelineStage, load=partial(learner.loader.inputs, rank=node.place)
+            )
+        stage = kind(
+            division.part(learner.module, node.rank),
+            self.hardware.precision,
+            self.device,
+            step=learner.step,
+            traits=learner.traits,
+            model=learner.module,
+            place=node.groups["pipeline"].index(node.rank),
+            late=bool(divided and divided.schedule.splits_backward),
+            sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
+        )
+        return stage, learner.initial_weights[division.all_places(node.rank).to(self.device)]
+
+    def _sampler(self, rank: int) -> Sampler | None:
+        spec = self.experiment.specification
+        if rank >= spec.size or not len(self.experiment.split.train[rank]):
+            return None
+        samples, place = self.experiment.split.train[rank], rank // self.experiment.mesh.holders
+        size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
+        if self.experiment.task.acting:
+            return TurnSampler(samples, Actor(self.experiment.task.acting, size, spec.seed, place))
+        return Sampler(samples, size, spec.seed, place)
+
+    def _shard(self, rank: int, layout: Layout) -> slice:
+        """The parameters that a node is responsible for: all of them, unless several servers share them."""
+        servers = self.experiment.servers
+        if rank not in servers or not self.experiment.specification.strategy.sharded:
+            return slice(None)
+        return layout.shard(rank - servers[0], len(servers))
+
+    # ---- the weights of the run
+
+    def contribution(self, node: Node) -> Tensor:
+        """What a coordinator adds to the run's weights: its share of the mean, or the parameters it is responsible for.
+
+        Servers do not share batch statistics; the first server adds them.
+        """
+        if division := self.experiment.placement.division:
+            return division.contribution(node.rank, node.weights)
+        if not self.experiment.specification.strategy.sharded:
+            return node.weights / len(node.coordinators)
+        part = torch.zeros_like(node.weights)
+        part[: node.layout.parameters][node.shard] = node.parameters
+        if node.rank == node.coordinators[0]:
+            part[node.layout.parameters :] = node.buffers
+        return part
+
+    def assemble(self, coordinators: Sequence[Node]) -> Tensor:
+        """The run's weights, if all coordinators are in this process."""
+        weights = self.contribution(coordinators[0])
+        for node in coordinators[1:]:
+            weights += self.contribution(node)
+        return weights
+
+    def squared_distance(self, node: Node, weights: Tensor) -> float:
+        """Squared distance of a coordinator's weights from the run's; zero for servers that share the parameters."""
+        if division := self.experiment.placement.division:
+            return division.squared_distance(node.rank, node.weights, weights)
+        return 0.0 if self.experiment.specification.strategy.sharded else float((node.weights - weights).square().sum())

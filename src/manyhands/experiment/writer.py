@@ -1,0 +1,253 @@
+"""The end of an epoch or round on any cluster: from the nodes' reports to a row, a checkpoint and the results."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Self
+
+from torch import Tensor
+
+from manyhands.config.json_files import Json
+from manyhands.experiment.checkpoint import Checkpoint
+from manyhands.experiment.evaluator import AtClient, Evaluator
+from manyhands.experiment.recorder import Observer, Recorder
+from manyhands.experiment.runtime import Runtime
+from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.node import Node
+from manyhands.nodes.trace import Trace
+from manyhands.runs.folder import RunFolder
+from manyhands.runs.saved_model import save_model
+from manyhands.training.evaluation import Evaluation
+from manyhands.training.learner import Learner
+
+Job = Callable[[Learner], Any]
+Compute = Callable[[Sequence[Job]], Sequence[Any]]
+"""gives the result of each job, with any learners of the run"""
+
+
+@dataclass(frozen=True)
+class Run:
+    """Where a run is written, and who watches it."""
+
+    folder: RunFolder
+    observer: Observer | None = None
+    resume: bool = False
+    """whether it continues from the newest checkpoint in the folder"""
+    repeated: int | None = None
+    """see `Recorder.repeated`"""
+
+
+@dataclass(eq=False, slots=True)
+class NodeReport:
+    """What the writer needs to know about a node."""
+
+    account: NodeAccount
+    """its losses are those since the last row"""
+    numbers: Json | None
+    """`Node.saved_numbers`; None if the node has only waited so far"""
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    """`Node.saved_tensors`"""
+    distance: float = 0.0
+    """of a coordinator: the squared distance of its weights from those of the run"""
+    evaluation: Evaluation | None = None
+    """of the run's weights, on the share of the test set that this node has taken"""
+    client: AtClient | None = None
+    """of a client, if clients are evaluated one by one"""
+    order: list[int] | None = None
+    """what chance has decided at the node since its last report, if that is recorded for a replay"""
+
+    def to_json(self, *, traced: bool) -> Json:
+        """All but the tensors, for another process; ``traced``: with the trace, which can be large."""
+        return {
+            "numbers": self.numbers,
+            "trace": self.account.trace.state() if traced else None,
+            "distance": self.distance,
+            "evaluation": self.evaluation.state() if self.evaluation else None,
+            "client": self.client.state() if self.client else None,
+            "order": self.order,
+        }
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any], tensors: dict[str, Tensor]) -> Self:
+        """The inverse of `to_json`."""
+        account = NodeAccount.from_state(data["numbers"])
+        account.trace = Trace.from_state(data["trace"]) if data["trace"] else Trace()
+        return cls(
+            account,
+            data["numbers"],
+            tensors,
+            distance=data["distance"],
+            evaluation=Evaluation.from_state(data["evaluation"]) if data["evaluation"] else None,
+            client=AtClient.from_state(data["client"]) if data["client"] else None,
+            order=data["order"],
+        )
+
+
+class RunWriter:
+    """Writes one run. A cluster has exactly one, in the process that has the folder.
+
+    ``tester``: a learner with which it may evaluate. Times are in ns on the cluster's clock, and reports are those of
+    all nodes, by rank. ``cluster`` is what else the cluster needs to resume, for JSON.
+    """
+
+    def __init__(self, runtime: Runtime, run: Run, tester: Learner) -> None:
+        self.experiment = experiment = runtime.experiment
+        self._runtime, self._tester, self._strategy = runtime, tester, experiment.specification.strategy
+        self.evaluator = Evaluator(runtime)
+        self.recorder = Recorder(
+            run.folder, experiment.specification, experiment.task.epoch_length, run.observer, run.repeated
+        )
+        self._note_hardware(run)
+
+    def _note_hardware(self, run: Run) -> None:
+        """Add it to ``run.json`` if the cluster did not know it before, or if the run goes on on another device."""
+        record, hardware = run.folder.read_run(), self._runtime.hardware.to_json()
+        if "device" not in record and not run.resume:
+            run.folder.update_run(**hardware)
+        elif record.get("device", {}).get("chosen") != hardware["device"]["chosen"]:
+            run.folder.update_run(device=hardware["device"])
+
+    def resume(self) -> Checkpoint:
+        """Go back to the newest checkpoint, and return it. The cluster gives its nodes their state from it."""
+        checkpoint = Checkpoint.load(self.recorder.folder)
+        self.recorder.go_on_from(checkpoint)
+        self.experiment.observe(self.scores)
+        return checkpoint
+
+    def follow(self, lead: Callable[[], Node]) -> None:
+        """Let the observer ask how far the run is. ``lead`` gives the first coordinator."""
+        self.recorder.follow(lambda: self.evaluator.progress(lead().progress))
+
+    @property
+    def scores(self) -> list[float]:
+        """The results of the validations, if a scheduler needs them. Other processes must `Experiment.observe` them."""
+        return self.recorder.scores(self.experiment.follows)
+
+    # ---- from reports
+
+    def end_round(
+        self, completed: int, now: int, weights: Tensor, reports: Sequence[NodeReport], cluster: Json | None = None
+    ) -> bool:
+        """Write a row and a checkpoint, and after the last row the results. Returns whether the training is over.
+
+        ``weights``: those of the run. If no report has an evaluation of them, the tester makes it.
+        """
+        accounts, coordinators = [report.account for report in reports], self.experiment.coordinators
+        parts = [report.evaluation for report in reports if report.evaluation]
+        evaluation, clients = self.evaluator.sum_up(
+            parts or self._one_by_one(self.evaluator.on_test_set(weights)),
+            {rank: report.client for rank, report in enumerate(reports) if report.client},
+        )
+        over = self.recorder.record(
+            completed,
+            evaluation,
+            accounts,
+            weights=weights,
+            seconds=now / 1e9,
+            consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
+            clients=clients,
+            figures=accounts[coordinators[0]].figures,
+        )
+        self.experiment.observe(self.scores)
+        if over:  # before the last checkpoint, after which nothing is left to resume
+            self._finish(completed, now, weights, evaluation, accounts)
+        for report in reports:
+            if report.numbers:
+                report.numbers |= {"over": over, "loss": [0.0, 0]}  # the row has these losses
+        self.save(completed, now, reports, cluster)
+        return over
+
+    def _finish(
+        self, completed: int, now: int, weights: Tensor, evaluation: Evaluation, accounts: Sequence[NodeAccount]
+    ) -> None:
+        if self._strategy.evaluates_while_training and completed < self.experiment.plan.total:
+            for account in accounts:
+                account.ledger.fill(now)  # the node may have been in the middle of something
+        weights, evaluation = self.evaluator.kept(self._tester, self.recorder.best, weights, evaluation)
+        self.recorder.finish(
+            evaluation,
+            accounts,
+            seconds=now / 1e9,
+            save_model=partial(save_model, self._tester, weights),
+            confused=self.evaluator.confused(evaluation),
+            episode=self.evaluator.episode(self._tester, weights),
+        )
+
+    def save(self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None) -> None:
+        """Write a checkpoint, and what chance has decided until then."""
+        if orders := {rank: report.order for rank, report in enumerate(reports) if report.order is not None}:
+            self.recorder.record_order(completed, orders)
+        self.checkpoint(completed, now, reports, cluster).save(self.recorder.folder)
+
+    def checkpoint(
+        self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None
+    ) -> Checkpoint:
+        """The state of the run, without writing it."""
+        tensors = {f"{rank}/{name}": own for rank, one in enumerate(reports) for name, own in one.tensors.items()}
+        return Checkpoint(
+            completed=completed,
+            rows=self.recorder.rows,
+            cluster={"now": now, "nodes": len(reports), **(cluster or {}), **self.experiment.members.state()},
+            nodes={rank: report.numbers for rank, report in enumerate(reports) if report.numbers},
+            tensors=tensors | self.recorder.saved(),
+        )
+
+    # ---- if all nodes are in this process
+
+    def end_round_of(
+        self, nodes: Sequence[Node], now: int, cluster: Json | None = None, compute: Compute | None = None
+    ) -> None:
+        """Collect the reports of all nodes for `end_round`, and tell the coordinators whether the training is over.
+
+        The coordinators wait at the end of an epoch or round, and no node computes. ``compute`` shares out the
+        evaluations; by default the tester makes them one by one.
+        """
+        reports, evaluator = self.reports_of(nodes, now), self.evaluator
+        coordinators = [nodes[rank] for rank in self.experiment.coordinators]
+        weights = self._runtime.assemble(coordinators)
+        for node in coordinators:
+            reports[node.rank].distance = self._runtime.squared_distance(node, weights)
+
+        parts, tested = evaluator.on_test_set(weights), []
+        for node in evaluator.clients_to_evaluate(nodes):
+            if evaluator.tests_at(node):
+                tested.append(node)
+            else:
+                reports[node.rank].client = evaluator.at_client(self._tester, node, weights)
+        at_clients = [partial(evaluator.at_client, node=node, weights=weights) for node in tested]
+        results = (compute or self._one_by_one)([*parts, *at_clients])
+        if parts:
+            reports[coordinators[0].rank].evaluation = Evaluation.merge(results[: len(parts)])
+        for node, client in zip(tested, results[len(parts) :], strict=True):
+            reports[node.rank].client = client
+
+        over = self.end_round(coordinators[0].completed, now, weights, reports, cluster)
+        for node in coordinators:
+            node.over = over
+        for node in nodes:
+            node.account.forget_losses()
+            if not self._strategy.evaluates_while_training:  # there, clients are still training
+                node.forget()
+
+    def reports_of(self, nodes: Sequence[Node], now: int) -> list[NodeReport]:
+        """Their accounts and states. What is under way at workers that do not pause is left out: they start anew."""
+        reports, untouched = [], Ledger(waiting=now)
+        for node in nodes:
+            node.read_losses()
+            tensors = node.saved_tensors()
+            if self._strategy.evaluates_while_training:
+                tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("actor/")}
+            only_waited = not _has_begun(node) and node.account.ledger == untouched
+            reports.append(NodeReport(node.account, None if only_waited else node.saved_numbers(), tensors))
+        return reports
+
+    def _one_by_one(self, jobs: Sequence[Job]) -> list[Any]:
+        return [job(self._tester) for job in jobs]
+
+
+def _has_begun(node: Node) -> bool:
+    """Whether a node has a state of its own. A checkpoint of thousands of clients skips those that have none."""
+    drawn = node.sampler is not None and node.sampler.passes
+    account = node.account
+    return bool(node.keeps_weights or account.samples or node.progress or drawn or node.state or account.figures)

@@ -1,0 +1,117 @@
+"""Learners with a faster way to compute gradients than PyTorch's backward pass. `kernels.choose_kernels` picks one."""
+
+from collections.abc import Iterable
+from math import isfinite, prod
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from manyhands.errors import UserError
+from manyhands.optim.optimizers import Optimizer
+from manyhands.tasks.sampler import Batch
+from manyhands.training.cuda_graph import CudaGraph
+from manyhands.training.kernels import NativeGradient
+from manyhands.training.loss import PLAIN, Contrast, Objective
+
+if TYPE_CHECKING:
+    pass
+
+
+from manyhands.training.learner import Learner, total_loss
+
+FETCHED = 2**20
+"""the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
+
+
+class NativeLearner(Learner):
+    """Computes with the native kernels, which need no module: they work on the vector of weights."""
+
+    def _prepare(self) -> None:
+        self._native = NativeGradient(self.module, self.task, self.loss)
+
+    @property
+    def overlaps(self) -> bool:
+        return False
+
+    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
+        gradient = self.clear(torch.empty(self.parameters, device=self.device))
+        return gradient, self._add(gradient, weights, batch, rank)
+
+    def backward(self, batch: Batch, rank: int) -> Tensor:
+        assert self.state.weights is not None
+        return self._add(self.state.gradient, self.state.weights, batch, rank)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """Add the gradient of a batch at ``weights`` to ``gradient``; returns the loss."""
+        losses, parts = [], self.loader.micro_batches(batch)
+        self.loader.read_ahead(parts, rank)
+        for part in parts:
+            inputs, targets = self.loader.inputs(part, rank)
+            self._check_shape(inputs, part)
+            self._seed_dropouts(part, rank)
+            losses.append(self._native.add(gradient, weights[: self.parameters], inputs, targets, len(batch)))
+        return total_loss(losses)
+
+    def train(
+        self,
+        weights: Tensor,
+        batches: Iterable[Batch],
+        rank: int,
+        optimizer: Optimizer,
+        lr: float,
+        mask: Tensor | None,
+        objective: Objective = PLAIN,
+        contrast: Contrast | None = None,
+    ) -> list[float]:
+        """Takes many steps in each call of the kernels, if they have the optimizer and the objective."""
+        if contrast or objective.fixed or not self._native.takes(optimizer):
+            return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
+        parameters, batches = weights[: self.parameters], list(batches)
+        state, losses = optimizer.init(parameters), list[float]()
+        most = max(1, FETCHED // max(1, len(batches[0]) * prod(self.task.input_shape))) if batches else 1
+        for start in range(0, len(batches), most):
+            some = batches[start : start + most]
+            inputs, targets = self.loader.joined(some, rank, self._check_shape)
+            sizes = [len(batch) for batch in some]
+            losses += self._native.train(parameters, inputs, targets, sizes, optimizer, state, lr, objective)
+            if not isfinite(losses[-1]):
+                break
+        return losses
+
+    def _check_shape(self, inputs: Tensor, batch: Batch) -> None:
+        if self._reads and batch.tensors is None and inputs.shape[1:] != self._native.input_shape:
+            raise UserError(
+                f"training sample {batch.indices[0]} has another shape than the first ones: use --kernels torch"
+            )
+
+
+class GraphLearner(Learner):
+    """Gives a GPU all the work of a gradient in one call, as a CUDA graph."""
+
+    def _prepare(self) -> None:
+        self._recorded = CudaGraph(self._compute, changes=slice(1))
+
+    def backward(self, batch: Batch, rank: int) -> Tensor:
+        weights, total = self.state.weights, self.state.gradient
+        assert weights is not None
+        losses = []
+        for part in self.loader.micro_batches(batch):
+            share = len(part) / len(batch)
+            gradient, loss = self._recorded(weights, *self.loader.inputs(part, rank))
+            total.add_(gradient, alpha=share)
+            losses.append(loss * share)
+            self.bind(weights)  # a recording has its own
+        return total_loss(losses)
+
+    def _compute(self, weights: Tensor, *data: Tensor) -> tuple[Tensor, Tensor]:
+        """The gradient, float32 [T], and the loss of samples on the device; changes batch statistics in ``weights``."""
+        self.bind(weights)
+        with self.precision.autocast(self.device):
+            loss = self.loss(self.module(*data[:-1]), data[-1])
+        pieces = torch.autograd.grad(loss, self.state.parameters, materialize_grads=True)
+        return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
+
+
+LEARNERS: dict[str, type[Learner]] = {"torch": Learner, "native": NativeLearner, "cuda-graph": GraphLearner}
+"""by the name of their kernels"""
