@@ -26,6 +26,7 @@ from manyhands.predict.probes import Nodes
 from manyhands.report.export import write_file
 from manyhands.runs.environment import hardware
 from manyhands.runs.folder import RunFolder
+from manyhands.runs.migrations import stamped
 from manyhands.strategies import AllReduce, Gossip, Strategy
 from manyhands.strategies.topology import Ring
 from manyhands.tasks.registry import load_task, plain_name
@@ -245,7 +246,7 @@ def middle(batch_sizes: Sequence[int]) -> int:
 
 def write_profile(profile: DeviceProfile, path: Path) -> None:
     """Raises UserError if the file cannot be written."""
-    write_file(path, json.dumps(profile.to_json(), indent=1) + "\n")
+    write_file(path, json.dumps(stamped(profile.to_json()), indent=1) + "\n")
 
 
 def quick_task(name: str, data_dir: Path | None = None, samples: int = 8192) -> Task:
