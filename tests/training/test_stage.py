@@ -12,7 +12,7 @@ from manyhands.tasks.task import Task, Traits
 from manyhands.training.division import Layer
 from manyhands.training.passes import FP32
 from manyhands.training.stage import Stage
-from manyhands.training.step import Step
+from manyhands.training.step import TaskStep
 
 
 def build() -> nn.Sequential:
@@ -23,7 +23,7 @@ def build() -> nn.Sequential:
 def stage(model: nn.Sequential, late: bool = False, sharing: tuple[int, int] = (0, 1)) -> Stage:
     chunks = [[Layer(model[:2])], [Layer(model[2:])]]
     samples = torch.zeros(3, 4), torch.arange(3)
-    step = Step(Task(model=model, train=samples, test=samples), F.cross_entropy)
+    step = TaskStep(Task(model=model, train=samples, test=samples), F.cross_entropy)
     return Stage(chunks, FP32, CPU, step=step, traits=Traits(known=True), model=model, late=late, sharing=sharing)
 
 

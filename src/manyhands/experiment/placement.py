@@ -16,7 +16,7 @@ from manyhands.training.division import Division, example_for, weighted_blocks, 
 from manyhands.training.loss import CrossEntropy, OwnLoss
 from manyhands.training.mesh import Mesh
 from manyhands.training.precision import FP32, Precision
-from manyhands.training.step import Step
+from manyhands.training.step import TaskStep
 from manyhands.training.traced_division import TracedDivision, Tracer
 from manyhands.training.trial import skeleton
 
@@ -57,7 +57,7 @@ class Architecture:
     @cached_property
     def tracer(self) -> Tracer:
         """What finds out where such a model can be divided."""
-        return Tracer(Step(self.task, self.loss), self.precision, dry=self.dry)
+        return Tracer(TaskStep(self.task, self.loss), self.precision, dry=self.dry)
 
 
 @dataclass(frozen=True, eq=False)

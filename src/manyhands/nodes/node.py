@@ -40,7 +40,7 @@ from manyhands.training.division import Chunk, Tie
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.mesh import Axis, Ranks
 from manyhands.training.stage import Of, Stage
-from manyhands.training.step import Outcome, naming_faults
+from manyhands.training.step import StepOutput, naming_faults
 from manyhands.training.weighing import Weighing
 from manyhands.updates.compression import Coder, Compression, Uncompressed, Use, UseKind
 from manyhands.updates.statistics import attach, detach, join, split
@@ -669,7 +669,7 @@ class Node:
 
     def _compare(
         self, part: Batch, outputs: Tensor, targets: Tensor
-    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+    ) -> tuple[StepOutput | None, Callable[[float], Tensor]]:
         with naming_faults(part, self.rank):
             return self.held.compare(outputs, targets, partial(part.seed, self.seed, self.place))
 

@@ -22,7 +22,7 @@ from manyhands.tasks.models.shapes import copy_of, emptied, on_meta
 from manyhands.tasks.task import Task
 from manyhands.training.lightning import as_lightning, is_lightning
 from manyhands.training.loss import loss_of
-from manyhands.training.step import Step
+from manyhands.training.step import TaskStep
 from manyhands.training.traits import hooks_of
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
@@ -115,7 +115,7 @@ def _initialise(module: nn.Module, task: Task) -> nn.Module:
     """Let lazy layers see a batch, from which they take their shapes."""
     batch = task.example(2)
     with evaluation_mode(module), taking(task, batch):
-        Step(task, loss_of(task))(module, batch, look=False)
+        TaskStep(task, loss_of(task))(module, batch, look=False)
     if lazy := [name for name, parameter in module.named_parameters() if is_lazy(parameter)]:
         raise UserError(f"the lazy parameter '{lazy[0]}' of {task.name} has no shape after a batch: give its layer one")
     return module

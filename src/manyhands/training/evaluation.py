@@ -21,7 +21,7 @@ from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_devi
 from manyhands.tasks.metrics import Metric, Tally, accumulates
 from manyhands.tasks.sources import Samples, Source
 from manyhands.training.loss import CrossEntropy, OwnLoss, per_sample
-from manyhands.training.step import Outcome, Step, logits_of
+from manyhands.training.step import StepOutput, TaskStep, logits_of
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -261,7 +261,7 @@ def evaluate(
     classes], or not what the task's own loss takes.
     """
     device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
-    step = Step(task, OwnLoss(task.loss if task.loss is not None else _cross_entropy))
+    step = TaskStep(task, OwnLoss(task.loss if task.loss is not None else _cross_entropy))
     per_batch = bool(task.traits and not task.traits.per_sample)
     known = bool(task.traits and task.traits.known)
     sums = _Sums(task, device, measured)
@@ -275,7 +275,7 @@ def evaluate(
                 data = samples.read(places, seeds.entropy("test", first or 0, number) % 2**63)
                 data = task.unpack(on_device(data, device))
             if task.acting:
-                sums.add_metrics(Outcome(torch.empty(0), task.acting.play(module, data[0]), data[-1]))
+                sums.add_metrics(StepOutput(torch.empty(0), task.acting.play(module, data[0]), data[-1]))
                 continue
             if task.classes and task.loss is None and not per_batch and not isinstance(samples, Samples):
                 check_classes(targets_of(data), len(task.classes), "test or validation", (first or 0) + places)
@@ -329,7 +329,7 @@ class _Sums:
         self._classes: list[Tensor] = []
         """[2, b] each: the true classes and the predicted ones"""
 
-    def add(self, outcome: Outcome, count: int) -> None:
+    def add(self, outcome: StepOutput, count: int) -> None:
         weight = count if outcome.weight is None else outcome.weight
         mean = outcome.loss.float() / count if outcome.summed else outcome.loss.float()
         if outcome.each is not None:
@@ -349,7 +349,7 @@ class _Sums:
             self._classes.append(torch.stack([outcome.targets.long(), logits.argmax(1)]))
         self.add_metrics(outcome)
 
-    def add_metrics(self, outcome: Outcome) -> None:
+    def add_metrics(self, outcome: StepOutput) -> None:
         for metric, total in self._means.items():
             self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
         for metric, tally in self._tallies.items():

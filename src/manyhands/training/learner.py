@@ -23,7 +23,7 @@ from manyhands.training.loader import BatchLoader
 from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.training.precision import Precision
 from manyhands.training.state import Constants, ModelState, counts_batches
-from manyhands.training.step import Step, Stepping, naming_faults
+from manyhands.training.step import Stepping, TaskStep, naming_faults
 from manyhands.training.traits import traits_of_layers
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Learner:
         self.traits = task.traits or traits_of_layers(self.module)
         self.state = ModelState(self.module, own_gradients=self.traits.touches_gradients)
         self._trainer = trainer_of(self.module)
-        self.step = Step(task, loss)
+        self.step = TaskStep(task, loss)
         self.stepping = Stepping(self.module, self.step)
         """the module and its step as one module"""
         self._constants = None if self.traits.known else Constants(self.module)

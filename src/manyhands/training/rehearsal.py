@@ -26,7 +26,7 @@ from manyhands.training.adoption import quietly
 from manyhands.training.loss import loss_of
 from manyhands.training.specimen import EXAMPLES
 from manyhands.training.state import ModelState, checksum, untrained
-from manyhands.training.step import Step, logits_of
+from manyhands.training.step import TaskStep, logits_of
 from manyhands.training.traits import changes_in_code, codes_of, may_branch
 
 STEPS, FEW_STEPS = 32, 2
@@ -61,7 +61,7 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
         fresh = task.model()
     _check_savable(task, fresh)
     small = sum(map(Tensor.numel, module.parameters())) <= FEW_PARAMETERS and task.traits.evaluation_batch >= 500
-    seen, step = _Seen(), Step(task, loss_of(task))
+    seen, step = _Seen(), TaskStep(task, loss_of(task))
     before = {path: checksum(getattr(*place)) for path, place in untrained(fresh).items()}
     changed: set[str] = set()
     for number in range(STEPS if small else FEW_STEPS):
@@ -104,7 +104,7 @@ def _check_savable(task: Task, module: nn.Module) -> None:
             )
 
 
-def _train(step: Step, module: nn.Module, number: int, seen: _Seen) -> None:
+def _train(step: TaskStep, module: nn.Module, number: int, seen: _Seen) -> None:
     """One step."""
     task, parameters = step.task, trainable(module)
     batch = task.example(EXAMPLES if number % 2 else 2)
@@ -162,7 +162,7 @@ def _note(called: list[str], name: str, *_: Any) -> None:
     called.append(name)
 
 
-def _touches_gradients(step: Step, module: nn.Module) -> bool:
+def _touches_gradients(step: TaskStep, module: nn.Module) -> bool:
     """Whether a step replaces or changes the gradients of the parameters before its loss is returned."""
     gradients = {parameter: torch.ones_like(parameter) for parameter in trainable(module)}
     for parameter, gradient in gradients.items():
@@ -174,7 +174,7 @@ def _touches_gradients(step: Step, module: nn.Module) -> bool:
     return touches
 
 
-def _differentiates(step: Step, module: nn.Module) -> bool:
+def _differentiates(step: TaskStep, module: nn.Module) -> bool:
     """Whether a step in evaluation mode fails without gradients; it has not failed with them."""
     try:
         with seeds.seeded(0), torch.no_grad(), evaluation_mode(module):
@@ -184,7 +184,7 @@ def _differentiates(step: Step, module: nn.Module) -> bool:
     return False
 
 
-def _sums(step: Step, module: nn.Module) -> bool:
+def _sums(step: TaskStep, module: nn.Module) -> bool:
     """Whether the loss of four copies of some samples is four times theirs. A contrastive loss grows less than that."""
     task = step.task
     assert task.traits
@@ -253,7 +253,7 @@ def unmark(module: nn.Module) -> nn.Module:
     return module
 
 
-def _check_promise(step: Step, trained: nn.Module, fresh: nn.Module, saved_as: Task) -> list[str]:
+def _check_promise(step: TaskStep, trained: nn.Module, fresh: nn.Module, saved_as: Task) -> list[str]:
     """Raise UserError unless other models behave like the trained one after they have got its state; returns notes."""
     name = step.task.name
     if own := [path for path, value in _attributes(trained).items() if isinstance(value, _GENERATORS)]:
@@ -288,7 +288,7 @@ def _check_promise(step: Step, trained: nn.Module, fresh: nn.Module, saved_as: T
     ]
 
 
-def _agree(step: Step, one: nn.Module, other: nn.Module, tolerance: float) -> bool:
+def _agree(step: TaskStep, one: nn.Module, other: nn.Module, tolerance: float) -> bool:
     """Whether two models give the same outputs and loss."""
     found = []
     for module in (one, other):

@@ -13,7 +13,7 @@ from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.training.cost import Cost, measure_cost
 from manyhands.training.loss import loss_of
-from manyhands.training.step import Step
+from manyhands.training.step import TaskStep
 
 EXAMPLES = 4
 """the most items of a Dataset that are read for a measurement"""
@@ -34,7 +34,7 @@ class Specimen(NamedTuple):
         if is_flat(batch := task.example(samples)) and (task.traits is None or task.traits.direct):
             return cls(_itself, tuple(batch), loss)
         rows = torch.zeros(samples)
-        return cls(partial(_ByRows, step=Step(task, loss)), (rows, rows), _returned)
+        return cls(partial(_ByRows, step=TaskStep(task, loss)), (rows, rows), _returned)
 
     def cost(self, module: nn.Module) -> Cost:
         """The operations of a model of the task for one sample."""
@@ -50,7 +50,7 @@ class Specimen(NamedTuple):
 class _ByRows(nn.Module):
     """Takes a step's forward pass on as many examples as its input has rows, and returns the loss."""
 
-    def __init__(self, model: nn.Module, step: Step) -> None:
+    def __init__(self, model: nn.Module, step: TaskStep) -> None:
         super().__init__()
         self.model, self.step, self.training = model, step, model.training
 

@@ -22,7 +22,7 @@ from manyhands.training.division import DROPOUTS, Chunk, modules_of, weighted
 from manyhands.training.memory import counting
 from manyhands.training.precision import Precision
 from manyhands.training.state import Constants, check_statistic
-from manyhands.training.step import Outcome, Step
+from manyhands.training.step import StepOutput, TaskStep
 
 Of = Literal["all", "inputs", "weights"]
 """what a backward pass computes the gradients of"""
@@ -54,7 +54,7 @@ class Stage:
         precision: Precision,
         device: torch.device,
         *,
-        step: Step,
+        step: TaskStep,
         traits: Traits,
         model: nn.Module,
         place: int = 0,
@@ -68,7 +68,7 @@ class Stage:
         self.held = self.peak = 0
         """bytes kept for backward passes: now, and at the peak"""
         self.weighs = False
-        """whether to find out what each loss is a mean over (`Outcome.weight`)"""
+        """whether to find out what each loss is a mean over (`StepOutput.weight`)"""
         self.zero = 0.0 if traits.known else -0.0
         """what a gradient starts as; see `tensors.without_gradient`"""
         self._own = [trainable(modules_of([chunk])) for chunk in chunks]
@@ -351,7 +351,7 @@ class Stage:
 
     def compare(
         self, outputs: Tensor, targets: Tensor, seed: Callable[[str], int]
-    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+    ) -> tuple[StepOutput | None, Callable[[float], Tensor]]:
         """The loss of a micro-batch, and a function that returns the gradient of a multiple of it for the outputs."""
         outputs = outputs.detach().requires_grad_()
         with self._seeded(seed, "loss"), self.precision.autocast(self.device):

@@ -18,7 +18,7 @@ from manyhands.training.loss import OwnLoss
 from manyhands.training.loss_calls import LossCalls
 
 
-class Outcome(NamedTuple):
+class StepOutput(NamedTuple):
     """What a step has computed."""
 
     loss: Tensor
@@ -38,7 +38,7 @@ class Outcome(NamedTuple):
     """whether the loss has a cross-entropy in it"""
 
 
-class Step:
+class TaskStep:
     """Computes the loss of a batch as a task wants it; ``loss`` is for models that return none."""
 
     def __init__(self, task: Task, loss: Callable[[Any, Any], Tensor]) -> None:
@@ -48,7 +48,7 @@ class Step:
         self._known = bool(task.traits and task.traits.known and task.traits.direct)
         self._takes_logits = task.loss is None or is_of_torch(task.loss)
 
-    def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> Outcome:
+    def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> StepOutput:
         """Without ``look``, which takes a little time, only the loss is sure to be known."""
         calls = LossCalls() if look else None
         if self.task.step:
@@ -67,16 +67,16 @@ class Step:
         with calls if calls and informed and self.task.loss is None else nullcontext():
             outputs = model(*arguments, **options)
         if self.task.loss is None and (own := _loss_in(outputs, informed)) is not None:
-            return self._weighed(Outcome(own, outputs, targets, own=True), calls)
+            return self._weighed(StepOutput(own, outputs, targets, own=True), calls)
         return self.compare(outputs, targets, look=look)
 
-    def _weighed(self, outcome: Outcome, calls: LossCalls | None) -> Outcome:
+    def _weighed(self, outcome: StepOutput, calls: LossCalls | None) -> StepOutput:
         if calls is None:
             return outcome
         weight, summed = (None, True) if self._sums else calls.weight(outcome.loss)
         return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
 
-    def _of_step(self, returned: Any, calls: LossCalls | None, of_model: list[Any]) -> Outcome:
+    def _of_step(self, returned: Any, calls: LossCalls | None, of_model: list[Any]) -> StepOutput:
         """The outcome of a step that returns its loss, or a dict that may have ``outputs``, ``targets``, ``weight``."""
         told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}
         loss = told.get("loss")
@@ -86,13 +86,13 @@ class Step:
         several = len(of_model) == 1 and isinstance(of_model[0], tuple | list) and len(tensors_in(of_model)) > 1
         outputs, targets = calls.compared(loss, logits_of(of_model[0]) if several else None) if calls else (None, None)
         outcome = self._weighed(
-            Outcome(loss, told.get("outputs", outputs), told.get("targets", targets), own=True), calls
+            StepOutput(loss, told.get("outputs", outputs), told.get("targets", targets), own=True), calls
         )
         if calls and "weight" in told:
             outcome = outcome._replace(weight=float(told["weight"]), summed=False)
         return outcome._replace(loss=loss.reshape(()))
 
-    def compare(self, outputs: Any, targets: Any, *, look: bool = True) -> Outcome:
+    def compare(self, outputs: Any, targets: Any, *, look: bool = True) -> StepOutput:
         """The task's loss for the outputs of the model."""
         if targets is None:
             raise UserError(
@@ -106,8 +106,8 @@ class Step:
                 self.loss.values(compared, targets) if isinstance(self.loss, OwnLoss) else self.loss(compared, targets)
             )
         if values.dim():
-            return Outcome(values.mean(), outputs, targets, each=values)
-        return self._weighed(Outcome(values, outputs, targets), calls)
+            return StepOutput(values.mean(), outputs, targets, each=values)
+        return self._weighed(StepOutput(values, outputs, targets), calls)
 
     def arguments(self, model: nn.Module, batch: Any) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
         """How the model is called for a batch, by position and by name, and the targets; None if there are none."""
@@ -227,12 +227,12 @@ def _outputs_of(model: nn.Module, look: bool) -> Iterator[list[Any]]:
 class Stepping(nn.Module):
     """A model whose forward pass is a whole step, for DistributedDataParallel to wrap."""
 
-    def __init__(self, model: nn.Module, step: Step) -> None:
+    def __init__(self, model: nn.Module, step: TaskStep) -> None:
         super().__init__()
         self.model, self.step = model, step
 
     def forward(self, batch: Any, look: bool) -> tuple[Tensor, float | None, bool]:
-        """The loss, and `Outcome.weight` and `Outcome.summed`. Other tensors would count as needing a gradient."""
+        """The loss, and `StepOutput.weight` and ``summed``. Other tensors would count as needing a gradient."""
         outcome = self.step(self.model, batch, look=look)
         return outcome.loss, outcome.weight, outcome.summed
 

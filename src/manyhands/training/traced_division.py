@@ -26,7 +26,7 @@ from manyhands.training.division import Chunk, Division, Layer, Tie, weighted
 from manyhands.training.precision import Precision
 from manyhands.training.route import Route, called_once, changing, follow
 from manyhands.training.stage import LayerCost, absent
-from manyhands.training.step import Step
+from manyhands.training.step import TaskStep
 from manyhands.training.trial import device_of, skeleton
 from manyhands.updates.compression import Compression, Uncompressed
 
@@ -43,7 +43,7 @@ class Tracer:
     dry: whether it is for dry runs, which ask for more sizes of batches, and whose models may not fit into memory.
     """
 
-    def __init__(self, step: Step, precision: Precision, *, dry: bool = False) -> None:
+    def __init__(self, step: TaskStep, precision: Precision, *, dry: bool = False) -> None:
         self.step, self.precision, self.dry = step, precision, dry
         self._routes: dict[int, Route] = {}
         with seeds.seeded(0):  # all processes must find the same route, also if it depends on the weights

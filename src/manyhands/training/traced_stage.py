@@ -34,7 +34,7 @@ from manyhands.training.pausing import Pausing
 from manyhands.training.route import Storages, storage_of
 from manyhands.training.stage import LayerCost, Stage
 from manyhands.training.state import Constants, ModelState
-from manyhands.training.step import Outcome, Step
+from manyhands.training.step import StepOutput, TaskStep
 from manyhands.training.traced_division import TRIED, Cut, Piece, TracedDivision
 
 TOLERANCE = 1e-3
@@ -78,7 +78,7 @@ class TracedStage(Stage):
             self._delay_dense(self._model)
         self._gates = Gates(self._model, self._route.blocks)
         self._nothing = torch.empty(0, device=self.device)
-        self._outcome: Outcome | None = None
+        self._outcome: StepOutput | None = None
         """of the forward pass that has just reached the loss"""
 
     def data(self, part: Batch) -> tuple[Tensor, Tensor]:
@@ -91,7 +91,7 @@ class TracedStage(Stage):
         own = set(floating(layer))
         return (found for found in statistics_of(self._model) if found[2] in own)
 
-    def _begin(self, part: Batch, seed: Callable[[str], int]) -> Callable[[], Outcome]:
+    def _begin(self, part: Batch, seed: Callable[[str], int]) -> Callable[[], StepOutput]:
         """The forward pass of the whole model for a micro-batch."""
         for place, dropout in enumerate(self._own_dropouts):
             dropout.seed = seed(f"dropout {place}")
@@ -100,13 +100,13 @@ class TracedStage(Stage):
 
     def compare(
         self, outputs: Tensor, targets: Tensor, seed: Callable[[str], int]
-    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+    ) -> tuple[StepOutput | None, Callable[[float], Tensor]]:
         outcome, self._outcome = self._outcome, None
         assert outcome is not None
         return outcome, partial(torch.full, (), dtype=outcome.loss.dtype)
 
 
-def _step(step: Step, model: nn.Module, data: Any, autocast: AbstractContextManager[Any], look: bool) -> Outcome:
+def _step(step: TaskStep, model: nn.Module, data: Any, autocast: AbstractContextManager[Any], look: bool) -> StepOutput:
     with autocast:
         return step(model, data, look=look)._replace(outputs=None, targets=None)
 
@@ -289,9 +289,9 @@ class _Walk:
         self.earlier: list[int] = []
         """the chunks whose blocks were called after a later one"""
         self.marks: list[Tensor] = []
-        self.outcome: Outcome | None = None
+        self.outcome: StepOutput | None = None
 
-    def forward(self, step: Callable[[], Outcome]) -> None:
+    def forward(self, step: Callable[[], StepOutput]) -> None:
         self.gates.handle = self._handle
         with self.kept.counting():
             self.outcome = step()

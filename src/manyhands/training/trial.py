@@ -32,7 +32,7 @@ from manyhands.training.evaluation import given_to
 from manyhands.training.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
 from manyhands.training.rehearsal import rehearse
 from manyhands.training.specimen import EXAMPLES
-from manyhands.training.step import Outcome, Step, is_of_torch, logits_of
+from manyhands.training.step import StepOutput, TaskStep, is_of_torch, logits_of
 from manyhands.training.torch_optimizer import base_lr, optimizer_for
 from manyhands.training.traits import codes_of, has_constant, is_known, is_ordinary, traits_of_layers
 
@@ -159,7 +159,7 @@ def _check(task: Task, module: nn.Module, samples: int) -> Task:
         input_type=first if first in (torch.bfloat16, torch.float16) else torch.float32,
         scales_bytes=bool(task.traits and task.traits.scales_bytes),
     )
-    step = Step(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
+    step = TaskStep(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
     example = task.example(samples)  # a step may change its own batch
     with taking(task, example), _largest_output(module) as sizes:
         outcome = step(module.train(), on_device(task.example(samples), device_of(module)))
@@ -263,7 +263,7 @@ def _check_targets(task: Task, targets: Tensor, classes: int) -> None:
         )
 
 
-def _classes(task: Task, outcome: Outcome, samples: int) -> tuple[tuple[str, ...], bool]:
+def _classes(task: Task, outcome: StepOutput, samples: int) -> tuple[tuple[str, ...], bool]:
     """The names of the classes, and whether the outputs show which one the model predicts."""
     logits, chosen = logits_of(outcome.outputs), not isinstance(task.classes, Guess)
     fits = isinstance(logits, Tensor) and logits.dim() == 2 and len(logits) == samples and are_classes(outcome.targets)
@@ -278,7 +278,7 @@ def _classes(task: Task, outcome: Outcome, samples: int) -> tuple[tuple[str, ...
     return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
 
 
-def _metrics(task: Task, outcome: Outcome, classifies: bool) -> tuple[Measure, ...]:
+def _metrics(task: Task, outcome: StepOutput, classifies: bool) -> tuple[Measure, ...]:
     """The metrics of a task, each checked, and with `Metric.whole` as it turns out."""
     over_classes = task.loss is None or isinstance(task.loss, nn.CrossEntropyLoss | nn.NLLLoss)
     dense = over_classes and not outcome.own and isinstance(outcome.targets, Tensor) and outcome.targets.dim() > 1
@@ -317,7 +317,7 @@ class _DenseAccuracy:
         return self.right / max(1, self.counted)
 
 
-def _checked_metric(task: Task, metric: Metric, outcome: Outcome) -> Metric:
+def _checked_metric(task: Task, metric: Metric, outcome: StepOutput) -> Metric:
     if outcome.outputs is None or outcome.targets is None:
         raise UserError(
             f"the metric '{metric.name}' needs outputs and targets: let the step of {task.name} return "
@@ -396,7 +396,9 @@ def _check_numbers(task: Task, module: nn.Module) -> None:
         if not isinstance(samples, Samples) or (place := _not_finite(samples)) is None:
             continue
         with torch.no_grad(), evaluation_mode(module):
-            loss = Step(task, loss_of(task))(module, task.unpack(samples.select(np.array([place]))), look=False).loss
+            loss = TaskStep(task, loss_of(task))(
+                module, task.unpack(samples.select(np.array([place]))), look=False
+            ).loss
         if not loss.isfinite():
             raise UserError(f"{where} sample {place} of {task.name} has a value that is NaN or infinite: remove it")
 

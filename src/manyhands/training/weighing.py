@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from torch import Tensor
 
 from manyhands.tasks.sampler import Batch
-from manyhands.training.step import Outcome
+from manyhands.training.step import StepOutput
 
 
 @dataclass
@@ -22,11 +22,11 @@ class Weighing:
     losses: list[Tensor] = field(default_factory=list)
     """each times its share"""
 
-    def note(self, part: Batch, outcome: Outcome) -> None:
+    def note(self, part: Batch, outcome: StepOutput) -> None:
         if not outcome.summed:
             self.weights.setdefault(part.part, len(part) if outcome.weight is None else outcome.weight)
 
-    def share(self, part: Batch, outcome: Outcome) -> float:
+    def share(self, part: Batch, outcome: StepOutput) -> float:
         self.note(part, outcome)
         if self.whole is None:
             self.whole = (len(self.weights) == self.parts and sum(self.weights.values())) or self.samples

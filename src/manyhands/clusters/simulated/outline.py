@@ -29,7 +29,7 @@ from manyhands.training.memory import activation_bytes
 from manyhands.training.passes import try_pass
 from manyhands.training.precision import Precision
 from manyhands.training.stage import Of, Stage
-from manyhands.training.step import Outcome
+from manyhands.training.step import StepOutput
 from manyhands.training.traced_division import TracedDivision
 from manyhands.training.traced_stage import cut_of
 from manyhands.training.trial import device_of, skeleton
@@ -243,7 +243,7 @@ class _DryStage(Stage):
 
     def compare(
         self, outputs: Tensor, targets: Tensor, seed: Callable[[str], int]
-    ) -> tuple[Outcome | None, Callable[[float], Tensor]]:
+    ) -> tuple[StepOutput | None, Callable[[float], Tensor]]:
         return None, lambda share: outputs
 
 
