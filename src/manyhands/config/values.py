@@ -143,7 +143,7 @@ class Family(dict[str, type[T]]):
 
         return _split(text, begins_member)
 
-    def _read_options(self, member: type[T], text: str) -> dict[str, Any]:
+    def _read_options(self, member: Any, text: str) -> dict[str, Any]:
         kinds, names = field_types(member), [field.name for field in fields(member)]
         by_name = issubclass(member, Component)
         unnamed = [] if by_name else list(names)  # the options that the next values without a name are for
