@@ -110,6 +110,18 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
         assert_same_history(run.path, whole)
 
 
+@pytest.mark.slow
+def test_asynchronous_processes_that_were_killed_after_their_last_checkpoint_have_finished(
+    stored: Stored, tmp_path: Path
+) -> None:
+    specification = read_specification(RunFolder(stored(SECOND, "fedasync+real/whole")))
+    run = RunFolder(lab.train(specification, out=tmp_path / "run"))
+    before = contents(run.path)
+    run.update_run(status="running")
+    lab.resume(run.path)
+    assert contents(run.path) == before
+
+
 @pytest.mark.parametrize("case", ["gossip", "diloco", "local-sgd+scaled", "fedavg+stacked"])
 def test_a_run_of_the_first_release_is_repeated_and_retimed(
     case: str, stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -96,6 +96,10 @@ def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
         if int(path.name) > checkpoint.completed:
             kept = folder.set_aside(path)
             terminal.warn([f"{path} is damaged: the run continues from the one before, and keeps it as {kept.name}"])
+    is_last = any(numbers.get("over") for numbers in checkpoint.nodes.values())
+    if is_last and experiment.specification.strategy.evaluates_while_training:
+        folder.update_run(status="finished", error=None)  # its results are written; workers would wait for work forever
+        return "finished"
     return "stopped"
 
 
