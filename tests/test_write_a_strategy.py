@@ -31,3 +31,10 @@ def test_everything_that_a_node_offers_exists() -> None:
     assert len(names) > 20
     known = {*dir(Node), *Node.__dataclass_fields__}
     assert {name for name in names if name not in known} <= {"initial", "node", "size"}
+
+
+def test_the_api_page_has_every_call_that_a_built_in_strategy_makes() -> None:
+    listed = re.search(r"manyhands.Node\n +:members:([^.]*)", (PAGE.parent / "api.md").read_text())
+    files = (PAGE.parents[1] / "src" / "manyhands" / "strategies").glob("*.py")
+    used = {name for file in files for name in re.findall(r"(?<![\w.])node\.(\w+)", file.read_text())}
+    assert used <= set(re.findall(r"\w+", listed[1]))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from manyhands.config.json_files import Json, flatten
 from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
+from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.report.contents import Contents
 from manyhands.report.page import write_page
 from manyhands.report.paper import WIDTH, write_figure
@@ -54,7 +54,7 @@ class Study:
         make_frame = optional("pandas", "pandas", "frame() needs pandas").DataFrame
         options = [
             {name: " ".join(map(str, one)) if isinstance(one, list) else one for name, one in flatten(own).items()}
-            for own in (run.specification for run in self.runs)
+            for own in (with_defaults(run.specification) for run in self.runs)
         ]
         names = dict.fromkeys([*_ALWAYS, *(name for one in options for name in one)])
         shown = [name for name in names if name in _ALWAYS or len({str(one.get(name)) for one in options}) > 1]

@@ -9,8 +9,9 @@ import pytest
 
 from manyhands import lab
 from manyhands.config.own_code import run_file
-from manyhands.experiment.source import identity, own_changes, source_of
+from manyhands.experiment.source import own_changes, source_of
 from manyhands.experiment.specification import Specification
+from manyhands.runs.format import identity
 from manyhands.strategies import STRATEGIES, Gossip, Strategy
 
 MINE = """\

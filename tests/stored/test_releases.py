@@ -19,6 +19,7 @@ from manyhands.experiment.specification import read_specification
 from manyhands.predict.calibrate import write_profile
 from manyhands.predict.retime import retime
 from manyhands.report.bench import BenchView
+from manyhands.report.contents import read_run
 from manyhands.report.prediction import read_prediction
 from manyhands.report.series import collect_series
 from manyhands.runs.folder import RunFolder
@@ -220,7 +221,7 @@ def test_seeds_of_the_first_release_share_a_row_with_new_ones_unless_they_were_c
     for case, rows in (("gossip", 1), ("all-reduce+uneven", 2)):
         old = stored(FIRST, f"{case}/whole")
         new = lab.train(replace(read_specification(RunFolder(old)), seed=1), out=tmp_path / case)
-        assert len(collect_series([RunView.read(old), RunView.read(new)])) == rows
+        assert len(collect_series([read_run(old), read_run(new)])) == rows
 
 
 @pytest.mark.parametrize("damage", [('"passes"', '"pauses"'), ('"now"', '"new"'), ('"rows"', '"rose"')])

@@ -12,7 +12,6 @@ import dataclasses
 import dis
 import hashlib
 import inspect
-import json
 import re
 import reprlib
 import sys
@@ -30,7 +29,7 @@ from manyhands.config.json_files import Json, read_bytes
 from manyhands.config.own_code import is_installed
 from manyhands.errors import UserError
 from manyhands.experiment.revisions import revised, revisions_of
-from manyhands.experiment.specification import Specification, with_defaults
+from manyhands.experiment.specification import Specification
 
 if TYPE_CHECKING:
     from torch import nn
@@ -122,17 +121,6 @@ def _code(function: Callable[..., Any]) -> Code:
     while isinstance(function, partial):
         function = getattr(function, "__wrapped__", function.func)
     return function if isinstance(function, type | FunctionType) else type(function)
-
-
-def identity(specification: Json | None, source: Json | None) -> str:
-    """A digest that two runs share if they have the same specification and source, whatever their files are called.
-
-    Empty for runs of earlier versions, which did not record their source.
-    """
-    if source is None:
-        return ""
-    parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
-    return _digest(json.dumps([specification and with_defaults(specification), parts], sort_keys=True))
 
 
 def stored_options(record: Json, specification: Json) -> Json:

@@ -124,9 +124,8 @@ class Specification(Training, Variables):
             raise UserError("use --epochs or --rounds, not both")
         if self.rounds is not None and self.strategy.unit != "round":
             raise UserError(f"{self.strategy.name} has no rounds: use --epochs")
-        for rank in self.cluster.slow_factors() if isinstance(self.cluster, Simulated) else ():
-            if rank >= self.nodes:
-                raise UserError(f"--cluster.slow names node {rank}, but the nodes are 0 … {self.nodes - 1}")
+        if isinstance(self.cluster, Simulated) and (rank := max(self.cluster.slow_factors(), default=0)) >= self.nodes:
+            raise UserError(f"--cluster.slow names node {rank}, but the nodes are 0 … {self.nodes - 1}")
         check_faults(self.faults, self.strategy.name, self.strategy.supported_faults, self.size)
         self.strategy.check(self.size)
         if self.mesh:

@@ -230,7 +230,9 @@ def by_rank(faults: Sequence[Fault], workers: int, seed: int) -> dict[int, tuple
     """The faults of each worker that has any, except crashes, which concern the whole cluster."""
     found: defaultdict[int, tuple[Fault, ...]] = defaultdict(tuple)
     for fault in faults:
-        for rank in fault.ranks(workers, seed) if fault.touches != "members" else ():
+        if fault.touches == "members":
+            continue
+        for rank in fault.ranks(workers, seed):
             found[rank] += (fault,)
     return dict(found)
 

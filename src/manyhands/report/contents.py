@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import Path
 
 from manyhands.errors import UserError
+from manyhands.experiment.specification import with_defaults
 from manyhands.report import numbers
 from manyhands.report.answers import Answers, comparison_tables, find_answers
 from manyhands.report.charts import run_figures, study_figures, times_figures
@@ -42,6 +43,12 @@ class Opening:
         return [*([self.accuracy] if self.accuracy else []), *(figure for _, figure in self.timelines)]
 
 
+def read_run(folder: Path) -> RunView:
+    """A run with the defaults of options that were added since it was stored, so that it compares with new runs."""
+    run = RunView.read(folder)
+    return replace(run, record=run.record | {"specification": with_defaults(run.specification)})
+
+
 @dataclass(frozen=True, eq=False)
 class Contents:
     """``study`` is None unless all runs are of one study. ``problems`` name folders that cannot be read.
@@ -64,7 +71,7 @@ class Contents:
         runs, problems = [], []
         for folder in folders.values():
             try:
-                runs.append(RunView.read(folder))
+                runs.append(read_run(folder))
             except UserError as error:
                 problems.append(str(error))
         if not runs:

@@ -3,6 +3,8 @@
 ``docs/run-folder.md`` explains all entries. Files may have more; entries that only people read are not checked.
 """
 
+import hashlib
+import json
 from collections.abc import Mapping
 from typing import Any, Literal, NotRequired, TypedDict
 
@@ -373,3 +375,14 @@ def clock_of(record: Mapping[str, Any]) -> str:
     """``simulated`` or ``real``, from ``run.json``."""
     usual = "simulated" if record["specification"]["cluster"]["name"] == "simulated" else "real"
     return str(record.get("clock", usual))
+
+
+def identity(specification: Mapping[str, Any] | None, source: Mapping[str, Any] | None) -> str:
+    """A digest that two runs share if they have the same specification and source, whatever their files are called.
+
+    Empty for runs of earlier versions, which did not record their source.
+    """
+    if source is None:
+        return ""
+    parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
+    return hashlib.sha256(json.dumps([specification, parts], sort_keys=True).encode()).hexdigest()[:16]

@@ -12,8 +12,6 @@ from pathlib import Path, PurePosixPath
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.experiment.source import identity
-from manyhands.experiment.specification import with_defaults
 from manyhands.measures import Measure, headline_of
 from manyhands.nodes import trace
 from manyhands.runs.files import (
@@ -30,7 +28,7 @@ from manyhands.runs.files import (
     workers_row,
 )
 from manyhands.runs.folder import CLIENTS, EPISODE, OPERATIONS, WORKERS, read_record
-from manyhands.runs.format import RunRecord, StudyRecord, clock_of
+from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
@@ -94,7 +92,7 @@ class RunView:
 
     @property
     def specification(self) -> Json:
-        return with_defaults(self.record["specification"])
+        return dict(self.record["specification"])
 
     @property
     def at_clients(self) -> Json:

@@ -12,10 +12,10 @@ from typing import Any, Protocol
 from manyhands import lab
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.experiment.recorder import Observer
-from manyhands.experiment.source import identity, new_behaviour, own_changes, source_of, stored_options, updated
+from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
-from manyhands.runs.format import StudyRecord
+from manyhands.runs.format import StudyRecord, identity
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, label
 from manyhands.studies.jobs import side_by_side, usual_jobs
@@ -160,7 +160,7 @@ class _Planned:
 
     @property
     def identity(self) -> str:
-        return identity(self.content, self.source)
+        return identity(with_defaults(self.content), self.source)
 
     def has_options_of(self, record: dict[str, Any]) -> bool:
         return stored_options(record, self.content) == self.content

@@ -82,7 +82,9 @@ class BatchLoader:
 
     def check_numbers(self, batch: Batch, rank: int) -> None:
         """Raise UserError if a sample has NaN: the training would seem to diverge."""
-        for tensor in tensors_in(self.inputs(batch, rank)) if batch.tensors is None else ():
+        if batch.tensors is not None:
+            return
+        for tensor in tensors_in(self.inputs(batch, rank)):
             if tensor.shape[:1] == (len(batch),) and len(found := tensor.isnan().nonzero()):
                 raise UserError(f"training sample {batch.indices[int(found[0, 0])]} has a value that is NaN: remove it")
 

@@ -17,6 +17,7 @@ from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import ACTIVITIES, Figure, Segment, bars
 from manyhands.report.charts.learning import BYTES, EPOCH, STEPS, TIME, consensus_figures, curves, tested
 from manyhands.report.charts.partition import partition_figures
+from manyhands.report.contents import read_run
 from manyhands.report.run_section import plain
 from manyhands.report.series import Series, collect_series
 from manyhands.report.tables import columns_of, summary_rows
@@ -64,7 +65,7 @@ class Views:
     @staticmethod
     def _drawn(folder: Path) -> list[Json]:
         try:
-            run = RunView.read(folder)
+            run = read_run(folder)
         except UserError:
             return []
         return [figure.to_json() for figure in [*run_figures(run, "run"), *partition_figures(collect_series([run]))]]
@@ -96,7 +97,7 @@ class Views:
 
     def _detail(self, id_: str, folder: Path, scale: str) -> Json:
         try:
-            run = RunView.read(folder)
+            run = read_run(folder)
         except UserError as error:
             problem = str(error).removeprefix(f"{folder}/")
             return {"problems": [problem], "tiles": [], "scales": [], "figures": [], "nodes": [], "facts": []}
@@ -117,7 +118,7 @@ class Views:
         runs, problems = [], []
         for id_ in ids:
             try:
-                runs.append(_thinned(RunView.read(self.index.folder(id_))))
+                runs.append(_thinned(read_run(self.index.folder(id_))))
             except UserError as error:
                 problems.append(f"{id_}: {error}")
         rows = summary_rows(runs)

@@ -111,10 +111,10 @@ class CollectiveCalls:
         self._arrivals.append(arrival)
         if len(self._arrivals) == self._simulated:
             arrivals, self._arrivals = sorted(self._arrivals, key=_rank), []
-            self._queue.push(self._carry_out(arrivals), self._conclude, arrivals)
+            self._queue.push(self._simulate(arrivals), self._conclude, arrivals)
         return await resumed()
 
-    def _carry_out(self, arrivals: list[Arrival]) -> int:
+    def _simulate(self, arrivals: list[Arrival]) -> int:
         """Book the operation for each worker; returns when it ends (ns)."""
         last = max([arrival.ready for arrival in arrivals])
         collective, itemsize, parcels = self._parcels(arrivals, last)

@@ -8,9 +8,8 @@ from numpy.typing import NDArray
 
 from manyhands import seeds
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.experiment.cluster import PERIOD_NS
 
-PERIOD_NS = 10_000_000
-"""of a quota, also on emulated hosts; kernels with 250 ticks per second do not keep shorter periods"""
 SPELL_NS = 500_000_000
 """for how long a core keeps its speed; measured: correlations of 0.7, 0.5 and 0.4 after 0.1, 0.2 and 0.4 s"""
 _BLOCK = 256  # random numbers drawn at once

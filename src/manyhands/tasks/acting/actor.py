@@ -4,7 +4,7 @@ import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,6 @@ from manyhands.tasks.acting.copies import Copies
 from manyhands.tasks.acting.environments import Environment
 from manyhands.tasks.acting.gym import GymEnvironment
 from manyhands.tasks.acting.policy import Policy
-from manyhands.tasks.sampler import Batch
 
 COPIES = 8
 """environments of a worker, unless the task says otherwise"""
@@ -88,6 +87,15 @@ class Acting:
             return None
 
 
+class Drawn(Protocol):
+    """A batch, as far as an actor looks at it."""
+
+    @property
+    def number(self) -> int: ...
+
+    def __len__(self) -> int: ...
+
+
 class Actor:
     """The environments of one worker, and its experience in them.
 
@@ -130,7 +138,7 @@ class Actor:
         self.turn = turn
         return len(rollout.actions) // self.algorithm.length
 
-    def data(self, module: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+    def data(self, module: nn.Module, batch: Drawn) -> tuple[Tensor, Tensor]:
         """The data of a batch: the inputs [b, …] and the targets [b, …]. Acts with the module if a turn begins."""
         self.act(module, batch.number, range(self.pieces))
         assert self._experience
