@@ -95,6 +95,18 @@ def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pyt
 
 
 @pytest.fixture(autouse=True)
+def early_evaluations_are_left_out(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take longer than the training of most tests. A test that wants them has the fixture ``early``."""
+    if "early" not in request.fixturenames and not request.node.nodeid.startswith("tests/docs/"):
+        monkeypatch.setattr("manyhands.clusters.simulated.simulation.marked_steps", lambda experiment: ())
+
+
+@pytest.fixture(scope="session")
+def early() -> None:
+    """For tests of ``early.jsonl``."""
+
+
+@pytest.fixture(autouse=True)
 def trials_are_short(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The trial of a small model takes as few steps as that of a large one, except in the tests of users' models."""
     if not request.node.nodeid.startswith(("tests/ordinary/", "tests/tasks/", "tests/docs/")):

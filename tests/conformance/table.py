@@ -36,6 +36,7 @@ EXTRA = {
     "demo": ["compression=none"],
     "diloco": ["period=3", "compression=top-k:0.3"],
     "eager-diloco": ["period=2", "compression=int8"],
+    "alone": ["fraction=0.5,local_epochs=2"],
     "ditto": ["fraction=0.5,pull=0.1,compression=int8"],
     "elastic-averaging": ["period=3,pull=0.5", "compression=bf16"],
     "fedavg": ["fraction=0.5,local_epochs=2", "compression=int8"],

@@ -54,7 +54,16 @@ AS_ONE: dict[str, tuple[str, dict[str, Any]]] = {
 """for each strategy the options with which N workers with batches of b are one with batches of N · b"""
 LONGER = {"feddyn": 2}
 """strategies whose steps are then so many times as long"""
-NEVER_ONE = {"ad-psgd", "decoupled-diloco", "eager-diloco", "elastic-averaging", "fedasync", "fedbuff", "noloco"}
+NEVER_ONE = {
+    "ad-psgd",
+    "alone",
+    "decoupled-diloco",
+    "eager-diloco",
+    "elastic-averaging",
+    "fedasync",
+    "fedbuff",
+    "noloco",
+}
 """strategies whose workers differ by design: no option makes them one"""
 
 

@@ -44,6 +44,7 @@ EXPECTED: dict[str, Callable[["Case", int], float]] = {
     "feddyn": lambda case, rank: case.model_bytes * case.invitations(rank),
     "fednova": lambda case, rank: (case.model_bytes + 4 * (rank < WORKERS)) * case.invitations(rank),
     "fedopt": lambda case, rank: case.model_bytes * case.invitations(rank),
+    "alone": lambda case, rank: 0,
     "fedper": lambda case, rank: (case.model_bytes - 4 * HEAD) * case.invitations(rank),
     "fedprox": lambda case, rank: case.model_bytes * case.invitations(rank),
     "fedrep": lambda case, rank: (case.model_bytes - 4 * HEAD) * case.invitations(rank),

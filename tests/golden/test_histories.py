@@ -58,6 +58,7 @@ GOLDEN: dict[str, Result] = {
     "fedasync": (0.011185683, 1.29004, 502400),
     "fedbuff:buffer=2": (0.011021853, 1.09575, 502400),
     "fedper": (0.013081087, 1.00433, 0),
+    "alone": (0.013081087, 1.00433, 0),  # the only layer of this model is personal with fedper, too
     "ditto": (0.014425116, 1.28183, 251200),
     "fedbn resnet": (0.060692507, 2.25535, 83840),
     "fedrep mlp": (0.076190314, 2.18541, 6310400),

@@ -160,6 +160,7 @@ CASES: dict[str, list[Case]] = {
         Case("fedopt:server_optimizer=adagrad:tau=0.01,local_epochs=2", UNEQUAL),
         Case("fedopt:server_optimizer=sgd:lr=0.7,momentum=0.9", UNEQUAL),
     ],
+    "alone": [Case("alone", MOMENTUM), Case("alone:fraction=0.5,local_epochs=2", UNEQUAL)],
     "fedper": [Case("fedper", MOMENTUM), Case("fedper:fraction=0.5,local_epochs=2", UNEQUAL)],
     "fedprox": [Case("fedprox:mu=1", MOMENTUM), Case("fedprox:mu=0.5,fraction=0.5,local_epochs=2", UNEQUAL)],
     "fedrep": [

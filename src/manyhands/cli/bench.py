@@ -260,6 +260,7 @@ def _scaling(argv: Sequence[str]) -> int:
         precision=options.precision,
         device=options.device,
         evaluate_every=options.epochs,
+        evaluate_early=False,
     )
     plan = measure.ScalingPlan(
         base=specification,

@@ -15,8 +15,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, LOSS, Measure, headline_of
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace, encode
-from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
-from manyhands.runs.format import OrderRow
+from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
+from manyhands.runs.format import EarlyRow, OrderRow
 from manyhands.runs.statistics import spread, worst_decile
 from manyhands.training.evaluation import Evaluation
 
@@ -146,6 +146,8 @@ class Recorder:
         """Remove the rows that were written after the checkpoint."""
         for name in (HISTORY, CLIENTS, WORKERS):
             self.folder.cut_rows(name, checkpoint.rows)
+        early = self.folder.read_rows(EARLY, EarlyRow)
+        self.folder.cut_rows(EARLY, sum(row["completed"] < checkpoint.completed for row in early))
         orders = self.folder.read_rows(ORDER, OrderRow)  # an epoch can have several, if workers have changed
         self.folder.cut_rows(ORDER, sum(row["completed"] <= checkpoint.completed for row in orders))
         self.rows, self.best = checkpoint.rows, checkpoint.tensors.get(BEST)
@@ -176,14 +178,14 @@ class Recorder:
         seconds: float,
         consensus: float,
         clients: Clients | None = None,
-        figures: Mapping[str, float] | None = None,
+        step: int | None = None,
     ) -> bool:
         """Append a row to the history, and return whether the training is over.
 
         If the training has diverged, raise RunError and write nothing.
 
-        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``figures`` what the coordinator has
-        counted since the start. ``clients`` adds a row to ``clients.jsonl``. Without it, the training losses of several
+        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``step`` the steps of a worker so
+        far. ``clients`` adds a row to ``clients.jsonl``. Without it, the training losses of several
         workers go to ``workers.jsonl``. Also writes ``trace.json`` when it is due.
         """
         unit = self.specification.strategy.unit
@@ -203,16 +205,15 @@ class Recorder:
             "epoch": (steps or samples) / self.epoch_length,
             "round": completed if unit == "round" else None,
             "completed": completed,
+            **({} if step is None else {"step": step}),
             "samples": samples,
             **({"environment_steps": steps} if evaluation.loss is None else {}),
             "train_loss": _mean(sum(node.loss_sum for node in nodes), sum(node.loss_samples for node in nodes)),
-            "test_loss": evaluation.loss,
-            **{metric.key: _finite(evaluation.value(metric)) for metric in evaluation.metrics},
+            **_measured(evaluation),
             "consensus": consensus,
             "bytes": sum(node.ledger.bytes_sent for node in nodes),
         }
         if validation := evaluation.validation:
-            row |= {one.validation_key: _finite(validation.value(one)) for one in (LOSS, *validation.metrics)}
             self._headline = validation.metrics[0]
             self._validated += [row] * bool(completed)
             if completed and self.specification.keep == "best" and weights is not None and self._best_row() is row:
@@ -223,17 +224,23 @@ class Recorder:
         elif len(workers) > 1:
             losses = [node.mean_loss for node in workers]
             self.folder.append_row(WORKERS, {"completed": completed, "train_loss": list(map(_short, losses))})
-        if figures:
-            row["figures"] = dict(figures)
+        if figures := _counted(nodes):
+            row["figures"] = figures
+        if logged := _logged(nodes):
+            row["logged"] = logged
         self.folder.append_row(HISTORY, row)
         self.rows += 1
         over = self._over(completed, evaluation)
-        if over or completed == self.specification.evaluate_every:  # early on, for those who watch the run
+        if over or completed == self.specification.evaluation_period:  # early on, for those who watch the run
             traces = {rank: node.trace for rank, node in enumerate(nodes)}
             write_trace(self.folder, traces, self.specification.cluster.clock, self.specification.size)
         if self.observer:
             self.observer(row)
         return over
+
+    def record_early(self, row: Row, evaluation: Evaluation) -> None:
+        """Append an evaluation within an epoch to ``early.jsonl``."""
+        self.folder.append_row(EARLY, row | _measured(evaluation))
 
     def _over(self, completed: int, evaluation: Evaluation) -> bool:
         if self.repeated is not None:
@@ -279,6 +286,34 @@ class Recorder:
         save_model(self.folder)
         ledgers = {rank: node.ledger for rank, node in enumerate(nodes)}
         write_ledger(self.folder, ledgers, self.specification.cluster.clock, self.specification.size, seconds)
+
+
+def _measured(evaluation: Evaluation) -> Row:
+    """The entries of a row that an evaluation gives."""
+    row: Row = {"test_loss": None if evaluation.loss is None else _finite(evaluation.loss)}
+    row |= {metric.key: _finite(evaluation.value(metric)) for metric in evaluation.metrics}
+    if validation := evaluation.validation:
+        row |= {one.validation_key: _finite(validation.value(one)) for one in (LOSS, *validation.metrics)}
+    return row
+
+
+def _counted(nodes: Sequence[NodeAccount]) -> dict[str, float]:
+    """The sum of each counter over all nodes."""
+    sums: dict[str, float] = {}
+    for node in nodes:
+        for name, value in node.figures.items():
+            sums[name] = sums.get(name, 0) + value
+    return sums
+
+
+def _logged(nodes: Sequence[NodeAccount]) -> dict[str, float | None]:
+    """The mean of the values of each name over all nodes."""
+    sums: dict[str, tuple[float, int]] = {}
+    for node in nodes:
+        for name, (total, count) in node.logged.items():
+            before, counted = sums.get(name, (0.0, 0))
+            sums[name] = before + total, counted + count
+    return {name: _finite(total / count) for name, (total, count) in sums.items() if count}
 
 
 def _finite(value: float) -> float | None:

@@ -1,5 +1,6 @@
 """The specification of a run: one value that holds all options, on the command line, in Python and in ``run.json``."""
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
@@ -7,7 +8,7 @@ from math import ceil
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args
 
-from manyhands.bounds import Bounds, Count, Finite, NotNegative, Positive, Whole, check_bounds
+from manyhands.bounds import LARGEST, Bounds, Count, Finite, NotNegative, Positive, Whole, check_bounds
 from manyhands.config.json_files import check_type, make
 from manyhands.config.options import options_of
 from manyhands.config.own_code import file_of, loaded, run_file
@@ -26,6 +27,7 @@ from manyhands.training.loss import CrossEntropy
 from manyhands.training.mesh import Mesh
 
 DEFAULT_EPOCHS = 10
+_STEPS = re.compile(r"[1-9][0-9]{0,11} ?steps?")
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
 
@@ -103,8 +105,11 @@ class Training:
     cuda-graph: recorded steps of PyTorch on a CUDA GPU; auto: what is probably fastest for the model"""
     device: str = "auto"
     """cpu, cuda or mps; auto measures whether cpu or cuda is faster"""
-    evaluate_every: Count = 1
-    """epochs or rounds between evaluations; each evaluation also writes a checkpoint"""
+    evaluate_every: int | float | str = 1
+    """epochs or rounds between evaluations, each of which writes a checkpoint; a fraction such as 0.1, or 50steps, also
+    evaluates within each epoch"""
+    evaluate_early: bool = True
+    """evaluate after the first steps, too; the time to a target is measured with these evaluations"""
     evaluate_untrained: bool = False
     """also evaluate before the first step; runs with at most 1,000 test samples always do"""
 
@@ -120,6 +125,7 @@ class Specification(Training, Variables):
                 default = (self.mesh.data or max(1, default // self.mesh.holders)) * self.mesh.holders
             object.__setattr__(self, "workers", default)
         check_bounds(self, "--")
+        self._check_evaluations()
         if self.epochs is not None and self.rounds is not None:
             raise UserError("use --epochs or --rounds, not both")
         if self.rounds is not None and self.strategy.unit != "round":
@@ -131,6 +137,17 @@ class Specification(Training, Variables):
         if self.mesh:
             self._check_mesh(self.mesh)
         assert self.total > 0  # raises UserError if the strategy cannot convert epochs to rounds
+
+    def _check_evaluations(self) -> None:
+        every = self.evaluate_every
+        if isinstance(every, float) and every.is_integer():
+            object.__setattr__(self, "evaluate_every", every := int(every))
+        limit = LARGEST if isinstance(every, int) else 1
+        if not (_STEPS.fullmatch(every) if isinstance(every, str) else 0 < every <= limit):
+            raise UserError(
+                "--evaluate-every must be a whole number from 1, a fraction below 1, or steps such as 50steps, "
+                f"not {every!r:.40}"
+            )
 
     def _check_mesh(self, mesh: Mesh) -> None:
         """Raise UserError if the workers cannot be arranged like this, or if the strategy needs whole models."""
@@ -183,15 +200,26 @@ class Specification(Training, Variables):
         """The length of the training in the strategy's unit, epochs or rounds. With ``until``, its upper limit."""
         return self.rounds or self.strategy.rounds(self.epochs or DEFAULT_EPOCHS)
 
+    @property
+    def evaluation_period(self) -> int:
+        """The epochs or rounds from one row of the history to the next."""
+        return self.evaluate_every if isinstance(self.evaluate_every, int) else 1
+
+    def steps_between_evaluations(self, steps_per_epoch: int) -> int | None:
+        """If evaluations within epochs were asked for, the steps from one to the next."""
+        if isinstance(self.evaluate_every, str):
+            return int(self.evaluate_every.partition("s")[0])
+        return max(1, round(self.evaluate_every * steps_per_epoch)) if self.evaluate_every < 1 else None
+
     def evaluates_after(self, completed: int) -> bool:
         """Whether an evaluation and a checkpoint follow after this number of epochs or rounds."""
         if not completed:
             return self.evaluate_untrained
-        return completed % self.evaluate_every == 0 or completed == self.total
+        return completed % self.evaluation_period == 0 or completed == self.total
 
     def traces_after(self, completed: int) -> bool:
         """Whether the trace may be written then: early on, for those who watch the run, and at its end."""
-        return completed in (self.evaluate_every, self.total) or self.may_stop_early
+        return completed in (self.evaluation_period, self.total) or self.may_stop_early
 
     @property
     def may_stop_early(self) -> bool:

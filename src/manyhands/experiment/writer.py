@@ -10,6 +10,7 @@ from torch import Tensor
 
 from manyhands.config.json_files import Json
 from manyhands.experiment.checkpoint import Checkpoint
+from manyhands.experiment.early import EarlyRows, Snapshot
 from manyhands.experiment.evaluator import AtClient, Evaluator
 from manyhands.experiment.recorder import Observer, Recorder
 from manyhands.experiment.runtime import Runtime
@@ -56,6 +57,8 @@ class NodeReport:
     """of a client, if clients are evaluated one by one"""
     order: list[int] | None = None
     """what chance has decided at the node since its last report, if that is recorded for a replay"""
+    snapshots: Sequence[Snapshot] = ()
+    """of a coordinator that keeps them until the epoch ends; their weights are the tensors ``snapshot/STEP``"""
 
     def to_json(self, *, traced: bool) -> Json:
         """All but the tensors, for another process; ``traced``: with the trace, which can be large."""
@@ -66,6 +69,7 @@ class NodeReport:
             "evaluation": self.evaluation.state() if self.evaluation else None,
             "client": self.client.state() if self.client else None,
             "order": self.order,
+            "snapshots": self.snapshots,
         }
 
     @classmethod
@@ -81,6 +85,7 @@ class NodeReport:
             evaluation=Evaluation.from_state(data["evaluation"]) if data["evaluation"] else None,
             client=AtClient.from_state(data["client"]) if data["client"] else None,
             order=data["order"],
+            snapshots=[Snapshot(*snapshot) for snapshot in data["snapshots"]],
         )
 
 
@@ -98,6 +103,7 @@ class RunWriter:
         self.recorder = Recorder(
             run.folder, experiment.specification, experiment.task.epoch_length, run.observer, run.repeated
         )
+        self.early = EarlyRows(experiment)
         self._note_hardware(run)
 
     def _note_hardware(self, run: Run) -> None:
@@ -124,6 +130,22 @@ class RunWriter:
         """The results of the validations, if a scheduler needs them. Other processes must `Experiment.observe` them."""
         return self.recorder.scores(self.experiment.follows)
 
+    # ---- within an epoch
+
+    def add_snapshot(self, snapshot: Snapshot, contribution: Tensor, compute: Compute | None = None) -> None:
+        """Take a coordinator's snapshot with its `Runtime.contribution`; after the last one, evaluate the step."""
+        if complete := self.early.add(snapshot, contribution):
+            row, weights = complete
+            parts = (compute or self._one_by_one)(self.evaluator.on_test_set(weights))
+            self.recorder.record_early(row, self.evaluator.sum_up(parts, {})[0])
+
+    def _evaluate_held(self, reports: Sequence[NodeReport]) -> None:
+        """The snapshots that nodes have kept until now. They leave the reports: checkpoints do not have them."""
+        for report in reports:
+            for snapshot in report.snapshots:
+                self.add_snapshot(snapshot, report.tensors.pop(f"snapshot/{snapshot.step}").to(self._runtime.device))
+        self.early.begin_anew()
+
     # ---- from reports
 
     def end_round(
@@ -133,6 +155,7 @@ class RunWriter:
 
         ``weights``: those of the run. If no report has an evaluation of them, the tester makes it.
         """
+        self._evaluate_held(reports)
         accounts, coordinators = [report.account for report in reports], self.experiment.coordinators
         parts = [report.evaluation for report in reports if report.evaluation]
         evaluation, clients = self.evaluator.sum_up(
@@ -147,7 +170,7 @@ class RunWriter:
             seconds=now / 1e9,
             consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
             clients=clients,
-            figures=accounts[coordinators[0]].figures,
+            step=completed * self.experiment.plan.steps_per_epoch if self._strategy.unit == "epoch" else None,
         )
         self.experiment.observe(self.scores)
         if over:  # before the last checkpoint, after which nothing is left to resume
@@ -155,6 +178,7 @@ class RunWriter:
         for report in reports:
             if report.numbers:
                 report.numbers |= {"over": over, "loss": [0.0, 0]}  # the row has these losses
+                report.numbers.pop("logged", None)
         self.save(completed, now, reports, cluster)
         return over
 
@@ -226,7 +250,7 @@ class RunWriter:
         for node in coordinators:
             node.over = over
         for node in nodes:
-            node.account.forget_losses()
+            node.account.begin_row()
             if not self._strategy.evaluates_while_training:  # there, clients are still training
                 node.forget()
 
@@ -250,4 +274,12 @@ def _has_begun(node: Node) -> bool:
     """Whether a node has a state of its own. A checkpoint of thousands of clients skips those that have none."""
     drawn = node.sampler is not None and node.sampler.passes
     account = node.account
-    return bool(node.keeps_weights or account.samples or node.progress or drawn or node.state or account.figures)
+    return bool(
+        node.keeps_weights
+        or account.samples
+        or node.progress
+        or drawn
+        or node.state
+        or account.figures
+        or account.logged
+    )

@@ -181,7 +181,9 @@ class NodeAccount:
     unread: list[tuple[Any, int, int]] = field(default_factory=list)
     """losses that are still on a GPU, each with its number of samples and its step; see `Node.note_loss`"""
     figures: dict[str, float] = field(default_factory=dict)
-    """numbers that a coordinator counts, by name, such as late replies"""
+    """what the node has counted since the start, by name, such as late replies"""
+    logged: dict[str, tuple[float, int]] = field(default_factory=dict)
+    """the sum and the number of the values of each name in `Node.log`, since the last row"""
     ledger: Ledger = field(default_factory=Ledger)
     trace: Trace = field(default_factory=Trace)
     travelled: int = 0
@@ -192,9 +194,9 @@ class NodeAccount:
         """The training loss since the last row; None if the node has not trained."""
         return self.loss_sum / self.loss_samples if self.loss_samples else None
 
-    def forget_losses(self) -> None:
-        """To be called when a row has them."""
-        self.loss_sum, self.loss_samples = 0.0, 0
+    def begin_row(self) -> None:
+        """Forget the losses and the logged values, because a row of the history has them."""
+        self.loss_sum, self.loss_samples, self.logged = 0.0, 0, {}
 
     def state(self) -> dict[str, Any]:
         """All but the trace, for JSON."""
@@ -204,6 +206,7 @@ class NodeAccount:
             "environment_steps": self.environment_steps,
             "ledger": self.ledger.state(),
             "figures": dict(self.figures),
+            **({"logged": dict(self.logged)} if self.logged else {}),
         }
 
     @classmethod
@@ -217,6 +220,7 @@ class NodeAccount:
             environment_steps=state.get("environment_steps", 0),
             ledger=Ledger(**state["ledger"]),
             figures=dict(state.get("figures", {})),
+            logged={name: (total, count) for name, (total, count) in state.get("logged", {}).items()},
         )
 
     def book(self, kind: Kind, start: int, end: int, name: str = "") -> None:

@@ -6,6 +6,8 @@ reads. Whatever can be built from other calls is written here, once.
 Shapes: a model has T trainable parameters and P numbers in all, with batch statistics and other float buffers.
 """
 
+import warnings
+from bisect import bisect
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -136,9 +138,16 @@ class Node:
     def kept(self, name: str, initial: Tensor | None = None) -> Tensor:
         """A tensor that outlives the epoch or round, and is saved in checkpoints.
 
-        It starts as a copy of ``initial``, or of the weights that all nodes began with.
+        It starts as a copy of ``initial``, such as ``torch.zeros_like(node.weights)`` or ``node.initial_weights``.
+        Without that, it starts as the initial weights, with a warning, because many methods expect zeros.
         """
         if name not in self.state:
+            if initial is None:
+                warnings.warn(
+                    f"node.kept({name!r}) starts as the initial weights, not as zeros: write node.kept({name!r}, "
+                    "node.initial_weights), or torch.zeros_like(node.weights) in their place",
+                    stacklevel=2,
+                )
             self.state[name] = (self.initial_weights if initial is None else initial).clone()
         return self.state[name]
 
@@ -208,6 +217,7 @@ class Node:
                 if self._pending:
                     await self._pending.step()
                 yield step
+                self.reached((place + 1) / self.steps_per_epoch)
             self.begun = 0
 
     async def batches(self) -> AsyncIterator[Batch]:
@@ -235,6 +245,22 @@ class Node:
     def advance(self, share: float) -> None:
         """Set the share of the current epoch or round that is done, 0 to 1; the learning rate follows."""
         self.progress = (self.completed + share) / self.plan.total
+
+    def reached(self, share: float | None = None) -> None:
+        """Say that the weights have had this share of the current epoch, so that they can be evaluated within it.
+
+        `steps` and `batches` do so. A coordinator with a loop of its own calls it after each change of its weights. The
+        default is the share that `progress` says.
+        """
+        if not self.marked_steps:
+            return
+        per_epoch = self.steps_per_epoch
+        epochs = self.progress * self.plan.total if share is None else self.completed + share
+        done = min(int(epochs * per_epoch + 1e-6), (self.completed + 1) * per_epoch - 1)
+        marked, before = self.marked_steps, max(self._reached, self.steps_done)
+        self._reached = max(before, done)
+        for step in marked[bisect(marked, before) : bisect(marked, done)]:
+            self.take_snapshot(step)
 
     @property
     def steps_per_epoch(self) -> int:
@@ -542,7 +568,7 @@ class Node:
         vector, exact = split(vector, self._statistics(vector.numel()))
 
         async def all_reduce(part: Tensor) -> Tensor:
-            if part.nbytes >= vector.nbytes:
+            if part.nbytes >= vector.nbytes and self.rank == self.coordinators[0]:
                 self.count(uncompressed=1)
             return await self.all_reduce(part, collective)
 
@@ -753,8 +779,23 @@ class Node:
         """Whether a fault keeps this worker out of a round."""
         return any(fault.drops_out(self.seed, self.rank, number) for fault in self.faults)
 
+    def log(self, **values: float | Tensor) -> None:
+        """Record numbers by name, such as ``drift=change.norm()``, at any node. Reports can draw them.
+
+        Each row of the history has the mean of all values of a name since the row before, from all nodes.
+        """
+        for name, value in values.items():
+            if isinstance(value, Tensor) and value.is_meta:  # in a dry run
+                continue
+            try:
+                number = float(value.detach() if isinstance(value, Tensor) else value)
+            except (TypeError, ValueError, RuntimeError):
+                raise RunError(f"node.log({name}=…) takes one number: use .mean() or .norm() for a tensor") from None
+            total, count = self.account.logged.get(name, (0.0, 0))
+            self.account.logged[name] = total + number, count + 1
+
     def count(self, **figures: float) -> None:
-        """Add to figures that the report shows, by name, such as ``late=1`` for a reply that came too late."""
+        """Add to counters by name, such as ``late=1``. The history has their sums over all nodes since the start."""
         for name, more in figures.items():
             self.account.figures[name] = self.account.figures.get(name, 0) + more
 
@@ -867,6 +908,10 @@ class Node:
     """bytes that a forward pass of the whole model keeps for the backward pass; 0 for nodes that compute none"""
     evaluates_after: Callable[[int], bool] = field(default=lambda completed: True)
     """whether an evaluation follows after this many epochs or rounds"""
+    marked_steps: Sequence[int] = ()
+    """of a coordinator: the steps after which the run is evaluated within an epoch, ascending"""
+    take_snapshot: Callable[[int], None] = field(default=lambda step: None)
+    """called after each of them"""
     held: Stage = field(init=False)
     """computes this node's part of the model"""
     counted: Tensor | None = None
@@ -894,6 +939,7 @@ class Node:
     """whether the training has ended, perhaps before the last planned epoch or round; coordinators know it first"""
     restored: bool = False
     """whether it continues from a checkpoint"""
+    _reached: int = 0
 
     @property
     def steps_done(self) -> int:

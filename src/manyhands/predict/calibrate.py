@@ -217,6 +217,7 @@ def _training(strategy: Strategy, experiment: Experiment, batch: int) -> Specifi
         epochs=epochs,
         samples=2 * batch * TRAINING_STEPS,
         evaluate_every=epochs,
+        evaluate_early=False,
     )
 
 

@@ -5,6 +5,7 @@ as it is, and a dry run of the same specification gives the new times.
 """
 
 import shutil
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,7 +21,8 @@ from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.predict.configurations import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
-from manyhands.runs.folder import CLIENTS, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
+from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
+from manyhands.runs.format import EarlyRow
 from manyhands.runs.saved_model import copy_pretrained
 from manyhands.system import terminal
 from manyhands.tasks.partition import Iid, Partition
@@ -62,7 +64,10 @@ def retime(
             "speed of each node. Train it again on the other network"
         )
     there = replace(specification, cluster=_cluster(specification, network, profile, run))
-    experiment, model, result = dry_run_elsewhere(there, last["completed"], task, data_dir, traced=True, follow=follow)
+    early = original.read_rows(EARLY, EarlyRow)
+    experiment, model, result = dry_run_elsewhere(
+        there, last["completed"], task, data_dir, traced=True, follow=follow, steps=[row["step"] for row in early]
+    )
     seconds = {row.completed: row.seconds for row in result.rows}
     if missing := [row for row in history if row.get("completed") not in seconds]:
         raise UserError(f"{run} has a row for {missing[0].get('completed')}, but this version does not evaluate there")
@@ -100,6 +105,9 @@ def retime(
         copy_pretrained(original.path, folder)
         for row in history:
             folder.append_row(HISTORY, row | {"seconds": seconds[row["completed"]]})
+        for row in early:
+            if row["step"] in result.steps:  # a run that has stopped may have gone beyond its last epoch
+                folder.append_row(EARLY, row | {"seconds": result.steps[row["step"]]})
         write_ledger(folder, result.ledgers, "simulated", there.size, result.seconds)
         write_trace(folder, result.traces, "simulated", there.size)
         write_operations(folder, experiment, model)
@@ -118,11 +126,12 @@ def dry_run_elsewhere(
     *,
     traced: bool = False,
     follow: Follow = lambda progress: None,
+    steps: Sequence[int] = (),
 ) -> tuple[Outline, ModelInfo, DryRun]:
     """A dry run of a specification whose training ended after so many epochs or rounds, and what it needed."""
     experiment = lab.outline(replace(there, device="cpu"), task or task_to_time(there.task, there.partition, data_dir))
     model = ModelInfo.of(experiment)
-    return experiment, model, dry_run(experiment, model=model, traced=traced, ends=ends, follow=follow)
+    return experiment, model, dry_run(experiment, model=model, traced=traced, ends=ends, follow=follow, steps=steps)
 
 
 def _cluster(

@@ -26,7 +26,7 @@ UNDISTURBED = "iid"
 # and tritan sight (smallest distance 0.10 in OKLab, colour blindness simulated as in Machado et al. 2009).
 COLOURS = ("#3295f6", "#935415", "#2e7e70", "#ef5cb1", "#7f51c1", "#9b980b")
 _RELATED = (
-    ("all-reduce", "data-parallel", "peer-gradients", "fedprox", "fedsgd", "eager-diloco"),
+    ("all-reduce", "data-parallel", "peer-gradients", "fedprox", "fedsgd", "eager-diloco", "alone"),
     ("parameter-server", "zero", "scaffold", "fedasync", "fedbuff", "streaming-diloco"),
     ("gossip", "ad-psgd", "push-sum", "fednova", "fedrep", "ape-x", "decoupled-diloco"),
     ("local-sgd", "post-local-sgd", "slow-momentum", "elastic-averaging", "moon", "noloco"),

@@ -45,7 +45,7 @@ MOST_STATE_BYTES = 16_000_000
 def read_history(file: Path, problems: list[str]) -> list[Json]:
     """The complete rows of the history; quantities that are missing or not finite numbers are None."""
     try:
-        rows = _read_rows(file, _history_row, problems)
+        rows = _read_rows(file, history_row, problems)
     except OSError:
         problems.append(f"{file.name} is missing or cannot be read")
         return []
@@ -79,7 +79,7 @@ def _read_rows(file: Path, convert: Callable[[Json], Json], problems: list[str])
     return rows
 
 
-def _history_row(row: Json) -> Json:
+def history_row(row: Json) -> Json:
     measured = [key for key in row if key.startswith(("test_", "environment_"))]
     return {**row, **{key: finite(row.get(key)) for key in (*_QUANTITIES, *measured)}}
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 HISTORY = "history.jsonl"
 ORDER = "order.jsonl"
+EARLY = "early.jsonl"
 CLIENTS = "clients.jsonl"
 WORKERS = "workers.jsonl"
 OPERATIONS = "operations.json"
@@ -34,7 +35,7 @@ LOCK = ".lock"
 CHECKPOINTS = 2
 """how many are kept: if the newest is damaged, a run goes on from the one before"""
 
-_BEFORE_A_CHECKPOINT = (HISTORY, ORDER, CLIENTS, WORKERS, "trace.json")
+_BEFORE_A_CHECKPOINT = (HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "trace.json")
 """what a run adds to its folder before its first checkpoint"""
 
 Stage = Literal["new", "stopped", "finished"]

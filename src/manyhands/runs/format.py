@@ -210,6 +210,14 @@ class HistoryRow(TypedDict):
     test_loss: Finite | None
     test_accuracy: NotRequired[WithinOne]
     figures: NotRequired[dict[str, float]]
+    logged: NotRequired[dict[str, float | None]]
+
+
+class EarlyRow(TypedDict):
+    """A line of ``early.jsonl``."""
+
+    completed: NotNegative
+    step: Count
 
 
 class OrderRow(TypedDict):

@@ -6,8 +6,9 @@ names the rest. Only an unusable ``run.json`` raises UserError.
 
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
+from heapq import merge
 from pathlib import Path, PurePosixPath
 
 from manyhands.config.json_files import Json
@@ -22,12 +23,13 @@ from manyhands.runs.files import (
     check_partition,
     clients_row,
     finite,
+    history_row,
     read_history,
     read_optional_rows,
     read_part,
     workers_row,
 )
-from manyhands.runs.folder import CLIENTS, EPISODE, OPERATIONS, WORKERS, read_record
+from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, WORKERS, read_record
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 
 BASELINE = "single"
@@ -57,6 +59,8 @@ class RunView:
     evaluation: Json | None
     problems: tuple[str, ...]
     """what is missing or damaged"""
+    early: list[Json] = field(default_factory=list)
+    """the rows of evaluations within epochs"""
 
     @classmethod
     def read(cls, folder: Path) -> "RunView":
@@ -71,11 +75,17 @@ class RunView:
             history=read_history(folder / "history.jsonl", problems),
             clients=read_optional_rows(folder / CLIENTS, clients_row, problems),
             worker_losses=read_optional_rows(folder / WORKERS, workers_row, problems),
+            early=read_optional_rows(folder / EARLY, history_row, problems),
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
             partition=read_part(folder / "partition.json", check_partition, problems, "partition"),
             evaluation=evaluation if evaluation and "classes" in evaluation else None,
             problems=tuple(problems),
         )
+
+    @cached_property
+    def evaluations(self) -> list[Json]:
+        """The rows of the history and those of evaluations within epochs, in their order."""
+        return list(merge(self.early, self.history, key=lambda row: finite(row.get("completed")) or 0))
 
     @property
     def name(self) -> str:

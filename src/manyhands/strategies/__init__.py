@@ -3,6 +3,7 @@
 from manyhands.strategies import graphs  # noqa: F401  (registers topologies)
 from manyhands.strategies.ad_psgd import AsynchronousGossip
 from manyhands.strategies.all_reduce import AllReduce
+from manyhands.strategies.alone import Alone
 from manyhands.strategies.ape_x import ApeX
 from manyhands.strategies.base import STRATEGIES, Strategy, parse_strategy
 from manyhands.strategies.data_parallel import DataParallel
@@ -46,6 +47,7 @@ __all__ = [
     "DDPPO",
     "STRATEGIES",
     "AllReduce",
+    "Alone",
     "ApeX",
     "AsynchronousGossip",
     "DataParallel",

@@ -45,10 +45,10 @@ class ApeX(Impala):
         memory.add(steps)
         for number in range(version * self.replays, (version + 1) * self.replays):
             if number % self.follow == 0:
-                node.kept("second").copy_(node.weights)
+                node.kept("second", node.initial_weights).copy_(node.weights)
             replayed = memory.draw(samples.numel(), number, self.alpha, self.beta)
             now = await node.outputs(replayed.states)
-            goals = replayed.goals(now, await node.outputs(replayed.states, node.kept("second")))
+            goals = replayed.goals(now, await node.outputs(replayed.states, node.kept("second", node.initial_weights)))
             memory.note(replayed, replayed.errors(now, goals))
             replayed.targets[:, 1], replayed.targets[:, 2] = goals, 0.0  # instead of rewards and what follows them
             batch = [tensor.view(*samples, *tensor.shape[1:]) for tensor in (replayed.states, replayed.targets)]

@@ -49,7 +49,7 @@ class Strategy(Component):
     servers, these drive it with ``node.epochs()`` or ``node.rounds()``, and the workers answer their messages. The
     coroutines start again when a run is resumed, and in another cluster when a worker has crashed or returned. So state
     that must last longer than a step, or than an epoch or round in loops over these, belongs in ``node.weights`` and
-    ``node.kept(name)``, not in local variables.
+    ``node.kept(name, initial)``, not in local variables.
     """
 
     paper: ClassVar[str] = ""

@@ -82,6 +82,7 @@ class DecoupledDiLoCo(OuterNesterov):
                 message = await node.receive_any(end if enough else None)
                 if message is None:
                     await self.merge(node, progress)
+                    node.reached()
                     progress, last = {}, await node.now()
                 elif message.tensors:
                     progress.setdefault(message.source, []).append(message)
@@ -92,6 +93,7 @@ class DecoupledDiLoCo(OuterNesterov):
                     busy -= 1
             if epoch + 1 == node.plan.total and progress:
                 await self.merge(node, progress)
+                node.reached()
 
     async def merge(self, node: "Node", progress: "Mapping[int, Sequence[Message]]") -> None:
         """Take an outer step with the mean progress, weighted by steps, and answer these workers.

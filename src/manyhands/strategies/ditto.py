@@ -38,7 +38,7 @@ class Ditto(FedAvg):
         if not await node.train(batches):
             return ()
         change = node.weights - weights
-        personal = node.kept("personal")
+        personal = node.kept("personal", node.initial_weights)
         node.weights = personal
         if not await node.train(batches, pull=self.pull, anchor=weights[: node.layout.parameters]):
             return ()

@@ -68,6 +68,7 @@ class ElasticAveraging(Strategy):
                     weights = node.decompress(message.tensors[0], len(node.weights))
                     difference = node.encode(weights - node.weights)
                     node.weights += node.decompress(difference, len(node.weights)) * alpha
+                    node.reached()
                     await node.send(message.source, difference)
                 elif message.tag == epoch:
                     busy -= 1

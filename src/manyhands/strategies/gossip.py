@@ -100,7 +100,7 @@ class Gossip(Decentralised):
         """What the neighbours receive: the weights, or the compressed change of the parameters, and statistics."""
         if isinstance(self.compression, Uncompressed):
             return node.weights
-        sent = node.kept("sent")[: len(node.parameters)]
+        sent = node.kept("sent", node.initial_weights)[: len(node.parameters)]
         payload = node.compress(join(node.parameters - sent, node.buffers))
         sent.copy_(node.parameters)
         return payload
@@ -114,7 +114,10 @@ class Gossip(Decentralised):
         if isinstance(self.compression, Uncompressed):
             mean = node.average([received[rank] for rank in mixing], list(mixing.values()))
             return mean if gamma == 1 else node.weights.lerp(mean, gamma)
-        estimates, statistics = {rank: node.kept(f"estimate-{rank}")[: len(node.parameters)] for rank in mixing}, []
+        estimates, statistics = (
+            {rank: node.kept(f"estimate-{rank}", node.initial_weights)[: len(node.parameters)] for rank in mixing},
+            [],
+        )
         for rank, estimate in estimates.items():
             change, theirs = split(node.decompress(received[rank], len(node.weights)), len(node.buffers))
             estimate += change

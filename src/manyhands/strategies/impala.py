@@ -45,6 +45,7 @@ class Impala(Strategy):
                 message = await node.receive_any()
                 node.count_staleness(version - message.tag)
                 await self.learn(node, message.tensors, version)
+                node.reached((number + 1) / updates)
                 version += 1
                 if to_start:
                     await node.send(message.source, node.weights, tag=version)

@@ -60,7 +60,7 @@ class Periodic(Strategy):
 
     def anchor(self, node: "Node") -> "Tensor":
         """The weights that all workers shared last, float32 [P]; before the first average, the initial weights."""
-        return node.kept("anchor")
+        return node.kept("anchor", node.initial_weights)
 
     @property
     def needs_anchor(self) -> bool:

@@ -1,8 +1,9 @@
 """Dry runs: a simulation without learning. Strategy, messages and times are the same, but nothing is computed."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import torch
@@ -60,6 +61,8 @@ class DryRun(NamedTuple):
     rows: list[EndOfRound]
     traces: dict[int, Trace]
     """by rank; empty unless asked for"""
+    steps: Mapping[int, float] = MappingProxyType({})
+    """the seconds until all coordinators had taken each of the steps that were asked for"""
 
 
 class ModelInfo(NamedTuple):
@@ -161,6 +164,7 @@ def dry_run(
     traced: bool = False,
     ends: int | None = None,
     follow: Follow = lambda progress: None,
+    steps: Sequence[int] = (),
 ) -> DryRun:
     """Simulate without learning; see `manyhands.lab.dry_run`.
 
@@ -168,6 +172,7 @@ def dry_run(
     model: that of the experiment's task, if it is known already.
     ends: the epoch or round after which the run ends, if that is earlier than planned.
     follow: see `Follow`.
+    steps: within epochs, whose times are wanted; ascending.
     """
 
     if experiment.members.crashes:
@@ -184,13 +189,20 @@ def dry_run(
             return {rank: _ledger_of(rank, loop) for rank in experiment.workers}
         return {node.rank: node.account.ledger for node in loop.nodes}
 
+    def note_step(node: Node, step: int) -> None:
+        times[step] = max(times.get(step, 0.0), loop.snapshot(node, step).now / 1e9)
+
     rows: list[EndOfRound] = []
+    times: dict[int, float] = {}
     profile = profile or DeviceProfile.load(_cluster(experiment).profile)
     one_for_all = False
     if isinstance(experiment, Outline) and not (experiment.alike or traced) and _all_alike(experiment, profile):
         one_for_all, experiment = True, experiment.inform(replace(experiment, alike=True))
     loop = dry_loop(experiment, model or ModelInfo.of(experiment), add_row, profile, traced=traced)
     follow(lambda: loop.nodes[experiment.coordinators[0]].progress)
+    for rank in experiment.coordinators:
+        node = loop.nodes[rank]
+        node.marked_steps, node.take_snapshot = steps, partial(note_step, node)
     loop.run()
     return DryRun(
         seconds=loop.clock.now / 1e9,
@@ -199,6 +211,7 @@ def dry_run(
         environment_steps=sum([node.account.environment_steps for node in loop.nodes]),
         rows=rows,
         traces={node.rank: node.account.trace for node in loop.nodes} if traced else {},
+        steps=times,
     )
 
 

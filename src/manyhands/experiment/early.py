@@ -1,0 +1,142 @@
+"""Evaluations within epochs, from which the time to a target is measured.
+
+Nobody waits for them. A coordinator that has taken a *marked* step gives a snapshot of its weights, and goes on. When
+all coordinators have given theirs, the mean is evaluated, and gets the time of the last of them. So these evaluations
+change no weight and no simulated time. They have no checkpoint, and cannot end the training.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import ceil
+from typing import NamedTuple, Self
+
+from torch import Tensor
+
+from manyhands.config.json_files import Json
+from manyhands.experiment.experiment import Experiment
+from manyhands.nodes.node import Node
+
+GROWTH = 1.15
+"""of the steps from one evaluation to the next, so that a time is known to less than a fifth"""
+EVERY_STEP = 64
+"""first steps that are all evaluated if that is very cheap; at first, single steps change the result by much"""
+CHEAP = 10**10
+"""test samples times weights that all early evaluations may always have: a few seconds on one core"""
+AFFORDABLE = 1.5
+"""otherwise, their test samples for each sample of the training; with a backward pass, one takes three times as long"""
+HELD_BYTES = 2**28
+"""the most snapshots that a node keeps until the end of an epoch"""
+
+
+def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]:
+    """The steps, counted from the start of the run, after which it is evaluated even if they do not end an epoch.
+
+    By default they are dense at first, and as dense as is affordable. ``held``: whether nodes keep their snapshots
+    until the epoch ends, and then wait while one of them evaluates all.
+    """
+    specification, task, plan = experiment.specification, experiment.task, experiment.plan
+    per_epoch, last = plan.steps_per_epoch, plan.steps_per_epoch * plan.total
+    if specification.strategy.unit == "round":
+        return ()
+    if every := specification.steps_between_evaluations(per_epoch):
+        return range(every, last, every)
+    if not specification.evaluate_early or specification.evaluation_period > 1 or task.acting:
+        return ()
+    layout, tested = experiment.layout, len(task.test) + len(task.validation or ())
+    weights = layout.parameters + layout.buffers
+    most = CHEAP / (tested * (weights + layout.frozen))
+    most = (
+        min(most, HELD_BYTES / (4 * weights)) if held else max(most, AFFORDABLE * plan.total * len(task.train) / tested)
+    )
+    growth = GROWTH
+    while len(steps := _geometric(all_until, growth, per_epoch, last)) > most:
+        if growth > last:
+            return ()
+        all_until, growth = 0, growth**1.25
+    return steps
+
+
+def _geometric(all_until: float, growth: float, per_epoch: int, last: int) -> list[int]:
+    """1, 2, 3, … and then each ``growth`` times the one before, until the ends of epochs are that close."""
+    steps, step = [], 1
+    while step < min(last, max(all_until, ceil(1 / (growth - 1)) * per_epoch)):
+        if step % per_epoch:
+            steps.append(step)
+        end_of_epoch = (step // per_epoch + 1) * per_epoch
+        step = step + 1 if step < all_until else min(max(step + 1, int(step * growth)), end_of_epoch)
+    return steps
+
+
+class Snapshot(NamedTuple):
+    """How far one coordinator is after a marked step, or all of them together."""
+
+    step: int
+    now: int
+    """ns"""
+    samples: int
+    bytes: int
+    """that it has sent; a server also counts what it has received, which its workers have sent"""
+    loss_sum: float
+    """since the epoch began"""
+    loss_samples: int
+
+    @classmethod
+    def of(cls, node: Node, step: int, now: int) -> Self:
+        node.read_losses()
+        account, ledger = node.account, node.account.ledger
+        traffic = ledger.bytes_sent + (ledger.bytes_received if node.role == "server" else 0)
+        return cls(step, now, account.samples, traffic, account.loss_sum, account.loss_samples)
+
+
+@dataclass
+class _Mark:
+    snapshots: list[Snapshot]
+    weights: Tensor
+
+
+class EarlyRows:
+    """Collects the snapshots of an experiment, and makes the rows of ``early.jsonl`` from them."""
+
+    def __init__(self, experiment: Experiment) -> None:
+        self._experiment = experiment
+        self._open: dict[int, _Mark] = {}
+        """by step: those that some coordinators have not reached"""
+        self._last_step = 0
+        self._losses = 0.0, 0
+        """their sum and number in this epoch, until the last row"""
+
+    def add(self, snapshot: Snapshot, contribution: Tensor) -> tuple[Json, Tensor] | None:
+        """After the last coordinator's snapshot of a step: its row without the evaluation, and the run's weights."""
+        if snapshot.step <= self._last_step:  # the run has gone back to a checkpoint
+            return None
+        if mark := self._open.get(snapshot.step):
+            mark.snapshots.append(snapshot)
+            mark.weights += contribution
+        else:
+            mark = self._open[snapshot.step] = _Mark([snapshot], contribution)
+        if len(mark.snapshots) < len(self._experiment.coordinators):
+            return None
+        self._last_step = snapshot.step
+        return self._row(self._open.pop(snapshot.step).snapshots), mark.weights
+
+    def begin_anew(self) -> None:
+        """Forget what is incomplete, because an epoch has ended or the coordinators have changed."""
+        self._open, self._losses = {}, (0.0, 0)
+
+    def _row(self, snapshots: Sequence[Snapshot]) -> Json:
+        experiment, step = self._experiment, snapshots[0].step
+        completed = step / experiment.plan.steps_per_epoch
+        losses = sum(one.loss_sum for one in snapshots), sum(one.loss_samples for one in snapshots)
+        loss_sum, loss_samples = losses[0] - self._losses[0], losses[1] - self._losses[1]
+        self._losses = losses
+        samples = sum(one.samples for one in snapshots) or round(completed * len(experiment.task.train))
+        return {
+            "seconds": max(one.now for one in snapshots) / 1e9,
+            "epoch": completed if experiment.task.acting else samples / experiment.task.epoch_length,
+            "round": None,
+            "completed": completed,
+            "step": step,
+            "samples": samples,
+            "train_loss": loss_sum / loss_samples if loss_samples > 0 else None,
+            "bytes": sum(one.bytes for one in snapshots),
+        }

@@ -1,0 +1,141 @@
+"""Evaluations within epochs: they measure the time to a target, and change nothing."""
+
+import json
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+from manyhands import Processes, RunView, Simulated, Specification, StartingPoint, lab, load_task, train
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.early import marked_steps
+from manyhands.predict.configurations import NetworkKind
+from manyhands.predict.retime import retime
+from manyhands.strategies import STRATEGIES
+from manyhands.tasks.registry import outline_task
+
+pytestmark = pytest.mark.usefixtures("early")
+
+
+def specify(strategy="all-reduce", **options):
+    given = {"task": "mnist-mini/logistic", "samples": 192, "test_samples": 100, "batch_size": 8, "epochs": 2}
+    given["workers"] = 1 if strategy == "single" else 3
+    return Specification(strategy=STRATEGIES.parse(strategy), **(given | options))
+
+
+def first(run, target):
+    return next((row["seconds"] for row in run.evaluations if row["test_accuracy"] >= target), None)
+
+
+def test_each_step_has_the_accuracy_and_the_loss_of_a_plain_loop(tmp_path):
+    specification = specify("single", evaluate_every="1step", epochs=1)
+    start, task = StartingPoint(specification), load_task(specification.task)
+    inputs, labels = task.prepare(task.test.inputs[:100]), task.test.targets[:100]
+    optimizer = torch.optim.SGD(start.model.parameters(), lr=specification.chosen_lr)
+    rows = RunView.read(train(specification, out=tmp_path / "run")).evaluations[1:]
+    assert [row["step"] for row in rows] == list(range(1, 25))
+    for row in rows:
+        batch, targets = start.batch(0)
+        optimizer.zero_grad()
+        loss = F.cross_entropy(start.model(batch), targets)
+        loss.backward()
+        optimizer.step()
+        assert row["test_loss"] == pytest.approx(F.cross_entropy(start.model(inputs), labels).item(), rel=1e-4)
+        assert row["seconds"] == pytest.approx(rows[-1]["seconds"] * row["step"] / 24)
+        assert row["samples"] == 8 * row["step"]
+        assert row["step"] == 24 or row["train_loss"] == pytest.approx(loss.item(), rel=1e-4)
+
+
+@pytest.mark.fast_cases("single", "local-sgd:period=4")
+@pytest.mark.parametrize("strategy", ["single", "all-reduce", "local-sgd:period=4", "gossip", "parameter-server"])
+def test_the_time_to_any_target_is_within_a_fifth_of_that_with_an_evaluation_after_every_step(strategy, tmp_path):
+    """Or, if that touches the target and falls back, of the time from which it holds it."""
+    specification = specify(strategy, samples=3072, test_samples=200, batch_size=8, epochs=1)
+    dense = RunView.read(train(specification, out=tmp_path / "dense"))
+    every = RunView.read(train(replace(specification, evaluate_every="1step"), out=tmp_path / "every"))
+    targets = [percent / 100 for percent in range(20, int(100 * dense.history[-1]["test_accuracy"]))]
+    assert len(targets) > 30
+    for target in targets:
+        last_miss = max(place for place, row in enumerate(every.evaluations) if row["test_accuracy"] < target)
+        assert first(every, target) <= first(dense, target) <= 1.2 * every.evaluations[last_miss + 1]["seconds"]
+    assert sum(first(dense, target) <= 1.2 * first(every, target) for target in targets) > 0.9 * len(targets)
+
+
+@pytest.mark.fast_cases("all-reduce", "parameter-server:consistency=async", "zero")
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        *(name for name, kind in STRATEGIES.items() if kind.unit == "epoch" and not kind.algorithm),
+        "parameter-server:consistency=async",
+        "parameter-server:servers=2",
+        "streaming-diloco:period=4",
+    ],
+)
+def test_they_change_no_weight_and_no_time(strategy, tmp_path):
+    specification = specify(strategy, task="mnist-mini/mlp", samples=96, cluster=Simulated(jitter=0.3, slow=("0:2",)))
+    specification = replace(specification, workers=min(2, specification.size))
+    dense = train(specification, out=tmp_path / "dense")
+    plain = train(replace(specification, evaluate_early=False), out=tmp_path / "plain")
+    for name in ("model.safetensors", "history.jsonl", "ledger.json", "trace.json"):
+        assert (dense / name).read_bytes() == (plain / name).read_bytes(), name
+    run = RunView.read(dense)
+    assert run.early or strategy == "decoupled-diloco"  # whose server has had no update yet
+    assert not RunView.read(plain).early
+    for key in ("seconds", "step"):
+        assert all(before[key] <= after[key] for before, after in pairwise(run.evaluations)), key
+
+
+def test_a_resumed_run_has_the_same_rows(tmp_path):
+    def stop(row):
+        if row["completed"] == 2:
+            raise RunError("stopped")
+
+    with pytest.raises(RunError):
+        train(specify(epochs=3), out=tmp_path / "stopped", observer=stop)
+    resumed, whole = (train(specify(epochs=3), out=tmp_path / name) for name in ("stopped", "whole"))
+    assert (resumed / "early.jsonl").read_text() == (whole / "early.jsonl").read_text()
+
+
+def test_a_retimed_run_has_the_times_of_a_run_on_that_network(tmp_path):
+    slow = RunView.read(train(specify(cluster=Simulated(bandwidth="10Mbit/s")), out=tmp_path / "slow"))
+    retimed = retime(
+        train(specify(), out=tmp_path / "fast"), network=NetworkKind("slow", "10Mbit/s", "50us"), out=tmp_path / "new"
+    )
+    assert RunView.read(retimed).early == slow.early != []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["local-sgd:period=3", "parameter-server"])
+def test_processes_evaluate_the_same_steps(strategy, tmp_path):
+    real = RunView.read(train(specify(strategy, workers=2, cluster=Processes()), out=tmp_path / "real"))
+    simulated = RunView.read(train(specify(strategy, workers=2), out=tmp_path / "simulated"))
+    for key in ("step", "samples", "test_loss"):
+        assert [row[key] for row in real.early] == pytest.approx([row[key] for row in simulated.early], rel=1e-5)
+    assert all(before["seconds"] < after["seconds"] for before, after in pairwise(real.evaluations))
+
+
+def test_a_large_model_gets_as_many_as_are_affordable():
+    def marked(epochs, **options):
+        specification = Specification(task="cifar10/resnet18", workers=4, epochs=epochs)
+        return marked_steps(lab.outline(specification, outline_task("cifar10/resnet18")), **options)
+
+    assert 4 < len(marked(1)) <= 7  # each takes a fifteenth of the time of an epoch
+    assert all(after <= max(before + 1, 1.15**2 * before) for before, after in pairwise(marked(20)))
+    assert not marked(20, held=True)
+
+
+@pytest.mark.parametrize(
+    ("every", "steps"), [(0.25, [2, 4, 6, 10, 12, 14]), ("5steps", [5, 10, 15]), (2, []), (2.0, [])]
+)
+def test_even_distances(every, steps, tmp_path):
+    run = RunView.read(train(specify(evaluate_every=every), out=tmp_path / "run"))
+    assert [row["step"] for row in run.early] == steps
+    assert Specification.from_json(json.loads(json.dumps(run.specification))).evaluate_every == every
+
+
+@pytest.mark.parametrize("every", [0, -1, 1.5, float("nan"), "0steps", "often", "5 epochs"])
+def test_other_distances_are_refused(every):
+    with pytest.raises(UserError, match=r"^--evaluate-every must be "):
+        specify(evaluate_every=every)
