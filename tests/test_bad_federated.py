@@ -56,7 +56,6 @@ REPLIES = {
     "--strategy fedbuff --strategy.privacy dp:1,1": "use fedavg, not fedbuff",
     "--strategy parameter-server --strategy.aggregation median --strategy.consistency async": "sync or ssp:BOUND",
     "--strategy parameter-server --strategy.aggregation krum:1 --strategy.servers 2": "use --strategy.servers 1",
-    "--strategy fedavg:aggregation=median": "write its options as --strategy fedavg --strategy.OPTION VALUE",
     "--faults sabotage": "unknown fault 'sabotage': choose from label-flip:SHARE",
     "--faults sign-flip:2": "share must be from 0 to 1, not 2",
     "--faults sign-flip": "give a share of the clients or their ranks, e.g. clients=0+3",

@@ -1,13 +1,18 @@
 """What a person sees while runs go on."""
 
+import threading
 from dataclasses import replace
+from itertools import count
+from math import nan
+from types import SimpleNamespace
 
 import pytest
 
+from manyhands import progress
 from manyhands.errors import RunError
 from manyhands.experiment.recorder import Follower, Row, RunProgress, Starter
 from manyhands.experiment.specification import Specification
-from manyhands.progress import Saying, Watcher, counting
+from manyhands.progress import Forecast, Saying, Watcher, counting
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
 
@@ -110,3 +115,47 @@ def test_a_benchmark_says_how_much_is_to_come() -> None:
     say.expect(4)
     say("all-reduce, 4 KiB")
     assert (line.completed, line.total, line.state) == (1, 5, "all-reduce, 4 KiB")
+
+
+def test_a_long_run_says_so_once_after_its_first_steps() -> None:
+    forecast, news = Forecast(1), []
+    for now, share in ((0, nan), (500, 0.5), (510, 0.5005), (520, 0.501), (530, 0.5015)):  # resumed, after a slow start
+        forecast.see("run", share, now)
+        news.append(forecast.news(may_stop_early=False).partition(". ")[0])
+    assert news == ["", "", "", "at this speed, this run will take about 2.8 hours more on this machine", ""]
+
+
+def test_a_short_run_says_nothing() -> None:
+    forecast = Forecast(1)
+    forecast.see("run", 0.0, 0)
+    forecast.see("run", 0.01, 30)
+    assert not forecast.news(may_stop_early=False)
+
+
+def test_many_short_runs_side_by_side_add_up() -> None:
+    forecast = Forecast(1002)
+    for run in "ab":
+        forecast.see(run, 0.0, 0)
+    for run in "ab":
+        forecast.end(run, 18)
+    assert "these 1000 runs will take up to 2.5 hours" in forecast.news(may_stop_early=True)
+
+
+def test_a_log_is_told_of_a_long_run_before_its_first_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each look at the run finds that a minute has passed, and a thousandth is done."""
+    told, lines, looks, clock = threading.Event(), [], count(), SimpleNamespace(now=0.0)
+
+    def look() -> RunProgress:
+        clock.now = 60.0 * next(looks)
+        return RunProgress(clock.now / 60_000)
+
+    monkeypatch.setattr(progress, "PAUSE", 0.001)
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(terminal, "tell", lambda line: (lines.append(line), told.set()))
+    assert not terminal.is_watched()
+    with Watcher(1, Bar("", 1, "runs")).run("gossip", SPECIFICATION) as observe:
+        assert isinstance(observe, Follower)
+        observe.follow(look)
+        told.wait()
+    (line,) = lines
+    assert "this run will take about 17 hours" in line

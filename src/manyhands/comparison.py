@@ -7,14 +7,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.config.json_files import Json, flatten
+from manyhands.config.lists import Lists
 from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.report.contents import Contents
 from manyhands.report.page import write_page
 from manyhands.report.paper import WIDTH, write_figure
 from manyhands.runs import reading
+from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.studies.grid import StudyPlan, title, with_seeds
+from manyhands.studies.search import search
 from manyhands.system import terminal
 from manyhands.system.packages import optional
 
@@ -42,6 +45,11 @@ class Study:
     @property
     def runs(self) -> tuple[RunView, ...]:
         return self.contents.runs
+
+    @property
+    def trials(self) -> list[TrialRecord]:
+        """What the tuning has tried: for each trial its method, settings, validation score, and whether it won."""
+        return list(self.contents.study.record.get("trials", ())) if self.contents.study else []
 
     def frame(self, *, history: bool = False) -> "pandas.DataFrame":
         """A pandas data frame with a row per run or, with ``history``, a row per evaluation.
@@ -98,6 +106,7 @@ def compare(
     data_dir: Path | None = None,
     jobs: int | None = None,
     quiet: bool = False,
+    tune: bool | Lists = False,
 ) -> Study:
     """Train each of the runs, with each of the ``seeds`` if there are any, and write a report about them.
 
@@ -110,12 +119,19 @@ def compare(
     how many simulated runs to compute side by side, by default one per core; it changes no result. ``quiet`` shows no
     progress. Raises UserError, before anything is trained, if a run is impossible. A run that fails does not stop the
     others: see its ``status``.
+
+    ``tune`` first chooses the settings of each method on validation data, with equally many trials, as ``--tune`` does.
+    Give the values to try, as in ``{"lr": [0.01, 0.1], "strategy.period": [2, 8]}``, or True for five learning rates.
     """
     specifications = with_seeds(runs, seeds) if seeds else tuple(runs)
     if not specifications:
         raise UserError("there is nothing to compare: give at least one Specification")
     described = StudyPlan(
-        name=name or title(specifications), specifications=specifications, target=target, networks=tuple(networks)
+        name=name or title(specifications),
+        specifications=specifications,
+        target=target,
+        networks=tuple(networks),
+        tuning=search({} if tune is True else tune, specifications) if tune else None,
     )
     with terminal.silenced(quiet):
         return run_and_report(described, Path(out), task=task, data_dir=data_dir, jobs=jobs)
@@ -139,9 +155,13 @@ def run_and_report(
     from manyhands.studies.tuning import tune
 
     networks = [parse_network(one) for one in study.networks]
-    run = partial(
-        run_study, command=command, task=task, data_dir=data_dir, jobs=jobs, watching=watching, tell=terminal.tell
-    )
+
+    def run(plan: StudyPlan, folder: Path) -> None:
+        shown = partial(watching, scored_on=plan.scored_on)
+        run_study(
+            plan, folder, command=command, task=task, data_dir=data_dir, jobs=jobs, watching=shown, tell=terminal.tell
+        )
+
     run(tune(study, out, run, terminal.tell, partial(prepare, task=task, data_dir=data_dir)), out)
     if networks:
         with terminal.bar("computing the times on other networks", None, ""):

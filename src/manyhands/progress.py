@@ -1,9 +1,11 @@
-"""Progress on standard error: bars in a terminal, and a line for each finished run of a study."""
+"""Progress on standard error: bars in a terminal, a line for each finished run, and one if it will take hours."""
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from math import isfinite, nan
 
 from manyhands.bench.results import Progress
 from manyhands.config.json_files import Json
@@ -13,15 +15,79 @@ from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, headline_of
 from manyhands.report.clients import counted
 from manyhands.report.numbers import count, duration, measured
+from manyhands.studies.grid import ScoredOn
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
+
+LONG = 3600.0
+"""seconds from which the user is told how long the work will take"""
+WATCHED = 20.0
+"""seconds for which a run is watched before its speed counts"""
+PAUSE = 2.0
+"""seconds between two looks at a run"""
+
+
+class Forecast:
+    """Estimates how long runs will still take, from the speed of those under way and the times of finished ones."""
+
+    def __init__(self, runs: int) -> None:
+        self._runs, self._told, self._lock = runs, False, threading.Lock()
+        self._took: list[float] = []
+        self._first: dict[object, tuple[float, float]] = {}
+        """of each run under way, the time and its share when it was first seen to train"""
+        self._latest: dict[object, tuple[float, float]] = {}
+        """the same when it was last seen to have moved"""
+        self._side_by_side = 1
+
+    def see(self, run: object, share: float, now: float) -> None:
+        """Note that a run has done this share of its training; NaN before it has started."""
+        with self._lock:
+            if isfinite(share) and share > self._latest.get(run, (0.0, -1.0))[1]:
+                self._latest[run] = now, share
+                self._first.setdefault(run, (now, share))
+                self._side_by_side = max(self._side_by_side, len(self._first))
+
+    def end(self, run: object, seconds: float) -> None:
+        """Note that a run has ended after so many seconds."""
+        with self._lock:
+            self._first.pop(run, None)
+            self._latest.pop(run, None)
+            self._took.append(seconds)
+
+    def news(self, *, may_stop_early: bool) -> str:
+        """A line, only once, as soon as it is known that the rest takes `LONG`; otherwise nothing."""
+        with self._lock:
+            if self._told or (seconds := self._seconds_left()) < LONG:
+                return ""
+            self._told = True
+        hours, runs = seconds / 3600, self._runs - len(self._took)
+        time_left = (
+            f"{hours:.1f} hours" if hours < 10 else f"{hours:.0f} hours" if hours < 72 else f"{hours / 24:,.0f} days"
+        )
+        return (
+            f"at this speed, {'this run' if runs == 1 else f'these {runs} runs'} will take "
+            f"{'up to' if may_stop_early else 'about'} {time_left} more on this machine. "
+            "Ctrl-C stops; for a quick try, use fewer --epochs or --samples"
+        )
+
+    def _seconds_left(self) -> float:
+        whole, left = list(self._took) if sum(self._took) >= WATCHED else [], []
+        for run, (start, begun) in self._first.items():
+            now, share = self._latest[run]
+            if now - start >= WATCHED:
+                whole.append((now - start) / (share - begun))
+                left.append(whole[-1] * (1 - share))
+        if not whole:
+            return 0.0
+        others = self._runs - len(self._took) - len(left)
+        return max([*left, (sum(left) + others * sum(whole) / len(whole)) / self._side_by_side])
 
 
 class Watcher:
     """Shows a bar for each run under way. Several runs also share a bar, and each prints a line when it ends."""
 
-    def __init__(self, runs: int, whole: Bar) -> None:
-        self._runs, self._done = runs, 0
+    def __init__(self, runs: int, whole: Bar, scored_on: ScoredOn = "test") -> None:
+        self._runs, self._done, self._scored_on, self._forecast = runs, 0, scored_on, Forecast(runs)
         self._lines: list[Bar] = []
         self._warned: list[Specification] = []
         """settings whose warnings were shown; runs that differ only in the seed have the same ones"""
@@ -34,9 +100,10 @@ class Watcher:
         with terminal.bar(label, specification.total, f"{specification.strategy.unit}s") as line:
             self._lines.append(line)
             setting = replace(specification, seed=0)
-            observer = _OfRun(line, label, warns=setting not in self._warned)
+            observer = _OfRun(line, label, warns=setting not in self._warned, scored_on=self._scored_on)
             try:
-                yield observer
+                with self._forecasting(observer, specification):
+                    yield observer
                 outcome = observer.outcome or "another command has finished it"
             except BusyError:
                 outcome = "another command is working on it"
@@ -51,13 +118,39 @@ class Watcher:
                 if self._runs > 1:
                     terminal.tell(f"{self._done}/{self._runs} {label}: {outcome} ({time.monotonic() - start:.0f} s)")
 
+    @contextmanager
+    def _forecasting(self, run: "_OfRun", specification: Specification) -> Iterator[None]:
+        """Look at a run now and then, whether or not a bar is drawn, and say if the work will take hours."""
+        over, start = threading.Event(), time.monotonic()
+
+        def tell() -> None:
+            if news := self._forecast.news(may_stop_early=specification.may_stop_early):
+                terminal.tell(news)
+
+        def look() -> None:
+            while not over.wait(PAUSE):
+                self._forecast.see(run, run.share(), time.monotonic())
+                tell()
+
+        thread = threading.Thread(target=look, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+            self._forecast.end(run, time.monotonic() - start)
+        tell()
+
 
 class _OfRun:
     """Moves the bar of a run at each evaluation, and between evaluations as the training reports."""
 
-    def __init__(self, line: Bar, label: str, warns: bool) -> None:
+    def __init__(self, line: Bar, label: str, warns: bool, scored_on: ScoredOn) -> None:
         self._line, self._label, self._warns, self.outcome, self.warned = line, label, warns, "", False
-        self._headline = ACCURACY
+        self._headline, self._scored_on = ACCURACY, scored_on
+        self.share: Callable[[], float] = lambda: nan
+        """how much of the training is done"""
 
     def start(self, record: Json, *, resumed: bool) -> None:
         self._headline = headline_of(record)
@@ -68,8 +161,9 @@ class _OfRun:
 
     def __call__(self, row: Row) -> None:
         skipped, headline = _skipped(row), self._headline
-        score = row.get(headline.key)
-        self.outcome = f"test {headline.name} {measured(headline, score)}{skipped}"
+        score = row.get(headline.validation_key if self._scored_on == "validation" else headline.key)
+        data = "test" if self._scored_on == "test" else "validation"
+        self.outcome = f"{data} {headline.name} {measured(headline, score)}{skipped}"
         state = f"{measured(headline, score, 1)} at {duration(row['seconds'])}{skipped}"
         self._line.move(row["completed"], state=state)
 
@@ -81,6 +175,7 @@ class _OfRun:
             return now.training
 
         self._line.follow(gauge)
+        self.share = lambda: progress().training
 
 
 def _skipped(row: Row) -> str:
@@ -90,10 +185,10 @@ def _skipped(row: Row) -> str:
 
 
 @contextmanager
-def watching(runs: int) -> Iterator[Watcher]:
+def watching(runs: int, scored_on: ScoredOn = "test") -> Iterator[Watcher]:
     """Show the progress of this number of runs."""
     with terminal.bar("all", runs, "runs") if runs > 1 else nullcontext(Bar("", runs, "runs")) as whole:
-        yield Watcher(runs, whole)
+        yield Watcher(runs, whole, scored_on)
 
 
 @contextmanager

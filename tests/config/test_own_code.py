@@ -260,7 +260,6 @@ def test_a_folder_cannot_name_a_file_in_place_of_a_value(parts: Path, capsys: py
         (["--optimizer", "parts_of_mine.py:task"], "has no optimizer 'task': choose from Half"),
         (["--partition", "parts_of_mine.py:Half"], "has no partition 'Half': choose from InTurn"),
         (["--partition", "parts_of_mine.py:InTurn:a"], "samples must be a whole number, not 'a'"),
-        (["--strategy", "parts_of_mine.py:EveryOther:every=2"], "write its options as --strategy parts_of_mine.py:Eve"),
         (
             ["--strategy", "parts_of_mine.py:Gossip"],
             "Gossip has the name of a built-in class, 'gossip': choose another",

@@ -58,7 +58,7 @@ def test_a_name_that_never_existed_is_an_import_error() -> None:
 
 def test_our_own_files_use_no_old_paths_or_options() -> None:
     """Warnings are errors in the tests, but not in the processes that these start, and no test runs every file."""
-    options = {old for options in RENAMED.values() for old in options} - {"--stragglers", "--processes", "--seeds"}
+    options = {old for options in RENAMED.values() for old in options} - {"--processes", "--seeds"}
     old = re.compile(rf"(?<![\w./-])({'|'.join(map(re.escape, [*HOMES, *options]))})(?![\w(-])")
     folders = ("benchmarks", "docs", "examples", "notebooks", "references", "studies")
     files = [file for folder in folders for kind in ("py", "md") for file in (ROOT / folder).rglob(f"*.{kind}")]

@@ -178,7 +178,7 @@ def test_real_runs_have_no_stragglers() -> None:
 
 def test_a_straggler_must_be_a_worker() -> None:
     grid = Grid(base=BASE, strategies=(ParameterServer(),), workers=(2,), stragglers=(("2:4",),))
-    with pytest.raises(UserError, match="--stragglers names worker 2, but the workers are 0 … 1"):
+    with pytest.raises(UserError, match="--slow names worker 2, but the workers are 0 … 1"):
         grid.specifications()
 
 

@@ -5,8 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from manyhands import Specification
+from manyhands import compare as compare_runs
 from manyhands.cli.main import main
+from manyhands.errors import UserError
 from manyhands.report.contents import Contents
+from manyhands.strategies import FedAvg, FedProx, LocalSGD
+from manyhands.studies.search import search
 
 STUDY = """\
 from dataclasses import replace
@@ -38,6 +43,13 @@ TUNING = Tuning(stages=(coarse, fine), task=f"{__file__}:validation")
 def compare(folder: Path, text: str = STUDY) -> int:
     (folder / "tuned.py").write_text(text)
     return main(["compare", "--from", str(folder / "tuned.py"), "--out", str(folder / "out"), "--jobs", "1", "--quiet"])
+
+
+def test_trials_on_a_validation_task_do_not_say_test(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "tuned.py").write_text(STUDY.replace("(coarse, fine)", "(fine,)").replace("(0, 100)", "(0,)"))
+    assert main(["compare", "--from", str(tmp_path / "tuned.py"), "--out", str(tmp_path / "out"), "--jobs", "1"]) == 0
+    lines = [line for line in capsys.readouterr().err.splitlines() if line[0].isdigit()]
+    assert [line.partition(": ")[2].split()[0] for line in lines] == ["validation"] * 2 + ["test"] * 2
 
 
 def test_the_best_trial_on_other_data_with_another_seed_is_compared(tmp_path: Path) -> None:
@@ -84,3 +96,62 @@ def test_mistakes_take_one_line(
 ) -> None:
     assert compare(tmp_path, STUDY.replace(old, new)) == 2
     assert words in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("load_task(BASE.task)", "load_task('mnist-mini/mlp')", "settings of mnist-mini/logistic with another model"),
+        ("8 * run.lr)]", "run.lr / 8)] * (1 + (run.strategy.name == 'gossip'))", "all-reduce has 1 and gossip has 2"),
+    ],
+)
+def test_an_unfair_tuning_is_refused_before_anything_runs(
+    old: str, new: str, words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert compare(tmp_path, STUDY.replace(old, new)) == 2
+    assert words in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_method_with_fewer_options_tries_more_rates() -> None:
+    runs = [Specification(strategy=FedAvg()), Specification(strategy=FedProx())]
+    (stage,) = search({"lr": [0.01, 0.16], "strategy.mu": [0.1, 1.0]}, runs).stages
+    assert [one.lr for one in stage(runs[0])] == [0.01, 0.02, 0.04, 0.16]
+    assert {(one.lr, one.strategy.mu) for one in stage(runs[1])} == {(0.01, 0.1), (0.01, 1), (0.16, 0.1), (0.16, 1)}
+
+
+def test_without_rates_five_around_the_default_are_tried() -> None:
+    (stage,) = search({}, [Specification()]).stages
+    assert [one.lr for one in stage(Specification())] == [0.005, 0.015, 0.05, 0.15, 0.5]
+
+
+@pytest.mark.parametrize(
+    ("lists", "words"),
+    [
+        ({"strategy.mu": [0.1, 1.0]}, "fedprox has 2 and fedavg only 1: give several --lr"),
+        ({"epochs": [1, 2]}, "cannot choose epochs"),
+        ({"strategy.nu": [1, 2]}, "perhaps you meant strategy.mu"),
+        ({"lr": 0.1}, "needs a list of values for lr"),
+        ({"lr": [0.1]}, "nothing to choose from"),
+        ({"lr": [0.1, -1]}, "--lr must be above 0"),
+        (["lr"], "tune takes True, or values by option"),
+    ],
+)
+def test_a_wrong_search_gives_one_line(lists: dict[str, list[float]], words: str) -> None:
+    with pytest.raises(UserError, match=words):
+        search(lists, [Specification(strategy=one, lr=0.1) for one in (FedAvg(), FedProx())])
+
+
+def test_the_seeds_run_with_what_is_best_on_validation_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    run = Specification(task="mnist-mini/logistic", strategy=LocalSGD(), workers=2, samples=400, epochs=1)
+    study = compare_runs([run], seeds=(0, 1), tune={"lr": [1e-5, 0.1]}, out=tmp_path, jobs=1)
+    last = {one.specification["lr"]: one.history[-1] for one in Contents.read([tmp_path / "tuning"]).runs}
+    assert [(one["score"], one["chosen"]) for one in study.trials] == [
+        (last[1e-5]["validation_accuracy"], False),
+        (last[0.1]["validation_accuracy"], True),
+    ]
+    assert [(one.specification["lr"], one.specification["validation"], one.seed) for one in study.runs] == [
+        (0.1, 0.1, 0),
+        (0.1, 0.1, 1),
+    ]
+    assert f"lr 0.1: validation accuracy {100 * last[0.1]['validation_accuracy']:.2f}" in capsys.readouterr().err

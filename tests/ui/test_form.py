@@ -46,7 +46,7 @@ def test_each_strategy_brings_its_own_options() -> None:
 
 
 def test_every_field_of_a_study_is_asked_for() -> None:
-    names = set(Compare.__dataclass_fields__) - {"from_", "loss", "output"}
+    names = set(Compare.__dataclass_fields__) - {"from_", "lists", "loss", "output"}
     assert fields_of(COMPARE).keys() == {f"--{name.replace('_', '-')}" for name in names}
 
 
@@ -105,7 +105,7 @@ def test_what_can_be_read_is_checked_although_something_cannot() -> None:
     [
         ({"--strategy": "gossip,x"}, "--strategy", "unknown strategy 'x'"),
         ({"--alpha": "1", "--partition": "iid"}, "--alpha", "use --alpha or --partition, not both"),
-        ({"--stragglers": "x"}, "--stragglers", "--stragglers takes none or RANK:FACTOR"),
+        ({"--slow": "x"}, "--slow", "--slow takes none or RANK:FACTOR"),
         ({"--workers": "4 0"}, "--workers", "--workers must be at least 1"),
         ({"--strategy": "gossip --out /tmp/x"}, "--strategy", "cannot have words that begin with --"),
     ],

@@ -12,13 +12,13 @@ from manyhands._deprecated.words import Words
 from manyhands.errors import UserError
 
 RENAMED = {
-    "advise": {"--strategies": "--strategy", "--stragglers": "--slow"},
+    "advise": {"--strategies": "--strategy"},
     "bench batch-size": {"--batch-sizes": "--batch-size"},
     "bench communication": {"--processes": "--workers"},
     "bench large-batch": {"--totals": "--total-batch-size", "--rules": "--lr-scaling", "--seeds": "--seed"},
     "bench scaling": {"--strategies": "--strategy", "--seeds": "--seed"},
     "compare": {"--strategies": "--strategy", "--seeds": "--seed"},
-    "predict": {"--strategies": "--strategy", "--stragglers": "--slow"},
+    "predict": {"--strategies": "--strategy"},
     "validate": {
         "--calibrated": "--calibration-network",
         "--networks": "--network",

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from manyhands.bounds import Count, Finite, Positive, Whole
+from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import FLAT, Augment, BatchSizes, FirstSamples, Output, StrategyTexts, Strict, TaskName, parse
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import Optimizer
@@ -24,6 +25,8 @@ bounds."""
 @dataclass(frozen=True, kw_only=True)
 class Advise:
     """The options of ``manyhands advise``."""
+
+    first = "--task --target --strategy --workers --network --profile --batch-size --slow --out --json"
 
     task: TaskName = "mnist-mini/lenet5"
     target: Finite | None = None
@@ -84,7 +87,10 @@ def run(argv: Sequence[str]) -> int:
         samples=options.samples,
         seed=options.seed,
     )
-    cluster, networks = Simulated(profile=options.profile, slow=options.slow), [parse_network(options.network)]
+    cluster, networks = (
+        Simulated(profile=options.profile, slow=slow_nodes(options.slow)),
+        [parse_network(options.network)],
+    )
     named = resolve_strategies(options.strategy, options.task)
     several = [count for count in options.workers if count > 1]
     alone = grid(base, cluster, strategies=[Single()], workers=[1], networks=networks, batch_sizes=options.batch_size)

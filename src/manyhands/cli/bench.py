@@ -64,6 +64,8 @@ warm-up."""
 class Communication:
     """The options of ``manyhands bench communication``."""
 
+    first = "--workers --operations --smallest --largest --repeats --hosts --network --out"
+
     workers: Annotated[int, Bounds(least=2)] | None = None
     """number of processes; default: 2, or one for each host"""
     operations: tuple[Operation, ...] = ("all-reduce", "all-gather", "reduce-scatter", "broadcast", "send/receive")
@@ -85,6 +87,8 @@ class Communication:
 class BatchSize:
     """The options of ``manyhands bench batch-size``."""
 
+    first = "--task --batch-size --repeats --threads --precision --device --samples --out"
+
     task: TaskName = "mnist-mini/lenet5"
     batch_size: tuple[Count, ...] = ()
     """batch sizes; default: 8 32 128 512 2048, up to the size of the training set"""
@@ -105,6 +109,8 @@ class BatchSize:
 @dataclass(frozen=True, kw_only=True)
 class Scaling:
     """The options of ``manyhands bench scaling``."""
+
+    first = "--task --strategy --workers --cluster --parts --batch-size --samples --network --profile --slow --out"
 
     task: TaskName = "mnist-mini/lenet5"
     strategy: tuple[str, ...] = ("all-reduce",)
@@ -139,6 +145,8 @@ class Scaling:
 @dataclass(frozen=True, kw_only=True)
 class LargeBatch:
     """The options of ``manyhands bench large-batch``."""
+
+    first = "--task --total-batch-size --lr-scaling --batch-size --epochs --lr --seed --samples --out"
 
     task: TaskName = "mnist-mini/lenet5"
     total_batch_size: tuple[Count, ...] = (32, 64, 128, 256, 512, 1024)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.bounds import Count, NotNegative, Threads, Whole
+from manyhands.cli.clusters import rate_of
 from manyhands.cli.flags import DataDir, TaskName, parse
 from manyhands.errors import UserError
 from manyhands.system import terminal
@@ -22,7 +23,7 @@ separately), messages in both directions, the all-reduce of the backend, how muc
 are sent, and how long each compression takes. This takes one or two minutes; run nothing else meanwhile. With --hosts
 2, the processes run on emulated hosts (Linux, root).
 
-Then: manyhands predict --profile FILE, or manyhands train --cluster.profile FILE."""
+Then: manyhands predict --profile FILE, or manyhands train --profile FILE."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,7 +36,7 @@ class Calibrate:
     hosts: Whole = 0
     """2: two emulated hosts; 0: two processes on this machine"""
     network: str = "1Gbit/s"
-    """rate of the link between the emulated hosts"""
+    """network between the emulated hosts, by name (1G, 10G) or rate"""
     cpus: NotNegative = 0.0
     """share of a core that each emulated host may use; 0: a whole core"""
     threads: Threads = 1
@@ -62,7 +63,8 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.progress import counting
 
     if options.hosts:
-        cluster = Processes(hosts=2, network=options.network, cpus=options.cpus or 1.0, threads=options.threads)
+        network = rate_of(options.network, "--network")
+        cluster = Processes(hosts=2, network=network, cpus=options.cpus or 1.0, threads=options.threads)
     else:
         cluster = Processes(threads=options.threads)
     with counting(len(stages()), "calibrating") as progress:

@@ -5,20 +5,27 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from manyhands.bounds import Count, Finite, Positive, Whole
+from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import FLAT, BatchSizes, Output, StrategyTexts, TaskName, parse
 from manyhands.cli.startup import import_torch
+from manyhands.config.lists import Lists, changed, combinations, names_of
+from manyhands.config.own_code import split_name
+from manyhands.config.values import Component
 from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
 from manyhands.experiment.specification import Specification, Training
 from manyhands.export import Tool, check_tools
 from manyhands.nodes.faults import Crash
+from manyhands.strategies import STRATEGIES, Single
 from manyhands.studies.grid import (
     FIRST,
     StudyPlan,
     about_known_rates,
+    cluster_named,
+    distinct,
     load_study,
     title,
     with_a_real_run,
@@ -27,6 +34,7 @@ from manyhands.studies.grid import (
     with_seeds,
 )
 from manyhands.studies.schedulers import Scheduler, job_file
+from manyhands.studies.search import is_tunable, search
 from manyhands.system import terminal
 from manyhands.system.ray_cluster import why_no_ray
 from manyhands.tasks.partition import Dirichlet, Partition
@@ -37,13 +45,19 @@ if TYPE_CHECKING:
     from manyhands.comparison import Study
     from manyhands.report.tables import Row
 
+C = TypeVar("C", bound=Component)
+
 DESCRIPTION = """Train with several strategies and compare them in a table and a report.
 
 Without options: six very different strategies train LeNet-5 on mnist-mini until they reach 95 % test accuracy, each
 with eight simulated workers. fedavg also runs on eight real processes. The baseline is single, one worker.
 
-Several values give all combinations: --workers 4 8 --alpha 0.1 1 --seed 0 1 2. To see what skewed data and a slow
-worker do to each strategy: --partition iid dirichlet:0.1 --stragglers none 0:4.
+Every option of a run takes several values, which give all combinations: --workers 4 8 --lr 0.01 0.1 --seed 0 1 2. An
+option such as --strategy.period 2 8 is for the strategies that have it. To see what skewed data and a slow worker do to
+each strategy: --partition iid dirichlet:0.1 --slow none 0:4.
+
+With --tune, each strategy first chooses its learning rate and its other settings on validation data. Then only the
+winners run with all seeds.
 
 --from runs a study that a Python file describes, such as studies/niid_bench_mnist.py.
 
@@ -55,6 +69,9 @@ BESIDE_FROM = (
     "--out, --target, --network, --jobs, --export, --data-dir, --json, --quiet"
 )
 """the options that --from allows"""
+OF_THE_SIMULATION = ("profile", "racks", "uplink")
+LISTED = ("task", *OF_THE_SIMULATION, *(part.name for part in fields(Training)))
+"""fields that hold one value, although their options take several"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,8 +79,8 @@ class Compared:
     """What the runs differ in."""
 
     task: TaskName = FIRST.task
-    strategy: StrategyTexts = ()
-    cluster: tuple[str, ...] = ()
+    strategy: StrategyTexts = field(default=(), metadata={"members": STRATEGIES})
+    cluster: tuple[str, ...] = field(default=(), metadata={"members": CLUSTERS})
     """where the workers run: simulated, processes, or FILE.py:NAME; with several (formerly: mixed), the report says
     whether they end with the same weights; default: simulated"""
     workers: tuple[Count, ...] = ()
@@ -76,14 +93,16 @@ class Compared:
     """skew of the data, the same as --partition dirichlet:ALPHA"""
     partition: tuple[Partition, ...] = ()
     """ways to divide the data; default: iid; any of"""
-    stragglers: tuple[str, ...] = ()
+    slow: tuple[str, ...] = ()
     """slow workers as RANK:FACTOR, or none; 0:4 takes four times as long, 0:4+3:2 slows down two workers of a run"""
+    profile: str = "nominal"
+    """device profile of the simulated workers: nominal, a100, or a file from manyhands calibrate"""
     racks: Count = 1
     """number of racks of the simulated cluster; see manyhands train --help"""
     uplink: str = ""
     """bandwidth between each rack and the others, in each direction; default: as within a rack"""
     one_at_a_time: bool = False
-    """vary partition and stragglers one at a time instead of in all combinations; the other keeps its first value"""
+    """vary --partition and --slow one at a time instead of in all combinations; the other keeps its first value"""
     batch_size: BatchSizes = (FIRST.batch_size,)
     seed: tuple[Whole, ...] = (0,)
     """seeds of all random numbers; several give means with 95 % intervals"""
@@ -93,6 +112,11 @@ class Compared:
 class Compare(Training, Compared):
     """The options of ``manyhands compare``."""
 
+    first = (
+        "--task --strategy --workers --epochs --rounds --batch-size --lr --tune --partition --seed --network --profile "
+        "--slow --out"
+    )
+
     until: Finite | None = None
     """stop each run at the first evaluation with this test accuracy; default: 0.95 on mnist-mini/lenet5, unless you
     give --epochs or --rounds"""
@@ -100,6 +124,10 @@ class Compare(Training, Compared):
     """learning rate for a worker's batch; default on mnist-mini/lenet5: chosen for each strategy by a search;
     otherwise the optimizer's default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
     torch: its own"""
+    tune: tuple[str, ...] = field(default=(), metadata={"bare": ("all",)})
+    """choose among the values of --lr, --batch-size, --strategy.OPTION, --optimizer and the like on validation data,
+    with equally many trials for each strategy; without --lr, among five rates. --tune lr chooses only the rate, and
+    compares the values of other options"""
     target: Finite | None = None
     """accuracy to which time and bytes are measured, e.g. 0.95; default: --until, or the highest that half of the
     strategies reached"""
@@ -116,6 +144,8 @@ class Compare(Training, Compared):
     export: tuple[Tool, ...] = ()
     """also write the runs for these tools at the end; see manyhands export"""
     output: Output = field(default_factory=Output, metadata=FLAT)
+    lists: Lists = field(default_factory=dict, metadata={"lists": LISTED})
+    """the options above that have several values, and those of strategies, clusters and optimizers"""
 
     @property
     def training(self) -> dict[str, Any]:
@@ -181,9 +211,14 @@ def check(options: Compare) -> None:
     """Raise UserError for flags that exclude each other."""
     if options.alpha and options.partition:
         raise UserError("use --alpha or --partition, not both")
-    for flag, given in (("stragglers", options.stragglers), ("racks", options.racks > 1), ("uplink", options.uplink)):
-        if given and "processes" in options.cluster:
-            raise UserError(f"--{flag} is only for simulated clusters: do not use it with --cluster processes")
+    if (flags := _simulated_only(options)) and "processes" in [split_name(text)[0] for text in options.cluster]:
+        raise UserError(f"--{flags[0]} is only for simulated clusters: do not use it with --cluster processes")
+
+
+def _simulated_only(options: Compare) -> list[str]:
+    """The options that are given, and that only a simulated cluster has."""
+    names = ("slow", *OF_THE_SIMULATION)
+    return [name for name in names if name in options.lists or getattr(options, name) != getattr(Compared, name)]
 
 
 def study_of(options: Compare, argv: Sequence[str]) -> StudyPlan:
@@ -191,20 +226,90 @@ def study_of(options: Compare, argv: Sequence[str]) -> StudyPlan:
     if options.from_:
         given = _check_flags(argv)
         study = load_study(options.from_)
-        changes = {name: getattr(options, name) for name in ("samples", "evaluate_every", "device") if name in given}
-        specifications = tuple(replace(one, **changes) for one in study.specifications)
-        if "seed" in given:
-            specifications = with_seeds(specifications, options.seed)
+        runs = [run for one in _variants(options) for run in _with_rounds(_of_file(study, one, given), one)]
+        specifications = distinct(runs)
     else:
-        specifications = tuple(_specifications(options))
+        searched = _searched(options)
+        options = _without(options, searched)
+        runs = [run for one in _variants(options) for run in _with_rounds(_specifications(one), one)]
+        specifications = distinct(sorted(runs, key=lambda run: (run.seed, not isinstance(run.strategy, Single))))
+        _check_known(options.lists, specifications)
         about = about_known_rates(specifications) if has_known_rates(options) else ""
-        study = StudyPlan(name=title(specifications), specifications=specifications, about=about)
-    if options.rounds is not None:
-        specifications = with_rounds(specifications, options.rounds)
+        tuning = search(searched, specifications) if options.tune else None
+        study = StudyPlan(name=title(specifications), specifications=specifications, about=about, tuning=tuning)
     targets = {one.until for one in specifications}
     shared = targets.pop() if len(targets) == 1 else None
     target = next((one for one in (options.target, study.target, shared) if one is not None), None)
     return replace(study, specifications=specifications, target=target, networks=options.network or study.networks)
+
+
+def _variants(options: Compare) -> list[Compare]:
+    """The options with each combination of their lists, except the lists of strategies and clusters."""
+    lists = {name: values for name, values in options.lists.items() if not name.startswith(("strategy.", "cluster."))}
+    return [changed(options, settings) for settings in combinations(lists)]
+
+
+def _each(members: Sequence[C], axis: str, lists: Lists) -> tuple[C, ...]:
+    """Each strategy or cluster with each combination of those of its options that it has."""
+    own = combinations({name: values for name, values in lists.items() if name.startswith(f"{axis}.")})
+    return tuple(dict.fromkeys(_changed(member, axis, settings) for member in members for settings in own))
+
+
+def _changed(member: C, axis: str, settings: dict[str, Any]) -> C:
+    if (network := settings.get("cluster.network")) and isinstance(member, Simulated | Processes):
+        meant = network_options(network, simulated=isinstance(member, Simulated))
+        if both := [name for name in meant if name != "network" and f"cluster.{name}" in settings]:
+            raise UserError(f"--cluster.network {network} sets the {both[0]}: remove it, or --cluster.{both[0]}")
+        settings = settings | {f"cluster.{name}": value for name, value in meant.items()}
+    try:
+        return changed(member, settings, f"{axis}.")
+    except UserError as error:
+        raise UserError(str(error) if "--" in str(error) else f"{axis} {member.name}: {error}") from None
+
+
+def _check_known(lists: Lists, runs: Sequence[Specification]) -> None:
+    """Raise UserError for an option of strategies that none of the runs has."""
+    strategies = dict.fromkeys(run.strategy for run in runs)
+    known = {name for strategy in strategies for name in names_of(strategy, "strategy.")}
+    if unknown := [name for name in lists if name.startswith("strategy.") and name not in known]:
+        names = ", ".join(dict.fromkeys(strategy.name for strategy in strategies))
+        raise UserError(f"none of the strategies ({names}) has the option --{unknown[0]}")
+
+
+def _searched(options: Compare) -> Lists:
+    """The lists among whose values ``--tune`` chooses."""
+    lists = {**options.lists, "batch-size": options.batch_size}
+    several = {name: values for name, values in lists.items() if len(values) > 1}
+    named = [name.replace("_", "-") for name in options.tune]
+    if named == ["all"]:
+        return {name: values for name, values in several.items() if is_tunable(name)}
+    for name in named:
+        if name not in several and (name != "lr" or options.lr is not None) and is_tunable(name):
+            raise UserError(f"--tune {name} needs several values to choose from: give them with --{name}")
+    return {name: several.get(name, ()) for name in named if name in several or name != "lr"}
+
+
+def _without(options: Compare, searched: Lists) -> Compare:
+    """The options with only the first value of each list that is searched."""
+    lists = {name: values[:1] if name in searched else values for name, values in options.lists.items()}
+    return replace(options, lists=lists, batch_size=options.batch_size[: 1 if "batch-size" in searched else None])
+
+
+def _of_file(study: StudyPlan, options: Compare, given: set[str]) -> Sequence[Specification]:
+    changes = {name: getattr(options, name) for name in ("samples", "evaluate_every", "device") if name in given}
+    runs = [replace(one, **changes) for one in study.specifications]
+    return with_seeds(runs, options.seed) if "seed" in given else runs
+
+
+def _with_rounds(runs: Sequence[Specification], options: Compare) -> Sequence[Specification]:
+    return runs if options.rounds is None else with_rounds(runs, options.rounds)
+
+
+def _clusters(options: Compare) -> tuple[Cluster, ...]:
+    given = {f"cluster.{name}": [getattr(options, name)] for name in _simulated_only(options) if name != "slow"}
+    return _each(
+        [cluster_named(text) for text in options.cluster or ["simulated"]], "cluster", {**options.lists, **given}
+    )
 
 
 def _check_flags(argv: Sequence[str]) -> set[str]:
@@ -220,21 +325,20 @@ def _check_flags(argv: Sequence[str]) -> set[str]:
 def _specifications(options: Compare) -> list[Specification]:
     from manyhands.studies.grid import Grid, resolve_stragglers, resolve_strategies
 
-    simulated_only = options.stragglers or options.racks > 1 or options.uplink
+    simulated_only = _simulated_only(options) or options.lists or options.tune
     grid = Grid(
         base=Specification(
             task=options.task,
-            cluster=Simulated(racks=options.racks, uplink=options.uplink),
             lora=options.lora[0] if options.lora else None,
             **(options.training | {"faults": ()}),
         ),
-        strategies=resolve_strategies(options.strategy, options.task),
-        clusters=options.cluster or ("simulated",),
+        strategies=_each(resolve_strategies(options.strategy, options.task), "strategy", options.lists),
+        clusters=_clusters(options),
         workers=options.workers,
         meshes=options.mesh,
         loras=options.lora,
         partitions=tuple(map(Dirichlet, options.alpha)) or options.partition,
-        stragglers=tuple(dict.fromkeys(map(resolve_stragglers, options.stragglers))),
+        stragglers=tuple(dict.fromkeys(map(resolve_stragglers, options.slow))),
         one_at_a_time=options.one_at_a_time,
         batch_sizes=options.batch_size,
         seeds=options.seed,
@@ -254,7 +358,8 @@ def _specifications(options: Compare) -> list[Specification]:
 def has_known_rates(options: Compare) -> bool:
     """Whether the learning rates are those that a search has chosen."""
     usual = options.optimizer is None and options.lr is None and options.lr_scaling == "none"
-    return usual and options.task == FIRST.task and not options.from_
+    varied = options.tune or not {"lr", "lr-scaling", "optimizer"}.isdisjoint(options.lists)
+    return usual and not varied and options.task == FIRST.task and not options.from_
 
 
 def _show(study: "Study", output: Output, viewers: dict[str, str]) -> None:
@@ -271,6 +376,7 @@ def _show(study: "Study", output: Output, viewers: dict[str, str]) -> None:
             "rounds_to_accuracy": [table.to_json() for table in contents.rounds],
         }
         content |= {"networks": contents.networks.to_json()} if contents.networks else {}
+        content |= {"trials": study.trials} if study.trials else {}
         content |= {"viewers": viewers} if viewers else {}
         print(json.dumps({"folder": str(study.folder), "report": str(study.report), **content}))
     elif not output.quiet:

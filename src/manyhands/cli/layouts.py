@@ -22,6 +22,8 @@ one step of each layout. It does not train, and needs no memory for the model.""
 class Layouts:
     """The options of ``manyhands layouts``."""
 
+    first = "--task --workers --memory --network --per-host --inside --batch-size --precision --profile"
+
     task: str = "shakespeare/gpt:layers=32,width=4096,heads=32,context=2048"
     """dataset and model, or your own: FILE.py:NAME; nothing is downloaded"""
     workers: Annotated[int, Bounds(least=1, most=100_000)] = 64

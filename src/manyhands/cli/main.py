@@ -10,27 +10,38 @@ from manyhands import __version__
 from manyhands.errors import RunError, UserError
 from manyhands.system import terminal
 
-COMMANDS = {
-    "train": "train one model with one strategy",
-    "compare": "train with several strategies and compare them",
-    "evaluate": "evaluate the final model of a run again",
-    "generate": "write text with the language model of a run",
-    "calibrate": "measure this machine for predictions",
-    "predict": "predict time, speedup and bytes, without training",
-    "retime": "compute the times of a run on another network or device",
-    "advise": "rank strategies, workers and batch sizes by time to accuracy",
-    "layouts": "rank the ways to divide a large model among workers",
-    "validate": "compare predictions with real runs on emulated hosts",
-    "report": "write one HTML page about runs and studies",
-    "export": "write runs for TensorBoard or MLflow",
-    "ui": "watch, compare and start runs on a local page",
-    "bench": "measure communication, batch sizes, scaling and large batches",
-    "data": "list, download, check and show datasets",
-    "strategies": "list the strategies with their papers and options",
-    "reproduce": "repeat published numbers, and say how close ours are",
-    "schedule": "draw when each worker of a pipeline computes",
-    "doctor": "show what this machine has and what is missing",
+GROUPS = {
+    "train": {
+        "train": "train one model with one strategy",
+        "compare": "train with several strategies or settings, and compare them",
+        "reproduce": "repeat published numbers, and say how close ours are",
+    },
+    "look at results": {
+        "report": "write one HTML page about runs and studies",
+        "ui": "watch, compare and start runs on a local page",
+        "evaluate": "evaluate the final model of a run again",
+        "generate": "write text with the language model of a run",
+        "export": "write runs for TensorBoard or MLflow",
+    },
+    "plan a training": {
+        "predict": "predict time, speedup and bytes, without training",
+        "advise": "rank strategies, workers and batch sizes by time to accuracy",
+        "layouts": "rank the ways to divide a large model among workers",
+        "retime": "compute the times of a run on another network or device",
+        "schedule": "draw when each worker of a pipeline computes",
+    },
+    "measure this machine": {
+        "bench": "measure communication, batch sizes, scaling and large batches",
+        "calibrate": "measure this machine for predictions",
+        "validate": "compare predictions with real runs on emulated hosts",
+    },
+    "see what there is": {
+        "strategies": "list the strategies with their papers and options",
+        "data": "list, download, check and show datasets",
+        "doctor": "show what this machine has and what is missing",
+    },
 }
+COMMANDS = {name: about for group in GROUPS.values() for name, about in group.items()}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,12 +90,14 @@ def _run(words: Sequence[str]) -> int:
 
 
 def _usage() -> str:
-    commands = "\n".join(f"  {name:<12}{about}" for name, about in COMMANDS.items())
+    commands = "\n\n".join(
+        "\n".join([f"{title}:", *(f"  {name:<12}{about}" for name, about in group.items())])
+        for title, group in GROUPS.items()
+    )
     return f"""usage: manyhands COMMAND [OPTIONS]
 
 Train the same model in many distributed ways, and see what each one costs.
 
-commands:
 {commands}
 
 Try 'manyhands compare'. For the options of a command: manyhands COMMAND --help"""

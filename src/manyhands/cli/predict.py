@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.bounds import Bounds, Count, NotNegative
+from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import FLAT, BatchSizes, FirstSamples, Output, StrategyTexts, Strict, parse
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
 from manyhands.optim.optimizers import Optimizer
@@ -30,6 +31,8 @@ without a latency: 1Gbit/s or 300Mbit/s,1ms. home-dsl and 4g have two rates; the
 @dataclass(frozen=True, kw_only=True)
 class Predict:
     """The options of ``manyhands predict``."""
+
+    first = "--task --strategy --workers --network --profile --batch-size --accumulate --slow --out --json"
 
     task: str = "mnist-mini/lenet5"
     """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME; nothing is downloaded"""
@@ -126,7 +129,7 @@ def _configurations(options: Predict) -> "list[Configuration]":
         base,
         Simulated(
             profile=options.profile,
-            slow=options.slow,
+            slow=slow_nodes(options.slow),
             speeds=options.speeds,
             links=options.links,
             racks=options.racks,

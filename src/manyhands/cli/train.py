@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.bounds import NotNegative
-from manyhands.cli.flags import FLAT, Output, parse, value_of
+from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.reader import value_of
 from manyhands.cli.startup import import_torch
+from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
@@ -25,12 +27,18 @@ DESCRIPTION = """Train one model with one strategy, on simulated workers or on r
 Writes a folder of results. If --out has this run already, the command continues it, so you can repeat it until it
 succeeds.
 
-This help shows the options of the chosen strategy, cluster and optimizer; try --strategy gossip --help."""
+A strategy, cluster or optimizer takes its options after its name, as in --strategy gossip:topology=complete, or as
+flags, as in --strategy.topology complete. This help shows those of the chosen ones; try --strategy gossip --help."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Train:
     """The options of ``manyhands train``."""
+
+    first = (
+        "--task --strategy --workers --epochs --rounds --batch-size --lr --partition --seed --cluster --network "
+        "--profile --slow --out"
+    )
 
     specification: Specification = field(metadata=FLAT)
     from_: Path | None = None
@@ -51,10 +59,10 @@ class Train:
 
 def parse_specification(argv: Sequence[str], prog: str, description: str, start: Specification | None = None) -> Train:
     """Read the options of a run; those that are not given have the values of ``start``."""
-    named = value_of(argv, "--strategy", start.strategy.name if start else "")
+    named = split_name(value_of(argv, "--strategy", start.strategy.name if start else ""))[0]
     strategy = STRATEGIES.get(STRATEGIES.load(named), Strategy)
     optimizer = start.optimizer.name if start and start.optimizer else strategy.default_optimizer
-    if start and value_of(argv, "--optimizer", optimizer) != optimizer:
+    if start and split_name(value_of(argv, "--optimizer", optimizer))[0] != optimizer:
         start = replace(start, lr=None)  # another optimizer needs another learning rate
     default = Train(specification=start) if start else None
     return parse(Train, argv, prog, description, default=default, usual={"optimizer": optimizer})

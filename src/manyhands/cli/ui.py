@@ -77,7 +77,7 @@ def forms() -> "dict[str, Form]":
             about="Train with several strategies and compare them. Several values give all combinations.",
             kind=Compare,
             check=_count,
-            omit=frozenset({"from_", "loss", "output"}),
+            omit=frozenset({"from_", "lists", "loss", "output"}),
         ),
     }
 

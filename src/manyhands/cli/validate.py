@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.bench import benchmark, show_benchmark
+from manyhands.cli.clusters import rate_of
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
@@ -30,6 +31,8 @@ the kernel. This takes a while; run nothing else meanwhile."""
 class Validate:
     """The options of ``manyhands validate``."""
 
+    first = "--task --profile --strategy --workers --network --slow --batch-size --repeats --out"
+
     profile: tuple[Path, ...] = ()
     """device profiles that manyhands calibrate --hosts 2 wrote; default: measure those of --task"""
     task: tuple[str, ...] = ("mnist-mini/lenet5", "mnist-mini/cnn")
@@ -47,8 +50,8 @@ class Validate:
     workers: tuple[Count, ...] = (2, 3, 4)
     """numbers of workers"""
     network: tuple[str, ...] = ("100Mbit/s", "300Mbit/s", "1Gbit/s")
-    """rates of the links between the hosts"""
-    stragglers: tuple[str, ...] = ("0:2",)
+    """networks between the hosts, by name (1G, 10G) or rate"""
+    slow: tuple[str, ...] = ("0:2",)
     """slow workers as RANK:FACTOR; each adds configurations on the middle network"""
     cpus: NotNegative = 0.3
     """share of a core that each host may use"""
@@ -63,6 +66,11 @@ class Validate:
 
 def run(argv: Sequence[str]) -> int:
     options = parse(Validate, argv, "manyhands validate", DESCRIPTION)
+    options = replace(
+        options,
+        network=tuple(rate_of(text, "--network") for text in options.network),
+        calibration_network=rate_of(options.calibration_network, "--calibration-network"),
+    )
     subjects = len(options.profile or options.task)
     if len(options.batch_size) != subjects:
         raise UserError(
@@ -87,7 +95,7 @@ def run(argv: Sequence[str]) -> int:
         strategies=options.strategy,
         workers=options.workers,
         networks=options.network,
-        stragglers=options.stragglers,
+        stragglers=[text for text in options.slow if text != "none"],
         options=hosts,
     )
     design.check()

@@ -125,7 +125,7 @@ class Family(dict[str, type[T]]):
         name, _, options = text.strip().partition(":")
         member = self.member(name)
         try:
-            return member(**self._read_options(member, options))
+            return member(**self.read_options(member, options))
         except UserError as error:
             raise UserError(f"{self.title} '{text}': {error}") from None
 
@@ -143,7 +143,8 @@ class Family(dict[str, type[T]]):
 
         return _split(text, begins_member)
 
-    def _read_options(self, member: Any, text: str) -> dict[str, Any]:
+    def read_options(self, member: Any, text: str) -> dict[str, Any]:
+        """The values of the options in the text after a member's name, by field."""
         kinds, names = field_types(member), [field.name for field in fields(member)]
         by_name = issubclass(member, Component)
         unnamed = [] if by_name else list(names)  # the options that the next values without a name are for
@@ -190,7 +191,7 @@ class Unnamed(Family[T]):
 
     def parse(self, text: str) -> T:
         try:
-            return self.base(**self._read_options(self.base, text))
+            return self.base(**self.read_options(self.base, text))
         except UserError as error:
             hint = "" if str(error).endswith(self._usage) else f"; write {self._usage}"
             raise UserError(f"{self.title} '{text}': {error}{hint}") from None

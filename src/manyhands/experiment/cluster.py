@@ -67,7 +67,7 @@ class Simulated(Cluster):
     uplink: str = ""
     """bandwidth between each rack and the others, in each direction; default: that of --cluster.bandwidth"""
     profile: str = "nominal"
-    """device profile, which says how long computations take: nominal, or a file from manyhands calibrate"""
+    """device profile, which says how long computations take: nominal, a100, or a file from manyhands calibrate"""
     slow: tuple[str, ...] = ()
     """nodes that are slower than the profile, as RANK:FACTOR, e.g. 3:4 gives node 3 a quarter of the speed"""
     jitter: Annotated[float, Bounds(least=0, most=10)] = 0.0

@@ -6,9 +6,11 @@ from dataclasses import dataclass, replace
 from itertools import product
 from math import isfinite, log
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
+from manyhands.config.json_files import flatten
 from manyhands.config.own_code import errors_name_the_line, run_file
+from manyhands.config.values import write
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
 from manyhands.experiment.specification import Specification
@@ -50,6 +52,8 @@ RATES = {
 """learning rates for `FIRST`, which ``benchmarks/learning_rates.py`` has chosen"""
 
 FEW = 3  # strategies that the title of a study names
+ScoredOn = Literal["test", "validation", "validation as test"]
+"""the data whose results a study shows; the last are validation data that a task has as its test set"""
 Slow = tuple[str, ...]
 """stragglers in the form of ``Simulated.slow``; empty for none"""
 
@@ -63,8 +67,8 @@ class Grid:
 
     base: Specification
     strategies: tuple[Strategy, ...]
-    clusters: tuple[str, ...] = ("simulated",)
-    """their names, or ``FILE.py:NAME``"""
+    clusters: tuple[Cluster | str, ...] = ("simulated",)
+    """clusters, their names, or ``FILE.py:NAME``"""
     workers: tuple[int, ...] = ()
     partitions: tuple[Partition, ...] = ()
     """default: that of ``base``"""
@@ -101,7 +105,7 @@ class Grid:
             partitions = (Iid(),)
         clusters: list[Cluster] = [base.cluster]
         if self.stragglers and base.cluster.clock == "simulated":
-            clusters = [replace(base.cluster.require(Simulated, "--stragglers"), slow=slow) for slow in self.stragglers]
+            clusters = [replace(base.cluster.require(Simulated, "--slow"), slow=slow) for slow in self.stragglers]
         conditions = list(product(partitions, clusters))
         if self.one_at_a_time:
             conditions = [pair for pair in conditions if pair[0] == partitions[0] or pair[1] == clusters[0]]
@@ -117,10 +121,15 @@ class Grid:
             runs.append(replace(run, cluster=slowed))
         return runs
 
-    def _cluster(self, name: str) -> Cluster:
-        if name == self.base.cluster.name:
-            return self.base.cluster
-        return Processes(threads=1) if name == "processes" else CLUSTERS.find(name)
+    def _cluster(self, given: Cluster | str) -> Cluster:
+        if isinstance(given, Cluster):
+            return given
+        return self.base.cluster if given == self.base.cluster.name else cluster_named(given)
+
+
+def cluster_named(text: str) -> Cluster:
+    """The cluster of ``--cluster`` in a study."""
+    return Processes(threads=1) if text == "processes" else CLUSTERS.find(text)
 
 
 def with_known_rates(runs: Sequence[Specification]) -> list[Specification]:
@@ -178,7 +187,7 @@ def with_a_real_run(runs: Sequence[Specification]) -> list[Specification]:
 def _check_stragglers(cluster: Simulated, workers: int) -> None:
     for rank in cluster.slow_factors():
         if rank >= workers:
-            raise UserError(f"--stragglers names worker {rank}, but the workers are 0 … {workers - 1}")
+            raise UserError(f"--slow names worker {rank}, but the workers are 0 … {workers - 1}")
 
 
 def factors(specifications: Sequence[Specification]) -> list[str]:
@@ -209,6 +218,26 @@ def label(specification: Specification, differ: Sequence[str]) -> str:
         "seed": f"seed {specification.seed}",
     }
     return " ".join([str(specification.strategy), *(parts[key] for key in parts if key in differ and parts[key])])
+
+
+def labels(specifications: Sequence[Specification]) -> list[str]:
+    """The `label` of each run. Runs that it does not tell apart also get the options in which they differ."""
+    differ = factors(specifications)
+    short = [label(one, differ) for one in specifications]
+    found = list(short)
+    for text in dict.fromkeys(short):
+        places = [place for place, other in enumerate(short) if other == text]
+        for place, options in zip(places, differences([specifications[place] for place in places]), strict=True):
+            found[place] = f"{text} {options}".rstrip()
+    return found
+
+
+def differences(runs: Sequence[Specification]) -> list[str]:
+    """The options of each run in which they differ: ``outer_lr 0.7, lr 0.01``. Other optimizers are only named."""
+    options = [flatten(one.resolved().to_json()) for one in runs]
+    differ = {key for own in options for key in own if any(other.get(key) != own[key] for other in options)}
+    differ = {key for key in differ if key.rpartition(".")[0] not in differ}
+    return [", ".join(f"{key.rpartition('.')[2]} {write(own[key])}" for key in own if key in differ) for own in options]
 
 
 def title(specifications: Sequence[Specification]) -> str:
@@ -279,7 +308,7 @@ def resolve_stragglers(text: str) -> Slow:
     except UserError:
         factors = {}
     if len(factors) != text.count("+") + 1:
-        raise UserError(f"--stragglers takes none or RANK:FACTOR, e.g. 0:4 or 0:4+3:2, not '{text}'")
+        raise UserError(f"--slow takes none or RANK:FACTOR, e.g. 0:4 or 0:4+3:2, not '{text}'")
     return tuple(f"{rank}:{factor:g}" for rank, factor in sorted(factors.items()))
 
 
@@ -292,6 +321,8 @@ class Tuning:
     task: str = ""
     """the task of these trials, whose test set must be validation data; default: that of each run, with its validation
     data. So the real test set selects nothing"""
+    validation: float | None = None
+    """the share of the training samples that runs without validation data hold out; default: they are refused"""
 
     def __post_init__(self) -> None:
         if not isinstance(self.stages, list | tuple) or not self.stages or not all(map(callable, self.stages)):
@@ -314,6 +345,8 @@ class StudyPlan:
     tuning: Tuning | None = None
     trials: tuple[TrialRecord, ...] = ()
     """what the tuning has tried"""
+    scored_on: ScoredOn = "test"
+    """for the trials of a tuning: where their validation results are"""
 
 
 def load_study(path: Path) -> StudyPlan:

@@ -17,7 +17,7 @@ from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
 from manyhands.runs.format import StudyRecord, identity
 from manyhands.runs.migrations import NewerFormatError, stamped
-from manyhands.studies.grid import StudyPlan, factors, label
+from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import side_by_side, usual_jobs
 from manyhands.tasks.registry import load_task, plain_name
 from manyhands.tasks.task import Task
@@ -62,12 +62,12 @@ def run_study(
     specification is impossible.
     """
     planned = _plan(study, task, data_dir)
-    folder, differ = RunFolder(out), factors(study.specifications)
+    folder, names = RunFolder(out), labels([one.specification for one in planned])
     begun = folder.is_begun("study")
     kept = _Kept.read(out, planned)
     if begun:
         _keep_if_damaged(folder, tell)
-    runs = [_Run(one, kept.folder_for(one), label(one.specification, differ)) for one in planned]
+    runs = [_Run(one, kept.folder_for(one), name) for one, name in zip(planned, names, strict=True)]
     _write_record(folder, study, command, runs)
     for line in kept.news(runs):
         tell(line)

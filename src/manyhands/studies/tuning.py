@@ -2,13 +2,12 @@
 
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, count
 from math import inf
 from pathlib import Path
 
-from manyhands.config.json_files import flatten
-from manyhands.config.values import write
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import Specification
@@ -17,11 +16,12 @@ from manyhands.runs import reading
 from manyhands.runs.folder import TUNING, RunFolder
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
-from manyhands.studies.grid import StudyPlan, distinct, with_seeds
+from manyhands.studies.grid import ScoredOn, StudyPlan, Tuning, differences, distinct, with_seeds
 
 SEED = 100
 """of the trials; if the study uses it too, the next free one"""
 RunStudy = Callable[[StudyPlan, Path], object]
+Stage = Callable[[Specification], Sequence[Specification]]
 Prepare = Callable[[Specification], Experiment]
 
 
@@ -30,31 +30,40 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
 
     A method is a group of runs that differ only in their seed. If the study has a target, trials stop there and the
     fastest wins, because the report ranks by this time. The trials are a study of their own, in a folder inside
-    ``out``, so they continue after an interruption. Raises UserError if methods get different numbers of trials, and
-    RunError if all trials of a method fail.
+    ``out``, so they continue after an interruption. Raises UserError, before anything is trained, if methods get
+    different numbers of trials, and RunError if all trials of a method fail.
     """
     if not study.tuning:
         return study
     RunFolder(out).is_begun("study")
+    study = replace(study, specifications=_validated(study.specifications, study.tuning, prepare, tell))
+    assert study.tuning
     seed = next(seed for seed in count(SEED) if all(one.seed != seed for one in study.specifications))
     methods = with_seeds(study.specifications, [seed])
     best = {method: _first_trial(method, study.tuning.task, study.target, prepare) for method in methods}
+    _check_budgets(list(best.values()), study.tuning)
+    scored_on: ScoredOn = "validation as test" if study.tuning.task else "validation"
     tried: dict[Specification, tuple[Specification, ...]] = dict.fromkeys(methods, ())
     results: dict[Specification, RunView] = {}
     for number, stage in enumerate(study.tuning.stages, 1):
-        for method, new in zip(methods, _checked([stage(best[method]) for method in methods]), strict=True):
+        proposed = _checked([stage(best[method]) for method in methods])
+        for method, new in zip(methods, proposed, strict=True):
             tried[method] = distinct([*tried[method], *(one.resolved() for one in new)])
-        tell(f"tuning, stage {number} of {len(study.tuning.stages)}")
-        trials = StudyPlan(name=f"{study.name}: tuning", specifications=distinct(list(chain(*tried.values()))))
+        part = f", stage {number} of {len(study.tuning.stages)}" if len(study.tuning.stages) > 1 else ""
+        tell(f"tuning{part}: trials per method: {len(proposed[0])}, on validation data, with seed {seed}")
+        specifications = distinct(list(chain(*tried.values())))
+        trials = StudyPlan(name=f"{study.name}: tuning", specifications=specifications, scored_on=scored_on)
         results = _results(trials, out / TUNING, run)
         best = {method: min(tried[method], key=lambda one: _cost(results[one])) for method in methods}
     records = []
     for method, name in zip(methods, _names(methods), strict=True):
         if not (result := results[best[method]]).finished:
             raise RunError(f"all trials of {name} failed, the first with: {result.record.get('error')}")
-        for trial, settings in zip(tried[method], _differences(tried[method]), strict=True):
+        for trial, settings in zip(tried[method], differences(tried[method]), strict=True):
             seconds, score = _outcome(results[trial])
             chosen = trial == best[method]
+            if chosen:
+                tell(f"{name} chose {settings or 'its only trial'}{_at_the_edge(trial, tried[method])}")
             records.append(
                 TrialRecord(method=name, settings=settings, score=score, seconds_to_target=seconds, chosen=chosen)
             )
@@ -65,16 +74,73 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     return replace(study, specifications=distinct(runs), tuning=None, trials=tuple(records))
 
 
+def _validated(
+    runs: Sequence[Specification], tuning: Tuning, prepare: Prepare, tell: Callable[[str], None]
+) -> tuple[Specification, ...]:
+    """The runs, of which those without validation data hold some out, if the tuning says how many."""
+    if tuning.task or tuning.validation is None:
+        return tuple(runs)
+    of_tasks = {run.task: run for run in runs if run.validation is None}
+    tasks = {name: prepare(run).task for name, run in of_tasks.items()}
+    if acting := [name for name, task in tasks.items() if task.acting]:
+        raise UserError(
+            f"--tune needs validation data, but the workers of {acting[0]} make their own data: compare several values "
+            "without --tune, and then run the best with other seeds"
+        )
+    without = {name for name, task in tasks.items() if task.validation is None}
+    if without:
+        tell(f"all runs hold out {100 * tuning.validation:g} % of the training samples as validation data")
+    return distinct(
+        [replace(run, validation=run.validation or tuning.validation) if run.task in without else run for run in runs]
+    )
+
+
+def _check_budgets(firsts: Sequence[Specification], tuning: Tuning) -> None:
+    """Go through all stages without training, as if some trial of each had won; see `_checked`."""
+    proposed: list[Sequence[Specification]] = [[first] for first in firsts]
+    for stage in tuning.stages:
+        proposed = _checked([_after_any(stage, trials) for trials in proposed])
+        proposed = [[one.resolved() for one in trials] for trials in proposed]
+
+
+def _after_any(stage: Stage, trials: Sequence[Specification]) -> Sequence[Specification]:
+    """What a stage proposes after one of the trials. It may be impossible after an extreme one, which will not win."""
+    for trial in trials[:-1]:
+        with suppress(UserError):
+            return stage(trial)
+    return stage(trials[-1])
+
+
+def _at_the_edge(best: Specification, trials: Sequence[Specification]) -> str:
+    """A remark if a better learning rate may lie beyond those that were tried."""
+    rates = sorted({one.chosen_lr for one in trials if one.chosen_optimizer.name == best.chosen_optimizer.name})
+    if len(rates) < 2 or best.chosen_lr not in (rates[0], rates[-1]):
+        return ""
+    return f": the {'smallest' if best.chosen_lr == rates[0] else 'largest'} rate that it tried"
+
+
+def _model_of(experiment: Experiment) -> tuple[object, str]:
+    """What tells models apart: their tensors and their layers."""
+    return experiment.layout.to_json(), repr(experiment.architecture.meta_module)
+
+
 def _first_trial(method: Specification, task: str, target: float | None, prepare: Prepare) -> Specification:
-    """What the first stage gets. Raises UserError if the test set would choose the settings."""
+    """What the first stage gets. Raises UserError if the test set, or another model, would choose the settings."""
     trial = replace(method, task=task or method.task, until=target if method.until is None else method.until)
     experiment = prepare(trial)
     if not task and experiment.task.validation is None:
         raise UserError(
             f"TUNING needs validation data, but {experiment.task.name} has none: give the runs validation=0.1"
         )
+    if task and _model_of(experiment) != _model_of(prepare(method)):
+        raise UserError(
+            f"TUNING would choose the settings of {method.task} with another model, that of {task}: "
+            "use the same model, or remove task= and give the runs validation=0.1"
+        )
     chosen = experiment.specification
-    return replace(trial, optimizer=chosen.optimizer, lr=chosen.lr) if isinstance(chosen.optimizer, FromTask) else trial
+    if isinstance(chosen.optimizer, FromTask):
+        return replace(trial, optimizer=chosen.optimizer, lr=chosen.lr)
+    return replace(trial, optimizer=chosen.optimizer) if experiment.task.optimizer else trial
 
 
 def _checked(trials: list[Sequence[Specification]]) -> list[Sequence[Specification]]:
@@ -85,7 +151,8 @@ def _checked(trials: list[Sequence[Specification]]) -> list[Sequence[Specificati
         if len(own) != len(trials[0]):
             raise UserError(
                 f"TUNING must give all methods the same number of trials, but {trials[0][0].strategy} has "
-                f"{len(trials[0])} and {own[0].strategy} has {len(own)}"
+                f"{len(trials[0])} and {own[0].strategy} has {len(own)}: let a method without the option try more "
+                "learning rates instead"
             )
     return trials
 
@@ -111,12 +178,13 @@ def _outcome(trial: RunView) -> tuple[float | None, float | None]:
     return None if until is None else reading.seconds_to_target(trial, until), reading.final(trial, key)
 
 
-def _cost(trial: RunView) -> tuple[float, float]:
-    """Less is better: first the time to the target, then the score."""
+def _cost(trial: RunView) -> tuple[float, float, float]:
+    """Less is better: first the time to the target, then the score, and then the loss, because accuracies tie."""
     seconds, score = _outcome(trial)
     if score is None:
-        return inf, inf
-    return inf if seconds is None else seconds, -score if trial.headline.higher_is_better else score
+        return inf, inf, inf
+    loss = reading.final(trial, "validation_loss" if reading.is_validated(trial) else "test_loss")
+    return inf if seconds is None else seconds, -score if trial.headline.higher_is_better else score, loss or 0.0
 
 
 def _names(methods: Sequence[Specification]) -> list[str]:
@@ -124,14 +192,6 @@ def _names(methods: Sequence[Specification]) -> list[str]:
     names = []
     for method in methods:
         alike = [one for one in methods if one.strategy.name == method.strategy.name]
-        options = _differences(alike)[alike.index(method)]
+        options = differences(alike)[alike.index(method)]
         names.append(f"{method.strategy.name} ({options})" if options else method.strategy.name)
     return names
-
-
-def _differences(runs: Sequence[Specification]) -> list[str]:
-    """The options of each run in which they differ: ``outer_lr 0.7, lr 0.01``. Other optimizers are only named."""
-    options = [flatten(one.resolved().to_json()) for one in runs]
-    differ = {key for own in options for key in own if any(other.get(key) != own[key] for other in options)}
-    differ = {key for key in differ if key.rpartition(".")[0] not in differ}
-    return [", ".join(f"{key.rpartition('.')[2]} {write(own[key])}" for key in own if key in differ) for own in options]

@@ -4,7 +4,7 @@ import { act, ask, listen, soon } from "./live.js";
 
 const FIRST = {
   train: ["--task", "--workers", "--strategy", "--epochs", "--rounds", "--batch-size", "--lr", "--partition", "--seed", "--cluster"],
-  compare: ["--strategy", "--task", "--workers", "--cluster", "--partition", "--stragglers", "--seed", "--epochs", "--rounds"],
+  compare: ["--strategy", "--task", "--workers", "--cluster", "--partition", "--slow", "--seed", "--epochs", "--rounds"],
 }; // the other fields are under "More options"
 
 export async function compose(main, query) {

@@ -1,0 +1,231 @@
+"""Turns the fields of a dataclass into options of argparse, and the words for them into values."""
+
+from argparse import SUPPRESS, ArgumentError, ArgumentParser
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import MISSING, fields, is_dataclass, replace
+from difflib import get_close_matches
+from functools import partial
+from typing import Any
+
+from manyhands.cli.clusters import NETWORK, network_options, slow_nodes
+from manyhands.config.options import Option, first_line, options_of, read_texts, singular
+from manyhands.config.own_code import split_name
+from manyhands.config.values import Family, is_list, is_value
+from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes, Simulated
+
+Build = Callable[[Mapping[str, Any]], Any]
+"""builds the value of a field from the words that argparse read, by option"""
+
+
+ALIASES = {"--stragglers": "--slow", "--bandwidth": "--network", "--cluster.bandwidth": "--network"}
+"""other names of options, in every command that has no option of that name itself"""
+WIDEST_CHOICES = 40
+"""columns of the choices after an option; a longer list goes into the help text, where it can wrap"""
+
+
+def value_of(argv: Sequence[str], flag: str, default: str = "") -> str:
+    """The value of an option that must be known before the others can be read."""
+    parser = ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument(flag, dest="value", nargs="?", default=default, const=default)
+    value: str = parser.parse_known_args([with_hyphens(word) for word in argv])[0].value
+    return value
+
+
+class Reader:
+    """Adds the options of dataclasses to a parser; the methods return functions that build the values of fields."""
+
+    def __init__(self, parser: ArgumentParser, kind: type[Any], usual: Mapping[str, str], argv: Sequence[str]) -> None:
+        self._parser, self._kind, self._usual, self._argv = parser, kind, usual, argv
+        self._first: Sequence[str] = getattr(kind, "first", "").split()
+        self._first_group = parser.add_argument_group("usual options")
+        self.flags: dict[str, dict[str, Any]] = {}
+        """options, with their arguments for argparse"""
+        self.positional: list[str] = []
+        """arguments without a name, for the usage line"""
+
+    def add_all(self, start: Any) -> Build:
+        """Add all options of the command, and their other names."""
+        group = self._parser.add_argument_group("more options" if self._first else "options")
+        build = self.add(group, self._kind, "", start)
+        self._add_flag(group, "--help", {"action": "help", "help": "show this help"}, "-h")
+        self._add_other_names()
+        for flag in filter(self.flags.__contains__, self._first):
+            self._first_group.add_argument(flag, **self.flags[flag])
+        return build
+
+    def _add_flag(self, group: Any, flag: str, arguments: dict[str, Any], *short: str) -> None:
+        """The usual options are added last, in their own order; ``group`` is None for one that the help omits."""
+        self.flags[flag] = arguments
+        if flag not in self._first:
+            (group or self._parser).add_argument(*short, flag, **arguments | ({} if group else {"help": SUPPRESS}))
+
+    def add(
+        self, group: Any, kind: type[Any], prefix: str, start: Any, written: Mapping[str, Any] | None = None
+    ) -> Build:
+        """Add the fields of a dataclass; if ``start`` is an instance, its values are the defaults.
+
+        ``written``: values from a text such as ``gossip:every=2``, by field; they count unless their flag is given.
+        """
+        options = options_of(kind, prefix, start)
+        builds = {option.field.name: self._field(group, option) for option in options}
+
+        def build(given: Mapping[str, Any]) -> Any:
+            try:
+                values = {name: make(given) for name, make in builds.items()}
+                flagged = {option.field.name for option in options if given.get(option.name) is not None}
+                values |= {name: value for name, value in (written or {}).items() if name not in flagged}
+                if issubclass(kind, Simulated | Processes):
+                    network = given.get(f"{prefix}network") or (written or {}).get("network")
+                    values = _of_cluster(kind, values, network, flagged)
+                return kind(**values)
+            except UserError as error:
+                if not prefix or "--" in str(error):
+                    raise
+                raise UserError(f"--{prefix[:-1]}: {error}") from None
+
+        return build
+
+    def _field(self, group: Any, option: Option) -> Build:
+        kind, metadata = option.kind, option.field.metadata
+        if (family := option.components) is not None:
+            return self._component(group, option, family)
+        if isinstance(kind, type) and is_dataclass(kind) and not is_value(kind):
+            if "flat" in metadata:
+                return self.add(group, kind, option.prefix, option.default)
+            return self._group(option.name, f"{option.name} options", kind, option.default)
+        if option.default is MISSING or "positional" in metadata:
+            return self._argument(option)
+        build = self._option(group, option, option.takes)
+        return lambda given: metadata["bare"] if "bare" in metadata and given[option.name] == [] else build(given)
+
+    def _group(
+        self, name: str, title: str, kind: type[Any], start: Any, written: Mapping[str, Any] | None = None
+    ) -> Build:
+        group = self._parser.add_argument_group(title, first_line(kind))
+        build = self.add(group, kind, f"{name}.", start, written)
+        if issubclass(kind, Simulated):
+            self._add_flag(
+                group, f"--{name}.network", {"dest": f"{name}.network", "metavar": "NETWORK", "help": NETWORK}
+            )
+        return build
+
+    def _component(self, group: Any, option: Option, family: Family[Any]) -> Build:
+        """Add an option for the name of a member, and the options of that member; None if none of them is given."""
+        name, default = option.name, option.default
+        chosen = value_of(self._argv, option.flag, default.name if default else self._usual.get(name, family.usual))
+        kind = member_named(family, option.flag, chosen)
+        try:
+            written = family.read_options(kind, split_name(chosen)[1])
+        except UserError as error:
+            raise UserError(f"{family.title} '{chosen}': {error}") from None
+        self._option(group, replace(option, default=default and default.name), "|".join([*family, "FILE.py:NAME"]))
+        start = default if type(default) is kind else None
+        build = self._group(name, f"{name} options ({kind.name})", kind, start, written)
+
+        def build_if_given(given: Mapping[str, Any]) -> Any:
+            words = [words for key, words in given.items() if f"{key}.".startswith(f"{name}.")]
+            return build(given) if default or any(word is not None for word in words) else None
+
+        return build_if_given
+
+    def _option(self, group: Any, option: Option, word: str) -> Build:
+        """``word`` stands for the value in the help."""
+        self._add_flag(group, option.flag, arguments_for(option, word))
+        return partial(_read, option, option.flag)
+
+    def _argument(self, option: Option) -> Build:
+        """Add an argument without a name."""
+        many, label, about = is_list(option.kind), singular(option.name).upper(), option.help.replace("%", "%%")
+        shown = option.takes if "|" in option.takes else label
+        self._parser.add_argument(option.name, nargs="*" if many else "?", metavar=shown, help=about)
+        shown += " ..." * many
+        self.positional.append(shown if option.default is MISSING else f"[{shown}]")
+        return partial(_read, option, label)
+
+    def read(self) -> Mapping[str, Any]:
+        """The words given for each option; None for options that are not given."""
+        try:
+            given, unknown = self._parser.parse_known_intermixed_args(self._argv)
+        except ArgumentError as error:
+            flag = (error.argument_name or "").removeprefix("-h/")
+            raise UserError(f"{flag} {'takes no' if 'action' in self.flags[flag] else 'needs a'} value") from None
+        if unknown:
+            raise UserError(_unknown(unknown[0].partition("=")[0], self.flags))
+        return vars(given)
+
+    def _add_other_names(self) -> None:
+        """An option of a cluster is both ``--cluster.NAME`` and ``--NAME``, unless another option has that name."""
+        names = [flag.rpartition(".")[2].removeprefix("--") for flag in self.flags]
+        of_clusters = {part.name for kind in (Simulated, Processes) for part in fields(kind)}
+        for flag, arguments in list(self.flags.items()):
+            name = flag.removeprefix("--").removeprefix("cluster.")
+            if flag.startswith("--cluster.") and names.count(name) == 1:
+                self._add_flag(None, f"--{name}", arguments)
+            elif name in of_clusters and f"--cluster.{name}" not in self.flags:
+                self._add_flag(None, f"--cluster.{name}", arguments)
+        for alias, flag in ALIASES.items():
+            if flag in self.flags and alias not in self.flags:
+                self._add_flag(None, alias, self.flags[flag])
+
+
+def member_named(family: Family[Any], flag: str, text: str) -> type[Any]:
+    """The class of ``NAME``, ``NAME:OPTIONS`` or ``FILE.py:NAME``."""
+    if text.endswith(".py"):
+        raise UserError(f"{flag} {text} needs the name of a class: write {text}:NAME")
+    return family.member(family.load(split_name(text)[0]), flag)
+
+
+def _of_cluster(kind: type[Any], values: dict[str, Any], network: str | None, flagged: set[str]) -> dict[str, Any]:
+    """The fields of a cluster, from the words that all commands have for networks and slow nodes."""
+    meant = network_options(network, simulated=issubclass(kind, Simulated)) if network else {}
+    if both := sorted(flagged & meant.keys() - {"network"}):
+        raise UserError(f"--network {network} sets the {both[0]}: remove it, or --cluster.{both[0]}")
+    return values | meant | {"slow": slow_nodes(values["slow"])}
+
+
+def arguments_for(option: Option, word: str) -> dict[str, Any]:
+    """What argparse must know about an option; ``word`` stands for the value in the help."""
+    about, default = option.help, option.default
+    if option.kind is bool:
+        about = f"do not {about}" if default else about
+        arguments: dict[str, Any] = {"action": "store_const", "const": not default}
+    else:
+        if len(word) > WIDEST_CHOICES:
+            about = f"{about}: {word.removesuffix(' ...').replace('|', ', ')}"
+            word = singular(option.name.removeprefix(option.prefix)).upper()
+        if default not in (None, (), ""):
+            about += f" (default: {' '.join(map(str, default)) if isinstance(default, tuple) else default})"
+        arguments = {"nargs": "*" if is_list(option.kind) else None, "metavar": word.removesuffix(" ...")}
+    return arguments | {"dest": option.name, "help": about.replace("%", "%%")}
+
+
+def _read(option: Option, label: str, given: Mapping[str, Any]) -> Any:
+    """The value of an option from the words given for it, or its default."""
+    words = given[option.name]
+    if words is None or (words == [] and not label.startswith("--")):
+        if option.default is MISSING:
+            raise UserError(f"{label} is missing")
+        return option.default
+    if option.kind is bool:
+        return words
+    return read_texts(label, option.kind, words if isinstance(words, list) else [words])
+
+
+def with_hyphens(word: str) -> str:
+    """``--batch_size=3`` as ``--batch-size=3``."""
+    flag, equals, value = word.partition("=")
+    return f"{flag.replace('_', '-')}{equals}{value}" if word.startswith("--") else word
+
+
+def _unknown(word: str, flags: Iterable[str]) -> str:
+    """The error for an unknown option: suggests similar options, or lists those of its group."""
+    text = f"unknown option '{word}'"
+    without_prefix = [flag for flag in flags if f"--{flag.rpartition('.')[2]}" == word]
+    if close := without_prefix or get_close_matches(word, flags, n=1, cutoff=0.8):
+        return f"{text}; perhaps you meant {' or '.join(close)}"
+    axis, dot, _ = word.partition(".")
+    if not (word.startswith("--") and dot):
+        return text
+    group = [flag for flag in flags if flag.startswith(f"{axis}.")]
+    return f"{text}: choose from {', '.join(group)}" if group else f"{text}: the chosen {axis} has no options"
