@@ -181,7 +181,7 @@ def find_baseline(run: RunView, runs: Iterable[RunView]) -> RunView | None:
     """The finished ``single`` run with the same task and clock, and on a real clock the same hardware.
 
     If there are several, the one that also has the same cluster, batch size, precision, seed and optimizer, in this
-    order.
+    order, and then most of the other options, such as the device profile.
     """
 
     def comparable(other: RunView) -> bool:
@@ -193,9 +193,11 @@ def find_baseline(run: RunView, runs: Iterable[RunView]) -> RunView | None:
             and (run.clock == "simulated" or other.record.get("hardware") == run.record.get("hardware"))
         )
 
-    def agreement(other: RunView) -> tuple[bool, ...]:
+    def agreement(other: RunView) -> tuple[int, ...]:
         keys = ("cluster", "batch_size", "precision", "seed", "optimizer")
-        return tuple(other.specification.get(key) == run.specification.get(key) for key in keys)
+        ours, theirs = flatten(run.specification), flatten(other.specification)
+        shared = sum(theirs.get(key) == value for key, value in ours.items())
+        return *(other.specification.get(key) == run.specification.get(key) for key in keys), shared
 
     return max(filter(comparable, runs), key=agreement, default=None)
 
