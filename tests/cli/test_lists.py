@@ -1,7 +1,9 @@
 """Lists of values in ``manyhands compare``, and the spellings that all commands share."""
 
+import json
 import re
 from dataclasses import fields
+from pathlib import Path
 
 import pytest
 
@@ -107,7 +109,7 @@ def test_tune_chooses_how_a_method_learns_and_compares_the_rest() -> None:
         ("--lr 0.1 -1", "--lr must be above 0"),
         ("--lr", "--lr needs a value"),
         ("--strategy.period 2", "unknown option '--strategy.period'"),
-        ("--strategy.fraction 0.5 7", "fraction must be"),
+        ("--strategy.fraction 0.5 7", "--strategy.fraction of fedavg must be"),
         ("--optimizer sgd adam", "perhaps you meant adamw"),
         ("--augment maybe", "--augment must be true or false"),
         ("--cluster.network 10G --cluster.bandwidth 1Gbit/s", "sets the bandwidth"),
@@ -119,6 +121,15 @@ def test_tune_chooses_how_a_method_learns_and_compares_the_rest() -> None:
 def test_a_wrong_list_gives_one_line(words: str, message: str) -> None:
     with pytest.raises(UserError, match=message):
         plan(words)
+
+
+def test_each_run_is_compared_with_one_worker_on_the_same_device(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = "--strategy local-sgd --workers 2 --epochs 1 --samples 320 --profile nominal a100 --slow 0:4 --jobs 1"
+    assert main(["compare", *BASE.split(), *words.split(), "--out", str(tmp_path), "--json"]) == 0
+    rows = [row for row in json.loads(capsys.readouterr().out)["rows"] if row["workers"] == 2]
+    assert [row["throughput"]["mean"] for row in rows] == pytest.approx([2 / 4] * 2, rel=0.1)
 
 
 def test_an_option_that_no_usual_strategy_has_is_refused() -> None:
