@@ -73,7 +73,7 @@ def test_a_list_gives_the_runs_that_train_makes_of_each_value(words: str) -> Non
 
 def test_every_option_of_a_run_takes_a_list(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", "--help"]) == 0
-    listed = set(re.findall(r"^  --([\w-]+)\S* \[\S+ \.\.\.\]", capsys.readouterr().out, re.MULTILINE))
+    listed = set(re.findall(r"^  --(?:no-)?([\w-]+)\S* \[\S+ \.\.\.\]", capsys.readouterr().out, re.MULTILINE))
     assert {part.name.replace("_", "-") for part in fields(Specification)} <= listed
 
 
