@@ -48,7 +48,7 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
     most = (
         min(most, HELD_BYTES / (4 * weights)) if held else max(most, AFFORDABLE * plan.total * len(task.train) / tested)
     )
-    growth = GROWTH
+    all_until, growth = EVERY_STEP, GROWTH
     while len(steps := _geometric(all_until, growth, per_epoch, last)) > most:
         if growth > last:
             return ()
