@@ -6,13 +6,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.config.json_files import Json, flatten
 from manyhands.config.lists import Lists
 from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification, with_defaults
+from manyhands.experiment.specification import Specification
+from manyhands.report import tidy
 from manyhands.report.contents import Contents
 from manyhands.report.page import write_page
 from manyhands.report.paper import WIDTH, write_figure
+from manyhands.report.series import Bands
 from manyhands.runs import reading
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
     import pandas
 
     from manyhands.tasks.task import Task
-
-_ALWAYS = ("strategy", "workers", "seed")
-"""columns of every frame"""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -58,40 +56,16 @@ class Study:
         They have the names of the command line: ``lr``, ``strategy.period``. The other columns are results in SI units:
         ``accuracy`` (0 to 1) or the first metric of another task, ``loss``, ``seconds``, ``bytes_per_worker`` and, if
         the study has a target, ``seconds_to_target``. With ``history``, they are those of ``history.jsonl``.
+        Each name that the strategy has passed to ``node.log`` is a column too; in the row of a run, its last value.
         """
         make_frame = optional("pandas", "pandas", "frame() needs pandas").DataFrame
-        options = [
-            {name: " ".join(map(str, one)) if isinstance(one, list) else one for name, one in flatten(own).items()}
-            for own in (with_defaults(run.specification) for run in self.runs)
-        ]
-        names = dict.fromkeys([*_ALWAYS, *(name for one in options for name in one)])
-        shown = [name for name in names if name in _ALWAYS or len({str(one.get(name)) for one in options}) > 1]
-        rows: list[Json] = []
-        for run, one in zip(self.runs, options, strict=True):
-            start = {name: one.get(name) for name in shown}
-            if history:
-                rows += [start | {key: value for key, value in row.items() if key != "figures"} for row in run.history]
-            else:
-                rows.append(start | self._results(run))
-        return make_frame(rows)
+        if history:
+            return make_frame(tidy.with_options(self.runs, lambda run: map(tidy.flat, run.history)))
+        return make_frame(tidy.with_options(self.runs, lambda run: [tidy.results(run, self.contents.rows)]))
 
-    def _results(self, run: RunView) -> Json:
-        targets = {one.folder: row.target for row in self.contents.rows for one in row.series.runs}
-        target = targets.get(run.folder)
-        return {
-            run.headline.name: reading.final(run, run.headline.key),
-            **({} if run.acts else {"loss": reading.final(run, "test_loss")}),
-            "seconds": reading.seconds(run),
-            "bytes_per_worker": reading.bytes_per_worker(run),
-            "target": target,
-            "seconds_to_target": None if target is None else reading.seconds_to_target(run, target),
-            "status": run.status,
-            "folder": str(run.folder),
-        }
-
-    def figure(self, name: str, out: Path | str, width: str = WIDTH) -> Path:
+    def figure(self, name: str, out: Path | str, width: str = WIDTH, *, bands: Bands = "interval") -> Path:
         """Write one figure of the report into a PDF, SVG or PNG; see `manyhands.write_figure`."""
-        return write_figure(self.contents, name, out, width)
+        return write_figure(self.contents, name, out, width, bands=bands)
 
 
 def compare(

@@ -19,7 +19,16 @@ def test_the_page_lies_where_it_is_told_to(finished: Path, tmp_path: Path, capsy
 def test_the_figures_for_coursework_and_all_tables_are_next_to_the_page(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    argv = ["report", str(finished), "--out", str(tmp_path / "page.html"), "--figures", "--tables", "--pdf", "--json"]
+    argv = [
+        "report",
+        str(finished),
+        "--out",
+        str(tmp_path / "page.html"),
+        "--figures",
+        "--all-tables",
+        "--pdf",
+        "--json",
+    ]
     assert main(argv) == 0
     told = json.loads(capsys.readouterr().out)
     assert told["report"] == str(tmp_path / "page.html")
@@ -44,12 +53,13 @@ def test_any_option_of_figures_writes_them(finished: Path, tmp_path: Path, optio
     [
         (
             ["--figures", "speed"],
-            "unknown figure 'speed': choose from all, accuracy_by_bytes, ",
+            "unknown figure 'speed': choose from all, baseline_vs_distributed_comparison, ",
         ),
         (
             ["--figures", "speedup"],
             "there are no numbers for the figure 'speedup': choose from all, ",
         ),
+        (["--figures", "drift_by_step"], "or QUANTITY_by_round, _step, _epoch, _time or _bytes for "),
         (["--width", "wide"], "a figure cannot be 'wide' wide: write 1in to 40in, as in 3.3in, 8cm or 240pt"),
         (["--format", "eps"], "--format must be pdf or svg or png, not 'eps'"),
     ],

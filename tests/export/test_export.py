@@ -19,7 +19,7 @@ ROWS = [
     {"seconds": 0.0, "epoch": 0.0, "round": 0, "completed": 0, "samples": 0, "train_loss": None, "test_loss": 2.3,
      "test_accuracy": 0.1, "consensus": 0.0, "bytes": 0, "figures": {"replies": 0}},
     {"seconds": 1.5, "epoch": 1.0, "round": 1, "completed": 1, "samples": 800, "train_loss": 1.2, "test_loss": 0.9,
-     "test_accuracy": 0.7, "consensus": 0.01, "bytes": 5000, "figures": {"replies": 4}},
+     "test_accuracy": 0.7, "consensus": 0.01, "bytes": 5000, "figures": {"replies": 4}, "logged": {"drift": 0.25}},
 ]  # fmt: skip
 SPECIFICATION = {
     "task": "mnist-mini/logistic", "strategy": {"name": "fedavg", "fraction": 0.5}, "workers": 4, "lr": 0.05,
@@ -53,6 +53,7 @@ def test_content(run: Path) -> None:
     first, last = content.points
     assert "train_loss" not in first.numbers
     assert (last.step, last.time, last.numbers["figures/replies"]) == (800, STARTED + 1.5, 4)
+    assert last.numbers["logged/drift"] == 0.25
     assert content.class_accuracy == {"cat": 0.5, "T-shirt/top": 0.25}
     assert (content.started, content.ended) == (STARTED, STARTED + 1.5)
 
@@ -66,7 +67,13 @@ def test_tensorboard_reads_the_history(run: Path) -> None:
     read = EventAccumulator(str(run)).Reload()
     accuracies = [(event.step, event.wall_time, event.value) for event in read.Scalars("test_accuracy")]
     assert accuracies == [(0, STARTED, pytest.approx(0.1)), (800, STARTED + 1.5, pytest.approx(0.7))]
-    tags = {*ROWS[0].keys() - {"figures"}, "figures/replies", "class_accuracy/cat", "class_accuracy/T-shirt/top"}
+    tags = {
+        *ROWS[0].keys() - {"figures"},
+        "figures/replies",
+        "logged/drift",
+        "class_accuracy/cat",
+        "class_accuracy/T-shirt/top",
+    }
     assert set(read.Tags()["scalars"]) == tags
     assert [event.value for event in read.Scalars("class_accuracy/cat")] == [0.5]
 

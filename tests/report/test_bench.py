@@ -10,10 +10,13 @@ import pytest
 from rich.console import Console
 
 from manyhands.errors import UserError
-from manyhands.report.bench import BenchView, is_bench, terminal_tables, write_bench
+from manyhands.report.bench import BenchView, bench_sheet, is_bench, terminal_tables
 from manyhands.report.charts.bench import bench_figures
 from manyhands.report.charts.figure import Figure
+from manyhands.report.contents import Contents
+from manyhands.report.export import texts_of
 from manyhands.report.numbers import cell_text
+from manyhands.report.page import write_sheet
 
 SPREAD = {"value": 0.0123, "low": 0.0119, "high": 0.0127, "n": 5}
 
@@ -44,6 +47,11 @@ def write(folder: Path, content: Any) -> Path:
     folder.mkdir(exist_ok=True)
     (folder / "result.json").write_text(content if isinstance(content, str) else json.dumps(content))
     return folder
+
+
+def write_bench(folder: Path, page: Path | None = None) -> tuple[list[Figure], dict[str, str]]:
+    """Write its page; returns its figures and its tables."""
+    return write_sheet(bench_sheet(folder), page or folder / "report.html"), texts_of(Contents.read([folder]))
 
 
 def test_page_and_pictures(tmp_path: Path) -> None:

@@ -63,16 +63,17 @@ def test_of_many_strategies_they_show_one_worker_and_the_most_accurate(
     assert f"Shown are {MOST_MATRICES} of {len(rows)} series" in matrices.caption
 
 
-def test_a_scaling_study_shows_each_strategy_with_most_workers(
-    fake: ModuleType, tmp_path: Path, rows_of: RowsOf
-) -> None:
+def test_a_scaling_study_shows_every_number_of_workers(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     fake.write_run(tmp_path / "single", "single")
     for workers in (2, 4, 8):
         fake.write_run(tmp_path / f"{workers}", "all-reduce", workers=workers)
     figures = by_key(rows_of(tmp_path))
-    assert figures["training_curves"].caption.endswith("Each strategy is shown with its largest number of workers.")
-    names = {row["series"] for row in figures["training_curves"].chart.spec["datasets"]["names"]}
-    assert names == {"single", "all-reduce · 8 workers"}
+    curves = figures["training_curves"]
+    for one in (curves, *curves.more):
+        colours = {row["series"]: row["colour"] for row in one.chart.spec["datasets"]["names"]}
+        assert colours.keys() == {"single", *(f"all-reduce · {workers} workers" for workers in (2, 4, 8))}
+        assert len(set(colours.values())) == 4
+    assert len(figures["speedup_analysis"].more[-1].chart.rows) == 4
     assert figures["speedup_analysis"].chart.spec["datasets"]["lines"][1]["x"] == [2, 4, 8]
 
 

@@ -34,8 +34,28 @@ def test_cells_are_text_in_every_format() -> None:
     assert "1 $\\pm$~2 \\%" in latex
 
 
-def test_every_table_of_the_page_is_written_three_times(fake: ModuleType, study: Path, tmp_path: Path) -> None:
-    files = write_texts(texts_of(Contents.read([study])), tmp_path / "tables")
+def test_a_few_files_have_a_row_for_each_run_evaluation_and_node(fake: ModuleType, study: Path) -> None:
+    texts = texts_of(Contents.read([study]))
+    assert texts.keys() == {
+        *(f"performance_comparison.{ending}" for ending in ("csv", "md", "tex")),
+        *("runs.csv", "evaluations.csv", "nodes.csv", "tables.md", "tables.tex", "test_summary.json"),
+    }
+
+    def of_gossip(name: str) -> list[dict[str, str]]:
+        rows = csv.DictReader(texts[name].splitlines())
+        return [row for row in rows if (row["strategy"], row["seed"]) == ("gossip", "1")]
+
+    history = [json.loads(line) for line in (study / "gossip-1" / "history.jsonl").read_text().splitlines()]
+    accuracies = [row["test_accuracy"] for row in history]
+    assert [float(row["test_accuracy"]) for row in of_gossip("evaluations.csv")] == accuracies
+    assert [float(row["accuracy"]) for row in of_gossip("runs.csv")] == accuracies[-1:]
+    computed = [node["seconds"]["compute"] for node in fake.read_json(study / "gossip-1" / "ledger.json")["nodes"]]
+    assert [float(row["compute_seconds"]) for row in of_gossip("nodes.csv")] == computed
+    assert "Compared with local-sgd" in texts["tables.md"]
+
+
+def test_every_table_of_the_page_can_be_written_three_times(fake: ModuleType, study: Path, tmp_path: Path) -> None:
+    files = write_texts(texts_of(Contents.read([study]), every=True), tmp_path / "tables")
     names = {file.name for file in files}
     assert {f"{key}.{end}" for key in ("performance_comparison", "comparison") for end in ("csv", "md", "tex")} <= names
     assert {"accuracy_by_epoch.csv", "all_reduce_seed_1_confusion_matrix.md", "gossip_seed_0_times.tex"} <= names

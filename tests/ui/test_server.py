@@ -23,9 +23,10 @@ def test_the_list_has_everything_and_what_is_damaged(client: TestClient) -> None
 @pytest.mark.parametrize(("scale", "words"), [("epoch", "by epoch"), ("time", "by time"), ("bytes", "by bytes")])
 def test_a_run_is_drawn_by_epoch_time_or_bytes(client: TestClient, scale: str, words: str) -> None:
     content = client.get("/api/run", params={"id": "done", "scale": scale}).json()
-    accuracy, loss, *others = content["figures"]
+    accuracy, loss, train_loss, *others = content["figures"]
     x = {"epoch": "epoch", "time": "simulated_time", "bytes": "bytes"}[scale]
     assert (accuracy["key"], loss["key"]) == (f"accuracy_by_{x}", f"loss_by_{x}")
+    assert train_loss["key"] == f"train_loss_by_{x}"
     assert words in accuracy["title"]
     assert [figure["key"] for figure in others] == ["consensus_by_epoch", "rate_by_epoch", "bytes_by_epoch"]
     (line,) = accuracy["spec"]["datasets"]["lines"]

@@ -356,7 +356,8 @@ def benchmark(
     """
     from manyhands.bench.results import Result, bench_folder
     from manyhands.progress import Saying
-    from manyhands.report.bench import write_bench
+    from manyhands.report.bench import PAGE, bench_sheet
+    from manyhands.report.page import write_sheet
     from manyhands.report.paper import write_charts
     from manyhands.runs.folder import new_run_path
 
@@ -370,8 +371,7 @@ def benchmark(
     finally:
         if result.tables:  # of one that was stopped or failed too
             with terminal.bar("making the page", None, ""):
-                figures, _ = write_bench(path)
-                write_charts(figures, path / "figures")
+                write_charts(write_sheet(bench_sheet(path), path / PAGE), path / "figures")
 
 
 def show_benchmark(folder: Path, output: Output) -> int:

@@ -82,8 +82,9 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.predict.predictor import Predictor, check_profile, predict
     from manyhands.predict.retime import task_to_time
     from manyhands.progress import counting
+    from manyhands.report.page import write_sheet
     from manyhands.report.paper import write_charts
-    from manyhands.report.prediction import terminal_prediction, write_prediction
+    from manyhands.report.prediction import prediction_sheet, terminal_prediction
     from manyhands.runs.folder import RunFolder, new_run_path
 
     profile = DeviceProfile.load(options.profile)
@@ -98,7 +99,7 @@ def run(argv: Sequence[str]) -> int:
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "predict"), {"prediction.json": content})
     with terminal.bar("making pictures", None, ""):
         page = folder.path / "report.html"
-        pictures = write_charts(write_prediction(content, page), folder.path)
+        pictures = write_charts(write_sheet(prediction_sheet(content), page), folder.path)
     if output.json:
         files = {"folder": str(folder.path), "report": str(page), "pictures": list(map(str, pictures))}
         print(json.dumps(files | content))

@@ -1,31 +1,32 @@
-"""``manyhands report``: write one HTML page about runs and studies."""
+"""``manyhands report``: write one HTML page, and one PDF, about runs, studies and benchmarks."""
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from typing import Literal
 
 from manyhands.bounds import Finite
 from manyhands.cli.flags import AsJson, parse
-from manyhands.errors import UserError
 
-DESCRIPTION = """Write one HTML page about runs and studies, a benchmark, or predictions.
+DESCRIPTION = """Write one HTML page, and with --pdf one PDF, about any runs, studies, benchmarks and predictions.
 
 The page starts with the result in one sentence, a table, accuracy by time, and a timeline of each node. Below, sliders
 change the network and the workers. The rest opens on a click: more curves, mistakes, traffic, partitions, and the
 command that repeats each run. The page is one file and works offline. It marks runs that are damaged or not finished.
 
 --figures writes figures for papers and slides. Without names, you get the five that coursework asks for:
-training_curves, speedup_analysis, per_class_accuracy, confusion_matrix and baseline_vs_distributed_comparison. "all"
-writes all, and an unknown name lists all names. The file captions.txt says what each figure shows.
+training_curves, speedup_analysis, per_class_accuracy, confusion_matrix and baseline_vs_distributed_comparison. Any
+recorded quantity can be drawn by round, step, epoch, time or bytes: accuracy_by_round, train_loss_by_epoch, or
+drift_by_step after node.log(drift=...). "all" writes those of the page, and an unknown name lists all names. The file
+captions.txt says what each figure shows.
 
---pdf writes one PDF for coursework: the result in one sentence, the table, figures with captions, and how to repeat it.
+--pdf writes one PDF for coursework: the result in one sentence, tables, figures with captions, and how to repeat it.
 
---tables writes each table as CSV, Markdown and LaTeX. performance_comparison.csv has one row per strategy, with plain
-numbers and half of each 95 % interval. test_summary.json has the final evaluation of each run, and which strategy won
-and by how much."""
+--tables writes runs.csv, evaluations.csv and nodes.csv with a row for each of these, and the tables of results in
+tables.md and tables.tex. performance_comparison.csv has one row per strategy, with plain numbers and half of each 95 %
+interval. test_summary.json has the final evaluation of each run, and which strategy won and by how much."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,19 +34,27 @@ class Report:
     """The options of ``manyhands report``."""
 
     runs: tuple[Path, ...]
-    """folders of runs or studies, or folders that contain them; or one folder of a benchmark or of predictions"""
+    """folders of runs, studies, benchmarks or predictions, or folders that contain them"""
     out: Path | None = None
     """file for the page; default: report.html in the folder, or in the current folder if you name several"""
+    title: str = ""
+    """title of the page and the PDF; default: the name of the study"""
+    author: str = ""
+    """written below the title"""
     figures: tuple[str, ...] = field(default=(), metadata={"bare": ("coursework",)})
     """also write these figures, such as accuracy_by_time, into the folder figures next to the page"""
     format: tuple[Literal["pdf", "svg", "png"], ...] = ("pdf", "png")
     """file formats of the figures"""
     width: str = "3.3in"
     """width of the figures on paper, such as 7in or 8cm; text is always 8 points high"""
+    bands: Literal["interval", "std", "range", "none"] = "interval"
+    """what curves show of several seeds: the 95 % interval of their mean, their standard deviation, or their range"""
     pdf: bool = False
     """also write one PDF next to the page, with the figures of --figures"""
     tables: bool = False
-    """also write the tables as CSV, Markdown, LaTeX and JSON, into the folder tables next to the page"""
+    """also write a few tables as CSV, Markdown, LaTeX and JSON, into the folder tables next to the page"""
+    all_tables: bool = False
+    """like --tables, and each table and figure of the page as files of its own, such as accuracy_by_epoch.csv"""
     target: Finite | None = None
     """accuracy to which time and bytes are measured; default: --until if it is the same for all runs, or the highest
     that half of the strategies reached"""
@@ -57,13 +66,11 @@ class Report:
 def run(argv: Sequence[str]) -> int:
     options = parse(Report, argv, "manyhands report", DESCRIPTION)
 
-    from manyhands.report.bench import is_bench, write_bench
     from manyhands.report.contents import Contents
     from manyhands.report.export import texts_of, write_texts
     from manyhands.report.page import write_page
-    from manyhands.report.paper import captions, choose, read_width, write_charts
+    from manyhands.report.paper import captions, figures_of, read_width, write_charts
     from manyhands.report.pdf import write_pdf
-    from manyhands.report.prediction import is_prediction, read_prediction, write_prediction
     from manyhands.system import terminal
 
     read_width(options.width)
@@ -71,30 +78,22 @@ def run(argv: Sequence[str]) -> int:
     names = options.figures or (("coursework",) if given else ())
     only = options.runs[0] if len(options.runs) == 1 else None
     page = options.out or (only or Path()) / "report.html"
-    texts: dict[str, str] = {}
-    pdf: list[Path] = []
+    if options.pdf and page.suffix.lower() == ".pdf":  # the PDF would replace the page
+        page = page.with_suffix(".html")
     with terminal.bar("making the page", None, "") as line:
-        if only and (is_bench(only) or is_prediction(only)):
-            if options.pdf:
-                raise UserError("--pdf needs runs or a study: print the page of a benchmark or of predictions")
-            if is_bench(only):
-                figures, texts = write_bench(only, page)
-            else:
-                figures = write_prediction(read_prediction(only), page)
-            figures = choose([figures], ["all"] if names == ("coursework",) else names)
-        else:
-            contents = Contents.read(options.runs, options.target)
-            figures = choose(contents.files, names) if names else []
-            write_page(contents, page)
-            chosen = [] if names == ("coursework",) else figures
-            pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen)] if options.pdf else []
-            texts = texts_of(contents) if options.tables else {}
+        contents = Contents.read(options.runs, options.target)
+        contents = replace(contents, own_title=options.title, author=options.author, bands=options.bands)
+        figures = figures_of(contents, names) if names else []
+        write_page(contents, page)
+        chosen = [] if names == ("coursework",) else figures
+        pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen)] if options.pdf else []
+        texts = texts_of(contents, every=options.all_tables) if options.tables or options.all_tables else {}
         line.move(what="making figures and tables")
         folder = page.parent / "figures"
         files = {
             "pdf": pdf,
             "figures": write_charts(figures, folder, options.format, options.width),
-            "tables": write_texts(texts, page.parent / "tables") if options.tables else [],
+            "tables": write_texts(texts, page.parent / "tables"),
         }
         if figures:
             files["figures"] += write_texts({"captions.txt": captions(figures)}, folder)

@@ -1,4 +1,4 @@
-"""The page, the figures and the terminal's tables of a benchmark, all from its ``result.json``."""
+"""A benchmark as a part of a report and as tables in the terminal, all from its ``result.json``."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -7,12 +7,10 @@ from typing import TYPE_CHECKING, Any
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.report.charts.bench import bench_figures
-from manyhands.report.charts.figure import Figure
-from manyhands.report.export import files_of, write_file
 from manyhands.report.numbers import cell_text, in_unit, mean, number
-from manyhands.report.page import fill
 from manyhands.report.run_section import machine
-from manyhands.report.tables import Table, for_terminal
+from manyhands.report.sheets import Sheet
+from manyhands.report.tables import for_terminal
 from manyhands.runs import commands
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import ResultRecord
@@ -22,7 +20,6 @@ if TYPE_CHECKING:
 
 RESULT = "result.json"
 PAGE = "report.html"
-FILES = "The folder tables has the tables as CSV, and the folder figures has the charts as PDF and PNG."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,44 +56,21 @@ def is_bench(folder: Path) -> bool:
     return (folder / RESULT).is_file()
 
 
-def write_bench(folder: Path, page: Path | None = None) -> tuple[list[Figure], dict[str, str]]:
-    """Write the page of a benchmark, by default ``report.html`` in its folder.
-
-    Returns its figures, and its tables as Markdown and LaTeX by the names of their files. The benchmark itself writes
-    its tables as CSV.
-    """
+def bench_sheet(folder: Path) -> Sheet:
+    """What a report shows of a benchmark. Raises UserError if it cannot be read."""
     view = BenchView.read(folder)
-    record, sections = view.record, bench_figures(view.tables)
-    figures = [figure for group in sections.values() for figure in group]
-    html = fill(
-        "bench.html.j2",
-        figures,
+    record = view.record
+    return Sheet(
+        name=folder.resolve().name,
         title=record["title"],
         kind=f"Benchmark · {record['kind']}",
-        facts=[*record["conditions"].items(), *_machine(record)],
         sentences=record["sentences"],
         problems=_problems(record),
-        notes=[*record["notes"], FILES],
         tables=view.tables,
-        sections=sections,
-        text=cell_text,
+        sections=bench_figures(view.tables),
+        facts=[*record["conditions"].items(), *_machine(record)],
+        notes=record["notes"],
         command=commands.quoted(record),
-    )
-    write_file(page or folder / PAGE, html)
-    texts = files_of([_table(table) for table in view.tables])
-    return figures, {name: text for name, text in texts.items() if not name.endswith(".csv")}
-
-
-def _table(table: Json) -> Table:
-    meanings = [f"{column['heading']}: {column['meaning']}." for column in table["columns"] if column.get("meaning")]
-    return Table(
-        key=table["key"],
-        title=table["title"],
-        words=" ".join(filter(None, [table["words"], *meanings])),
-        header=[column["heading"] for column in table["columns"]],
-        rows=[
-            [cell_text(row.get(column["key"]), column["unit"]) for column in table["columns"]] for row in table["rows"]
-        ],
     )
 
 

@@ -1,28 +1,35 @@
-"""Everything that a report says about some runs, before it becomes a page or files."""
+"""Everything that a report says about some runs and benchmarks, before it becomes a page or files."""
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
+from typing import TypeVar, get_args
 
 from manyhands.errors import UserError
 from manyhands.experiment.specification import with_defaults
 from manyhands.report import numbers
 from manyhands.report.answers import Answers, comparison_tables, find_answers
-from manyhands.report.charts import run_figures, study_figures, times_figures
+from manyhands.report.bench import RESULT, bench_sheet, is_bench
+from manyhands.report.charts import asked_figures, divided, placed, run_figures, study_figures, times_figures
 from manyhands.report.charts.coursework import coursework_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.learning import TIME, curves, tested
 from manyhands.report.charts.networks import ByNetwork
+from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.crashes import crash_tables
 from manyhands.report.films import Film, films
+from manyhands.report.prediction import is_prediction, prediction_sheet, read_prediction
 from manyhands.report.run_section import ledger_tables
-from manyhands.report.series import prefixes
+from manyhands.report.series import Bands, prefixes
+from manyhands.report.sheets import Sheet, kept_apart
 from manyhands.report.tables import Row, Table, by_condition, summary_rows, summary_table
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs.reading import RunView, StudyView, find_runs
 
+T = TypeVar("T")
 MOST_FILMS = 8  # side by side
 
 
@@ -43,54 +50,119 @@ class Opening:
         return [*([self.accuracy] if self.accuracy else []), *(figure for _, figure in self.timelines)]
 
 
+@dataclass(frozen=True, kw_only=True)
+class SweepPart:
+    """A sweep as a report shows it. The title of the table names the task and the condition if there are several."""
+
+    task: str
+    table: Table
+    figures: Sequence[Figure]
+
+
 def read_run(folder: Path) -> RunView:
     """A run with the defaults of options that were added since it was stored, so that it compares with new runs."""
     run = RunView.read(folder)
     return replace(run, record=run.record | {"specification": with_defaults(run.specification)})
 
 
+def _find(path: Path) -> tuple[list[Path], list[Path]]:
+    """The folders of runs, and of benchmarks or predictions, at a path or below. A benchmark's runs are part of it."""
+    if (path / "run.json").exists() or (path / "study.json").exists() or not path.is_dir():
+        return find_runs(path), []
+    if is_bench(path) or is_prediction(path):
+        return [], [path]
+    benches = sorted(file.parent for file in path.rglob(RESULT) if not (file.parent / "run.json").exists())
+    runs = find_runs(path) if not benches or any(path.rglob("run.json")) else []
+    return [run for run in runs if not any(bench in run.parents for bench in benches)], benches
+
+
+def _read_sheet(folder: Path) -> Sheet:
+    if is_bench(folder):
+        return bench_sheet(folder)
+    return prediction_sheet(read_prediction(folder), folder.resolve().name)
+
+
+def _read_all(folders: Iterable[Path], read: Callable[[Path], T], problems: list[str]) -> list[T]:
+    """What can be read, each folder once; adds the others to the ``problems``."""
+    found = []
+    for folder in {folder.resolve(): folder for folder in folders}.values():
+        try:
+            found.append(read(folder))
+        except UserError as error:
+            problems.append(str(error))
+    return found
+
+
 @dataclass(frozen=True, eq=False)
 class Contents:
     """``study`` is None unless all runs are of one study. ``problems`` name folders that cannot be read.
 
-    ``target`` is the value of the headline for times and bytes; None: the report chooses one.
+    ``target`` is the value of the headline for times and bytes; None: the report chooses one. ``sheets`` are the
+    benchmarks and predictions. If there are some, there may be no runs.
     """
 
     runs: tuple[RunView, ...]
     study: StudyView | None
     problems: tuple[str, ...]
     target: float | None
+    sheets: tuple[Sheet, ...] = ()
+    own_title: str = ""
+    author: str = ""
+    bands: Bands = "interval"
+
+    def __post_init__(self) -> None:
+        if self.bands not in get_args(Bands):
+            raise UserError(f"bands must be {' or '.join(get_args(Bands))}, not {self.bands!r}")
 
     @classmethod
     def read(cls, paths: Sequence[Path], target: float | None = None) -> "Contents":
-        """Read the runs at the paths, or in folders below. The same folder twice is one run.
+        """Read the runs, benchmarks and predictions at the paths, or in folders below. Each folder counts once.
 
-        The default target is that of the study. Raises UserError if a path has no run, or if no run can be read.
+        The default target is that of the study. Raises UserError if a path has none of them, or if none can be read.
         """
-        folders = {folder.resolve(): folder for path in paths for folder in find_runs(path)}
-        runs, problems = [], []
-        for folder in folders.values():
-            try:
-                runs.append(read_run(folder))
-            except UserError as error:
-                problems.append(str(error))
-        if not runs:
+        found = [_find(Path(path)) for path in paths]
+        problems: list[str] = []
+        runs = _read_all(chain(*(own for own, _ in found)), read_run, problems)
+        sheets = _read_all(chain(*(own for _, own in found)), _read_sheet, problems)
+        if not runs and not sheets:
             raise UserError(problems[0] if problems else "no run to report: name the folder of a run or a study")
         for run in runs:
             run.headline.check_target(target, "--target")
-        is_study = len(paths) == 1 and (Path(paths[0]) / "study.json").exists()
-        study = StudyView.read(Path(paths[0])) if is_study else None
-        return cls(tuple(runs), study, tuple(problems), study.target if target is None and study else target)
+        with_runs = [Path(path) for path, (own, _) in zip(paths, found, strict=True) if own]
+        is_study = len(with_runs) == 1 and (with_runs[0] / "study.json").exists()
+        study = StudyView.read(with_runs[0]) if is_study else None
+        target = study.target if target is None and study else target
+        return cls(tuple(runs), study, tuple(problems), target, kept_apart(sheets))
 
     @property
     def title(self) -> str:
+        if self.own_title:
+            return self.own_title
+        if len(self.sheets) > 1 or (self.sheets and self.runs):
+            runs = [numbers.count(len(self.runs), "run")] if self.runs else []
+            kinds = Counter("benchmark" if one.kind.startswith("Benchmark") else "prediction" for one in self.sheets)
+            return numbers.listed([*runs, *(numbers.count(number, kind) for kind, number in kinds.items())])
+        if self.sheets:
+            return self.sheets[0].title
         if self.study is not None:
             return self.study.name
         return self.runs[0].name if len(self.runs) == 1 else f"{len(self.runs)} runs"
 
     @cached_property
     def rows(self) -> list[Row]:
-        return summary_rows(self.runs, self.target)
+        rows = summary_rows(self.runs, self.target)
+        return [replace(row, series=replace(row.series, bands=self.bands)) for row in rows]
+
+    @cached_property
+    def sweeps(self) -> list[SweepPart]:
+        """For each task and condition whose runs vary a number, such as the workers."""
+        parts = []
+        for prefix, where, rows in divided(self.rows):
+            if sweep := Sweep.of(rows):
+                table = replace(sweep.table, key=f"{prefix}sweep", title=": ".join(filter(None, [sweep.title, where])))
+                figures = placed(sweep.figures, prefix, where)
+                parts.append(SweepPart(task=rows[0].series.task, table=table, figures=figures))
+        return parts
 
     @cached_property
     def answers(self) -> list[Answers]:
@@ -192,18 +264,32 @@ class Contents:
 
     @property
     def figures(self) -> list[Figure]:
-        """All figures in the order of the page."""
-        return [*self.times_figures, *chain(*self.sections.values(), *self.of_runs)]
+        """All figures, each once."""
+        of_sheets = [one for sheet in self.sheets for one in sheet.figures]
+        return [*self._compared, *chain(*self.of_runs), *of_sheets]
+
+    @cached_property
+    def _compared(self) -> list[Figure]:
+        """The figures that compare runs. A sweep shows some of those of the sections again."""
+        figures = {one.key: one for one in chain(self.times_figures, *self.sections.values())}
+        return [*figures.values(), *(one for part in self.sweeps for one in part.figures if one.key not in figures)]
 
     @cached_property
     def files(self) -> list[list[Figure]]:
         """What `paper.choose` needs: figures of all runs, of the first run of each series, and of the others."""
         first = {row.series.runs[0].folder for row in self.rows}
-        groups: list[list[Figure]] = [[*coursework_figures(self.rows), *self.times_figures], [], []]
-        groups[0] += chain(*self.sections.values())
+        groups: list[list[Figure]] = [[*coursework_figures(self.rows), *self._compared], [], []]
+        groups[0] += chain(*(sheet.figures for sheet in self.sheets))
         for run, figures in zip(self.runs, self.of_runs, strict=True):
             groups[1 if run.folder in first else 2] += figures
         return groups
+
+    def files_for(self, names: Sequence[str]) -> list[list[Figure]]:
+        """`files`, and the curves among the ``names`` that the page does not have, such as ``drift_by_step``."""
+        known = {one.key for group in self.files for one in group}
+        asked = {one.key: one for name in names for one in asked_figures(self.rows, name.replace("-", "_"))}
+        first, *others = self.files
+        return [[*first, *(one for key, one in asked.items() if key not in known)], *others]
 
     @cached_property
     def ledgers(self) -> list[list[Table]]:
@@ -211,15 +297,23 @@ class Contents:
         return [ledger_tables(run, key) for run, key in zip(self.runs, self._keys, strict=True)]
 
     @property
-    def tables(self) -> list[Table]:
-        """All tables, including the numbers of the figures."""
-        tables = [summary_table(self.rows), *self.comparisons, *self.crashes]
+    def results(self) -> list[Table]:
+        """The tables that compare the runs."""
+        if not self.runs:
+            return []
+        tables = [summary_table(self.rows), *(part.table for part in self.sweeps), *self.comparisons, *self.crashes]
         tables += filter(None, [self.networks.table if self.networks else None, self.tuning])
         names = prefixes([f"{one.task} {one.clock}" for one in self.times])
         tables += [one.as_table(f"{name}time_to_accuracy") for one, name in zip(self.times, names, strict=True)]
         names = prefixes([f"{one.task} {one.clock}" for one in self.rounds])
         tables += [one.as_table(f"{name}rounds_to_accuracy") for one, name in zip(self.rounds, names, strict=True)]
-        for one in self.figures:
+        return tables
+
+    @property
+    def tables(self) -> list[Table]:
+        """All tables of the runs, including the numbers of the figures."""
+        tables = self.results
+        for one in chain(self._compared, *self.of_runs):
             chart = one.chart
             tables.append(Table(key=one.key, title=one.title, words=one.caption, header=chart.header, rows=chart.rows))
         return tables + [table for group in self.ledgers for table in group]

@@ -10,8 +10,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
+from manyhands.report import tidy
 from manyhands.report.contents import Contents
+from manyhands.report.sheets import as_table
 from manyhands.report.tables import Table
 from manyhands.runs import reading
 from manyhands.runs.files import finite
@@ -22,19 +25,41 @@ SUMMARY = "test_summary.json"
 # ---- tables
 
 
-def texts_of(contents: Contents) -> dict[str, str]:
-    """Every table as ``KEY.csv``, ``KEY.md`` and ``KEY.tex``, and ``test_summary.json``, by the names of their files.
+def texts_of(contents: Contents, *, every: bool = False) -> dict[str, str]:
+    """A few files for programs and papers, by their names.
 
     ``performance_comparison.csv`` has a row for each series, with plain numbers in SI units: mean, half of the 95 %
-    interval, and number of seeds. ``test_summary.json`` has the final evaluation of each run, and the winners with
-    their leads.
+    interval, and number of seeds. ``runs.csv``, ``evaluations.csv`` and ``nodes.csv`` have a row for each of these.
+    ``tables.md`` and ``tables.tex`` have all tables of results. ``test_summary.json`` has the final evaluation of each
+    run, and the winners with their leads. With ``every``, each table of the page has three files of its own too.
     """
-    return files_of(contents.tables) | {SUMMARY: json.dumps(summary(contents), indent=1) + "\n"}
+    measured = [as_table(table) for sheet in contents.sheets for table in sheet.tables]
+    # A benchmark has written its own tables as CSV, with more digits, perhaps into the same folder.
+    texts = {name: text for name, text in files_of(measured).items() if not name.endswith(".csv")}
+    if not contents.runs:
+        return texts
+    runs, results = contents.runs, contents.results
+    rows = {
+        "runs": tidy.with_options(runs, lambda run: [{"run": run.name} | tidy.results(run, contents.rows)]),
+        "evaluations": tidy.with_options(runs, tidy.evaluations),
+        "nodes": tidy.with_options(runs, tidy.nodes),
+    }
+    texts |= files_of(contents.tables if every else results[:1])
+    texts |= {f"{name}.csv": _rows_to_csv(own) for name, own in rows.items() if own}
+    texts |= {f"tables.{ending}": "\n".join(map(WRITERS[ending], [*results, *measured])) for ending in ("md", "tex")}
+    return texts | {SUMMARY: json.dumps(summary(contents), indent=1) + "\n"}
 
 
 def files_of(tables: Sequence[Table]) -> dict[str, str]:
     """The tables by the names of their files."""
     return {f"{table.key}.{ending}": text(table) for table in tables for ending, text in WRITERS.items()}
+
+
+def _rows_to_csv(rows: Sequence[Json]) -> str:
+    """A column for each name that has a value in some row."""
+    names = list(dict.fromkeys(name for row in rows for name in row))
+    header = [name for name in names if any(row.get(name) is not None for row in rows)]
+    return _csv(header, [[row.get(name) for name in header] for row in rows])
 
 
 def write_texts(files: dict[str, str], folder: Path) -> list[Path]:
@@ -71,7 +96,10 @@ def write_file(file: Path, content: str | bytes) -> Path:
 
 def to_csv(table: Table) -> str:
     """The numbers for programs if the table has them, otherwise the cells."""
-    header, rows = table.plain or (table.header, table.rows)
+    return _csv(*(table.plain or (table.header, table.rows)))
+
+
+def _csv(header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     box = io.StringIO()
     writer = csv.writer(box, lineterminator="\n")
     writer.writerow(header)

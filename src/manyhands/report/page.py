@@ -5,6 +5,7 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from importlib.metadata import version
 from itertools import chain
@@ -17,42 +18,71 @@ from manyhands.report.charts.figure import THEME, Figure
 from manyhands.report.contents import Contents
 from manyhands.report.export import write_file
 from manyhands.report.films import films
+from manyhands.report.pdf import write_pdf
 from manyhands.report.play import playable
 from manyhands.report.run_section import common, methods, run_section, unfinished
-from manyhands.report.series import INK
+from manyhands.report.series import INK, Bands
+from manyhands.report.sheets import Sheet
 from manyhands.report.summary import sentences
 
 if TYPE_CHECKING:
     from jinja2 import Environment
 
 
-def write_report(paths: Sequence[Path], out: Path, target: float | None = None) -> Path:
-    """Write a report on the runs at the paths, or in folders below, into the file ``out``.
+def write_report(
+    paths: Sequence[Path],
+    out: Path,
+    target: float | None = None,
+    *,
+    title: str = "",
+    author: str = "",
+    bands: Bands = "interval",
+) -> Path:
+    """Write one report on the runs, studies and benchmarks at the paths, or in folders below, into the file ``out``.
 
-    ``target`` is the accuracy (0 to 1) for which the report gives times. The default is that of the study, or one that
-    many runs reached. The report marks damaged and unfinished runs. Raises UserError if no run can be read, or if
-    ``out`` cannot be written; then it is unchanged.
+    It is a PDF if the name of ``out`` ends in ``.pdf``, and otherwise an HTML page. ``target`` is the accuracy (0 to 1)
+    for which the report gives times. The default is that of the study, or one that many runs reached. ``bands`` is what
+    curves show of several seeds: "interval" (95 %), "std", "range" or "none". The report marks damaged and unfinished
+    runs. Raises UserError if nothing can be read, or if ``out`` cannot be written; then it is unchanged.
     """
-    return write_page(Contents.read(paths, target), out)
+    contents, out = replace(Contents.read(paths, target), own_title=title, author=author, bands=bands), Path(out)
+    return write_pdf(contents, out) if out.suffix.lower() == ".pdf" else write_page(contents, out)
 
 
 def write_page(contents: Contents, out: Path) -> Path:
-    """Like `write_report`, for runs that are already read."""
+    """Write the HTML page of what is already read."""
     return write_file(out, render(contents))
+
+
+def write_sheet(sheet: Sheet, out: Path) -> list[Figure]:
+    """Write the page of one benchmark or prediction; returns its figures."""
+    write_file(out, render_sheet(sheet))
+    return sheet.figures
+
+
+def render_sheet(sheet: Sheet) -> str:
+    """The HTML of a page that has nothing else."""
+    return render(Contents(runs=(), study=None, problems=(), target=None, sheets=(sheet,)))
 
 
 def render(contents: Contents) -> str:
     """The HTML of the page."""
     from markupsafe import Markup
 
+    of_sheets = [figure for sheet in contents.sheets for figure in sheet.figures]
+    heading = {"title": contents.title, "author": contents.author, "sheets": contents.sheets, "text": numbers.cell_text}
+    if not contents.runs:
+        return fill("bench.html.j2", of_sheets, problems=contents.problems, **heading)
     runs, rows, openings = contents.runs, contents.rows, contents.openings
-    colours = {row.series.strategy: row.series.colour for row in rows}
+    colours = {row.series.strategy: row.series.colour for row in reversed(rows)}
+    of_run = {run.folder: row.series.colour for row in rows for run in row.series.runs}
     first = [figure for one in openings for figure in one.figures]
     first += [contents.networks.figure] if contents.networks else []
-    drawn = [figure.chart.spec for figure in first]
+    first += [figure for part in contents.sweeps for figure in part.figures]
+    drawn, keys = [figure.chart.spec for figure in first], {figure.key for figure in first}
 
     def others(figures: Sequence[Figure]) -> list[Figure]:
-        return [figure for figure in figures if figure.chart.spec not in drawn]
+        return [figure for figure in figures if figure.key not in keys and figure.chart.spec not in drawn]
 
     sections = {heading: left for heading, figures in contents.sections.items() if (left := others(figures))}
     of_runs = [others(figures) for figures in contents.of_runs]
@@ -64,10 +94,12 @@ def render(contents: Contents) -> str:
     details = Counter(text for row in rows for text in row.series.details)
     return fill(
         "page.html.j2",
-        [*first, *contents.times_figures, *chain(*sections.values(), *of_runs)],
+        [*first, *contents.times_figures, *chain(*sections.values(), *of_runs), *of_sheets],
+        **heading,
+        titled=bool(contents.own_title or contents.author or contents.sheets or len(openings) > 1),
+        sweeps=contents.sweeps,
         play=play,
         played=Markup(json_for_script(play.content)) if play else "",
-        title=contents.title,
         networks=contents.networks,
         tuning=contents.tuning,
         openings=openings,
@@ -88,7 +120,7 @@ def render(contents: Contents) -> str:
         runs=[
             run_section(
                 run,
-                colours.get(run.strategy, INK),
+                of_run.get(run.folder, INK),
                 figures,
                 ledger,
                 films([(run, others_of[run.folder])] if run.folder in others_of else []),

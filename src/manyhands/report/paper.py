@@ -1,11 +1,13 @@
 """Figures as files for papers and slides: chosen by name, and drawn for the size at which they are printed.
 
 Texts have 8 points on paper. Each line has a pattern of its own, so that a figure is also clear when printed in grey.
+In a narrow figure, the names of the lines stand above the chart, which then has the whole width.
 """
 
 import json
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -16,9 +18,10 @@ from manyhands.report.charts.axes import LINE, spread
 from manyhands.report.charts.coursework import COURSEWORK
 from manyhands.report.charts.figure import DASHES, NAME, THEME, Figure
 from manyhands.report.charts.heat_map import CELL
+from manyhands.report.charts.learning import SCALES, recorded
 from manyhands.report.contents import Contents
 from manyhands.report.export import write_file
-from manyhands.report.series import COLOURS, INK
+from manyhands.report.series import COLOURS, INK, Bands
 
 FORMATS = ("pdf", "svg", "png")
 WIDTH = "3.3in"
@@ -67,24 +70,34 @@ _LONG = 18
 """characters of the name of a bar that leave room for one column in the legend of a narrow figure"""
 _PATTERNS = ([1, 0], [6, 3], [1.5, 3], [8, 3, 1.5, 3], [12, 3], [4, 2, 1.5, 2, 1.5, 2], [3, 2], [12, 3, 4, 3])
 _DARK = "#174f8a"
-"""in place of the page's blue, which is as light as its red when printed in grey"""
+"""for parts of bars in place of the page's blue, which is as light as its red when printed in grey"""
+_FEW = 8
+"""characters of the longest name of a line that leave a narrow chart enough room beside it"""
+_LETTER, _SAMPLE, _MARGIN, _ROW = 5.6, 30, 40, 14
+"""pixels in a legend: of an average letter, of the piece of a line, to the left of the chart, and of a row"""
 _SIZE = re.compile(r'width="([\d.]+)(?:pt)?" height="([\d.]+)(?:pt)?"')
-_LOOKS = (INK, _DARK, *COLOURS[1:])
+_LOOKS = (INK, *COLOURS)
 _CONFIG: Json = THEME | {
     "axis": THEME["axis"] | {"labelOpacity": 1, "titleOpacity": 1, "gridOpacity": 0.15, "domainOpacity": 0.6},
     "axisQuantitative": {"labelSeparation": 6},
+    "line": {"strokeJoin": "round"},  # round caps would fill the gaps of the patterns
     "title": {"fontSize": 11, "anchor": "start", "frame": "bounds", "offset": 4},
 }
 
 
-def write_figure(runs: Path | str | Contents, name: str, out: Path | str, width: str = WIDTH) -> Path:
+def write_figure(
+    runs: Path | str | Contents, name: str, out: Path | str, width: str = WIDTH, *, bands: Bands = "interval"
+) -> Path:
     """Write one figure of a study or a run into the file ``out``, as PDF, SVG or PNG; returns the file.
 
-    ``name`` is one of `NAMES`, such as "accuracy_by_time". The figure is drawn for the size at which it is printed: a
-    ``width`` such as "3.3in" or "8cm". Raises UserError if there is no such figure, or more than one.
+    ``name`` is one of `NAMES`, or any recorded quantity by round, step, epoch, time or bytes, as in "drift_by_round".
+    The figure is drawn for the size at which it is printed: a ``width`` such as "3.3in" or "8cm". ``bands`` is what
+    curves show of several seeds: "interval" (95 %), "std", "range" or "none". Raises UserError if there is no such
+    figure, or more than one.
     """
     contents = runs if isinstance(runs, Contents) else Contents.read([Path(runs)])
-    out, figures = Path(out), choose(contents.files, [name])
+    contents = contents if contents.bands == bands else replace(contents, bands=bands)
+    out, figures = Path(out), figures_of(contents, [name])
     if len(figures) > 1:
         keys = ", ".join(figure.key for figure in figures)
         raise UserError(f"there are {len(figures)} figures '{name}': choose one of {keys}")
@@ -93,11 +106,18 @@ def write_figure(runs: Path | str | Contents, name: str, out: Path | str, width:
     return write_file(out, convert(draw(figures[0], read_width(width)), format_))
 
 
-def choose(groups: Sequence[Sequence[Figure]], names: Sequence[str]) -> list[Figure]:
+def figures_of(contents: Contents, names: Sequence[str]) -> list[Figure]:
+    """The figures of a report with these names, see `choose`. Those of benchmarks count as coursework."""
+    figures = choose(contents.files_for(names), names, list(recorded([row.series for row in contents.rows])))
+    measured = [one for sheet in contents.sheets for one in sheet.figures] if "coursework" in names else []
+    return list({one.key: one for one in (*figures, *measured)}.values())
+
+
+def choose(groups: Sequence[Sequence[Figure]], names: Sequence[str], quantities: Sequence[str] = ()) -> list[Figure]:
     """The figures with these names or keys, each from the first group that has it.
 
     "coursework" stands for those of the `COURSEWORK` figures that there are, and "all" for all. Raises UserError for a
-    name without a figure.
+    name without a figure; it names the ``quantities`` that can be drawn as curves.
     """
     if "all" in names:
         return list({one.key: one for group in groups for one in group}.values())
@@ -105,18 +125,30 @@ def choose(groups: Sequence[Sequence[Figure]], names: Sequence[str]) -> list[Fig
     for name in chain(*(COURSEWORK if name == "coursework" else [name] for name in names)):
         found = find(groups, name)
         if not found and name in names:
-            known = ", ".join(sorted({name_of(one.key) for group in groups for one in group}))
-            why = "there are no numbers for the" if name.replace("-", "_") in NAMES else "unknown"
-            raise UserError(f"{why} figure '{name}': choose from all, {known}")
+            raise UserError(_no_figure(name, groups, quantities))
         chosen |= {one.key: one for one in found}
     return list(chosen.values())
+
+
+def _no_figure(name: str, groups: Sequence[Sequence[Figure]], quantities: Sequence[str]) -> str:
+    """Why there is no figure with this name, and which there are."""
+    what, _, scale = name.replace("-", "_").rpartition("_by_")
+    if what in quantities and scale in SCALES:
+        return (
+            f"there are no numbers for the figure '{name}': no run has recorded {what} by {scale}; try {what}_by_epoch"
+        )
+    curves = {f"{what}_by_{scale}" for what in quantities for scale in SCALES}
+    known = sorted({one.name or name_of(one.key) for group in groups for one in group} - curves)
+    why = "there are no numbers for the" if name.replace("-", "_") in NAMES else "unknown"
+    more = f"; or QUANTITY_by_round, _step, _epoch, _time or _bytes for {', '.join(quantities)}" if quantities else ""
+    return f"{why} figure '{name}': choose from {', '.join(['all', *known])}{more}"
 
 
 def find(groups: Sequence[Sequence[Figure]], name: str) -> list[Figure]:
     """The figure with this key, or else those with this name in the first group that has some."""
     name = name.replace("-", "_")
     exact = [one for group in groups for one in group if one.key == name]
-    named = ([one for one in group if name_of(one.key) == name] for group in groups)
+    named = ([one for one in group if (one.name or name_of(one.key)) == name] for group in groups)
     return exact[:1] or next(filter(None, named), [])
 
 
@@ -199,7 +231,8 @@ def convert(svg: str, format_: str) -> bytes:
 def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
     """The specification of a chart that is so many pixels wide, with titles at both axes."""
     chart = figure.chart
-    spec: Json = json.loads(json.dumps(chart.spec).replace(COLOURS[0], _DARK))
+    in_parts = any(row["part"] for name in ("bars", "bins") for row in chart.spec["datasets"].get(name, []))
+    spec: Json = json.loads(json.dumps(chart.spec).replace(COLOURS[0], _DARK if in_parts else COLOURS[0]))
     lines, names, bars, cells = (spec["datasets"].get(name, []) for name in ("lines", "names", "bars", "cells"))
     longest = max((len(str(row["name"])) for row in bars), default=0)
     _settle(spec, chart.measure, columns=4 if width > _NARROW else 2 if longest <= _LONG else 1)
@@ -213,6 +246,9 @@ def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
         if row.get("colour") in _LOOKS and len(names) > 1:  # the same in all figures
             row["dash"] = _PATTERNS[(_LOOKS.index(row["colour"]) + 7 * DASHES.index(row["dash"])) % len(_PATTERNS)]
     high = (_LOW_CELLS if cells else _LOW) * spec["height"]
+    if width < _NARROW and any(len(row["series"]) > _FEW for row in names):
+        _names_above(spec, width)
+        names = []
     if low and (
         (lines and NAME * len(names) <= high)
         or (bars and longest <= LINE)  # longer names have two lines
@@ -223,6 +259,27 @@ def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
             row["pixel"] = pixel
         spec["height"] = high
     return spec
+
+
+def _names_above(spec: Json, width: float) -> None:
+    """Move the names of the lines above the chart, in the order of the lines, as many in a row as have room."""
+    order = [row["series"] for row in spec["datasets"]["lines"]]
+    names = sorted(spec["datasets"]["names"], key=lambda row: order.index(row["series"]))
+    left, line = 0.0, 0
+    for row in names:
+        needed = _SAMPLE + _LETTER * len(row["series"])
+        if left and left + needed > width - _GAP:
+            left, line = 0.0, line + 1
+        row |= {"left": left - _MARGIN, "pixel": line}
+        left += needed + _GAP / 2
+    for row in names:
+        row["pixel"] = _ROW * (row["pixel"] - line - 1)
+    at = {"field": "left", "type": "quantitative", "scale": None, "axis": None}
+    piece, text = (one for one in spec["layer"] if one.get("data", {}).get("name") == "names")
+    piece["encoding"] |= {"x": at, "x2": {"field": "left"}}
+    piece["mark"] |= {"xOffset": 0, "x2Offset": _SAMPLE - 6}
+    text["encoding"]["x"] = at
+    text["mark"] |= {"dx": _SAMPLE - 2, "limit": width - _SAMPLE - _GAP}
 
 
 def _settle(spec: Any, title: str, columns: int) -> None:

@@ -1,24 +1,38 @@
-"""The report as one PDF, for coursework: the answer, its table, the figures, and how it was run."""
+"""The report as one PDF, for coursework: the answer, its table, figures, benchmarks, and how it was run."""
 
 import json
+import re
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from manyhands.config.json_files import Json
+from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.charts.figure import Figure
+from manyhands.report.charts.learning import figure_name, logged, tested
 from manyhands.report.contents import Contents
 from manyhands.report.export import write_file
 from manyhands.report.paper import WIDTH, convert, draw, find, read_width
 from manyhands.report.run_section import common, plain, unfinished
+from manyhands.report.series import UNDISTURBED, Series
+from manyhands.report.sheets import as_table
 from manyhands.report.summary import sentences
-from manyhands.report.tables import Row, columns
+from manyhands.report.tables import Row, Table, columns
 from manyhands.runs import commands
+from manyhands.runs.reading import RunView, StudyView
 
-FIGURES, MOST = ("accuracy_by_time", "accuracy_by_epoch", "accuracy_by_bytes", "speedup", "timeline"), 10
-"""the figures, and how many at most, if you do not choose them"""
+FIGURES = (
+    *("accuracy_by_time", "accuracy_by_round", "accuracy_by_epoch", "train_loss_by_epoch", "accuracy_by_bytes"),
+    *("speedup", "speedup_by_target", "time_shares", "time_by_network"),
+)
+"""the figures of a comparison if you do not choose them; the task's first metric takes the place of the accuracy"""
+OF_SWEEPS = ("accuracy_by_time", "time_by_network", "workers_loss", "partition")
+"""those of a sweep, after its own"""
+MOST_OF_RUNS = 6  # figures of one kind that show one run each; if there are more, the PDF has none of them
+MOST_COLUMNS, LINE = 9, 88  # columns of a table and characters of a command that fit across a page
 
 
 def write_pdf(contents: Contents, out: Path, figures: Sequence[Figure] = ()) -> Path:
@@ -28,10 +42,7 @@ def write_pdf(contents: Contents, out: Path, figures: Sequence[Figure] = ()) -> 
     """
     import typst
 
-    if not figures:  # a worker that is alone has a dull timeline
-        alone = [own for run, own in zip(contents.runs, contents.of_runs, strict=True) if run.workers == 1]
-        figures = [one for name in FIGURES for one in find(contents.files, name)]
-        figures = [one for one in figures if not any(one in own for own in alone)][:MOST]
+    figures = figures or usual_figures(contents)
     with TemporaryDirectory() as scratch:
         for figure in figures:
             write_file(Path(scratch, f"{figure.key}.pdf"), convert(draw(figure, read_width(WIDTH)), "pdf"))
@@ -40,6 +51,36 @@ def write_pdf(contents: Contents, out: Path, figures: Sequence[Figure] = ()) -> 
         template = files("manyhands.report").joinpath("templates/report.typ").read_bytes()
         main = write_file(Path(scratch, "report.typ"), template)
         return write_file(out, typst.compile(main))
+
+
+def usual_figures(contents: Contents) -> list[Figure]:
+    """What the runs vary decides: the figures of a sweep, or of a comparison. Then all figures of the benchmarks."""
+    series = [row.series for row in contents.rows]
+    scores = dict.fromkeys(figure_name(tested([one])[0]) for one in series)
+    is_swept = {part.task for part in contents.sweeps} == {one.task for one in series}
+    names = [name.replace("accuracy", score) for name in (OF_SWEEPS if is_swept else FIGURES) for score in scores]
+    names += [f"{figure_name(y)}_by_{scale}" for y in logged(series) for scale in ("round", "epoch")]
+    figures = [one for part in contents.sweeps for one in part.figures]
+    for name in names:
+        found = find(contents.files, name)
+        is_crowded = name in ("workers_loss", "partition") and len(found) > MOST_OF_RUNS
+        figures += [] if is_crowded or (name == "partition" and _is_even(series)) else found
+    figures += [] if is_swept else _timelines(contents)
+    figures += [one for sheet in contents.sheets for one in sheet.figures]
+    return list({one.key: one for one in figures}.values())
+
+
+def _is_even(series: Sequence[Series]) -> bool:
+    return all(one.runs[0].partition_text == UNDISTURBED for one in series)
+
+
+def _timelines(contents: Contents) -> list[Figure]:
+    """Those of the best and the worst series of each task."""
+    figures = []
+    for opening in contents.openings:
+        ranked = [row.series.label for row in opening.answers.rows if row.series.workers > 1]
+        figures += [one for label, one in opening.timelines if label in (*ranked[:1], *ranked[-1:])]
+    return figures
 
 
 def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
@@ -53,8 +94,15 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
         if run in row.series.runs and len(contents.rows) > 1
         for figure in own
     }
+
+    def shown(among: Sequence[Figure]) -> list[Json]:
+        keys = {one.key for one in among}
+        return [_figure(one, owners.get(one.key, "")) for one in figures if one.key in keys]
+
+    placed = {one.key for part in (*contents.sweeps, *contents.sheets) for one in part.figures}
     return {
         "title": contents.title,
+        "author": contents.author,
         "answers": [
             {
                 "task": one.task,
@@ -69,26 +117,83 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
             }
             for one in contents.answers
         ],
-        "sentences": [*contents.problems, *unfinished(runs), *by_network, *sentences(contents.rows)],
-        "figures": [
-            {
-                "file": f"{figure.key}.pdf",
-                "title": ": ".join(filter(None, [figure.title, owners.get(figure.key)])),
-                "caption": figure.caption,
-                "alt": figure.chart.alt,
-            }
-            for figure in figures
+        "sentences": [*contents.problems, *unfinished(runs), *by_network, *(sentences(contents.rows) if runs else [])],
+        "sweeps": [_table(part.table) | {"figures": shown(part.figures)} for part in contents.sweeps],
+        "tables": [
+            _table(one) for one in [*([contents.networks.table] if contents.networks else []), *contents.comparisons]
         ],
-        "command": commands.quoted(contents.study.record)
-        if contents.study
-        else commands.repeating(runs[0].record, runs[0].folder),
-        "facts": [
-            *((name, value) for name, value in common(runs) if name != "seed"),
-            ("seeds", plain(sorted({run.seed for run in runs}))),
-            ("versions", ", ".join(f"{name} {text}" for name, text in (runs[0].record.get("versions") or {}).items())),
-            ("date", str(runs[0].record.get("created") or "")[:10]),
+        "figures": shown([one for one in figures if one.key not in placed]),
+        "commands": _commands(contents),
+        "facts": _facts(runs) if runs else [],
+        "sheets": [
+            {
+                "title": sheet.title if sheet.title != contents.title else "",
+                "kind": " · ".join([sheet.kind, *(text for name, text in sheet.facts if name == "cluster")]),
+                "sentences": [*sheet.problems, *sheet.sentences],
+                "tables": [
+                    _table(_fitting(table)) | {"figures": shown(sheet.sections.get(table["key"], []))}
+                    for table in sheet.tables
+                ],
+                "notes": list(sheet.notes),
+                "commands": [_wrapped(sheet.command)] if sheet.command else [],
+                "facts": list(sheet.facts),
+            }
+            for sheet in contents.sheets
         ],
     }
+
+
+def _figure(figure: Figure, owner: str) -> Json:
+    title = figure.title if figure.title.endswith(owner) else f"{figure.title}: {owner}"
+    return {"file": f"{figure.key}.pdf", "title": title, "caption": figure.caption, "alt": figure.chart.alt}
+
+
+def _table(table: Table) -> Json:
+    return {"title": table.title, "words": table.words, "header": table.header, "rows": table.rows}
+
+
+def _fitting(table: Json) -> Table:
+    """A table of a benchmark that fits across a page: turned if it has few rows, or else with the main columns."""
+    whole = as_table(table)
+    if len(whole.header) <= MOST_COLUMNS:
+        return whole
+    if len(whole.rows) < MOST_COLUMNS - 1:
+        header, *rows = zip(whole.header, *whole.rows, strict=True)
+        return replace(whole, header=header, rows=rows)
+    main = [column for column in table["columns"] if column.get("short")]
+    return as_table(table | {"columns": main or table["columns"]})
+
+
+def _commands(contents: Contents) -> list[str]:
+    """The command of each study, and of each run that is not part of one."""
+    found = []
+    for run in contents.runs:
+        try:
+            found.append(commands.quoted((contents.study or StudyView.read(run.folder.parent)).record))
+        except UserError:  # there is no study
+            found.append(commands.repeating(run.record, run.folder))
+    return list(map(_wrapped, dict.fromkeys(filter(None, found))))
+
+
+def _wrapped(command: str) -> str:
+    """A long command on several lines, which a shell still reads as one."""
+    first, *options = re.split(r" (?=--)", command) if "'" not in command else [command]
+    lines = [first]
+    for option in options:
+        if len(lines[-1]) + len(option) < LINE:
+            lines[-1] += f" {option}"
+        else:
+            lines.append(f"    {option}")
+    return " \\\n".join(lines)
+
+
+def _facts(runs: Sequence[RunView]) -> list[tuple[str, str]]:
+    return [
+        *((name, value) for name, value in common(runs) if name != "seed"),
+        ("seeds", plain(sorted({run.seed for run in runs}))),
+        ("versions", ", ".join(f"{name} {text}" for name, text in (runs[0].record.get("versions") or {}).items())),
+        ("date", str(runs[0].record.get("created") or "")[:10]),
+    ]
 
 
 def _cells(row: Row, first: Row) -> list[str]:

@@ -1,5 +1,6 @@
 """Predictions and advice: the tables in the terminal, the page and the pictures, all from the JSON file of a folder."""
 
+import json
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
@@ -8,9 +9,9 @@ from manyhands.errors import UserError
 from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.charts.bench import prediction_figures
-from manyhands.report.charts.figure import Figure
 from manyhands.report.numbers import number
 from manyhands.report.series import prefixes
+from manyhands.report.sheets import Sheet
 from manyhands.report.tables import for_terminal
 from manyhands.report.target import aim
 from manyhands.runs.migrations import migrated
@@ -154,32 +155,19 @@ def read_prediction(folder: Path) -> Json:
     file = folder / PREDICTION
     content = migrated("prediction", read_json(file), file)
     try:
-        _render(content)
+        json.dumps([figure.chart.spec for figure in prediction_sheet(content).figures], allow_nan=False)
     except (ValueError, KeyError, TypeError, AttributeError):
         raise UserError(f"{file} is damaged: run manyhands predict again") from None
     return content
 
 
-def write_prediction(content: Json, page: Path) -> list[Figure]:
-    """Write the page; returns its figures."""
-    from manyhands.report.export import write_file
-
-    write_file(page, _render(content))
-    groups = panels(content)
-    named = zip(groups.values(), prefixes(list(groups)), strict=True)
-    return [figure for rows, name in named for figure in prediction_figures(rows, name)]
-
-
-def _render(content: Json) -> str:
-    """The HTML of the page: a table and two charts for each network and batch size."""
-    from manyhands.report.page import fill
-
-    profile = content["profile"]
-    groups = {f"panel_{place}": group for place, group in enumerate(panels(content).items())}
-    sections = {key: prediction_figures(rows, f"{key}_") for key, (_, rows) in groups.items()}
-    return fill(
-        "bench.html.j2",
-        [figure for figures in sections.values() for figure in figures],
+def prediction_sheet(content: Json, name: str = "") -> Sheet:
+    """What a report shows of predictions: a table and two charts for each network and batch size."""
+    profile, found = content["profile"], panels(content)
+    groups = {f"panel_{place}": group for place, group in enumerate(found.items())}
+    named = zip(groups.items(), prefixes(list(found)), strict=True)
+    return Sheet(
+        name=name,
         title=f"Predictions for {content['task']}",
         kind="Predicted, not measured",
         facts=[("task", str(content["task"])), ("profile", f"{profile['name']} ({profile['digest']})")],
@@ -187,9 +175,7 @@ def _render(content: Json) -> str:
         problems=[*map(str, content.get("warnings") or ()), *map(refusal, content["not_predicted"])],
         notes=[*NOTES, "± is half of a 95 % interval, from the spread in the profile."],
         tables=[_table(key, title, rows) for key, (title, rows) in groups.items()],
-        sections=sections,
-        text=numbers.cell_text,
-        command="",
+        sections={key: prediction_figures(rows, prefix) for (key, (_, rows)), prefix in named},
     )
 
 

@@ -12,6 +12,7 @@ from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import ACTIVITIES, Figure
 from manyhands.report.charts.timeline import MOST_MOVES, PASSES, Lane, draw_lanes
 from manyhands.report.export import write_file
+from manyhands.report.sheets import Sheet
 from manyhands.report.tables import for_terminal
 from manyhands.system.terminal import wrapped
 
@@ -136,7 +137,7 @@ def figure_of(drawn: Sequence["PipelineTimeline"]) -> Figure:
 
 
 def _page(drawn: Sequence["PipelineTimeline"], figure: Figure, command: str) -> str:
-    from manyhands.report.page import fill
+    from manyhands.report.page import render_sheet
 
     stages, parts = len(drawn[0].stages), 1 + max(move.part for move, _, _ in drawn[0].stages[0])
     best = min(drawn, key=lambda one: one.total)
@@ -148,9 +149,8 @@ def _page(drawn: Sequence["PipelineTimeline"], figure: Figure, command: str) -> 
         "columns": [{"key": name, "heading": name, "unit": "", "meaning": text} for name, text in COLUMNS.items()],
         "rows": [dict(zip(COLUMNS, row, strict=True)) for row in figure.chart.rows],
     }
-    return fill(
-        "bench.html.j2",
-        [figure],
+    sheet = Sheet(
+        name="schedules",
         title=f"{numbers.count(stages, 'stage')}, {parts:,} micro-batch{'' if parts == 1 else 'es'}",
         kind="Schedules of a pipeline",
         facts=times,
@@ -163,6 +163,6 @@ def _page(drawn: Sequence["PipelineTimeline"], figure: Figure, command: str) -> 
         notes=[],
         tables=[table],
         sections={figure.key: [figure]},
-        text=numbers.cell_text,
         command=command,
     )
+    return render_sheet(sheet)

@@ -2,8 +2,8 @@
 
 Runs of different code or data never share a series, even if they have the same specification.
 
-Every strategy has the same colour everywhere; the baseline has the colour of the text. There are more strategies than
-colours that everybody can tell apart. Related strategies therefore share a colour, and their lines differ in the dash.
+Every strategy has a colour of its own, and the baseline has the colour of the text. There are more strategies than
+colours that everybody can tell apart. If a series' colour is taken, it gets a free one, and if there is none, a dash.
 """
 
 import json
@@ -12,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
+from typing import Literal
 
 from manyhands.config.json_files import Json, flatten
 from manyhands.config.values import write
@@ -19,6 +20,8 @@ from manyhands.measures import Measure
 from manyhands.runs.reading import BASELINE, RunView, condition
 from manyhands.runs.statistics import Estimate, estimate
 
+Bands = Literal["interval", "std", "range", "none"]
+"""what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""
 INK = "currentColor"
 UNDISTURBED = "iid"
 """the condition without skewed data, faults and slow workers"""
@@ -69,6 +72,7 @@ class Series:
     baselines: tuple[RunView | None, ...]
     colour: str = INK
     dash: int = 0  # its place among the series of the same colour
+    bands: Bands = "interval"
 
     @property
     def strategy(self) -> str:
@@ -220,8 +224,17 @@ def styled(series: Sequence[Series]) -> list[Series]:
 
 
 def styles(strategies: Sequence[str]) -> list[tuple[str, int]]:
-    """For each line of a chart the colour of its strategy, and its number among the lines of that colour."""
-    colours = [strategy_colours(strategies)[name] for name in strategies]
+    """For each line of a chart a colour, and its number among the lines of that colour.
+
+    The first line that wants the colour of its strategy gets it. The others get the colour that fewest lines have.
+    """
+    own = strategy_colours(strategies)
+    wanted = [own[name] for name in strategies]
+    used, colours = Counter(set(wanted)), list(wanted)
+    for place, colour in enumerate(wanted):
+        if colour in wanted[:place] and colour != INK:
+            colours[place] = min((colour, *COLOURS), key=used.__getitem__)
+            used[colours[place]] += 1
     return [(colour, colours[:place].count(colour)) for place, colour in enumerate(colours)]
 
 

@@ -15,7 +15,20 @@ from manyhands.report import numbers
 from manyhands.report.charts import run_figures
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import ACTIVITIES, Figure, Segment, bars
-from manyhands.report.charts.learning import BYTES, EPOCH, STEPS, TIME, consensus_figures, curves, tested
+from manyhands.report.charts.learning import (
+    BYTES,
+    EPOCH,
+    ROUND,
+    SENT,
+    STEP,
+    STEPS,
+    TIME,
+    consensus_figures,
+    curves,
+    logged,
+    tested,
+    training,
+)
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.contents import read_run
 from manyhands.report.run_section import plain
@@ -26,14 +39,13 @@ from manyhands.runs.files import accounts_so_far
 from manyhands.runs.reading import RunView
 from manyhands.ui.index import Index
 
-SCALES = {"steps": STEPS, "epoch": EPOCH, "time": TIME, "bytes": BYTES}
+SCALES = {"steps": STEPS, "epoch": EPOCH, "round": ROUND, "step": STEP, "time": TIME, "bytes": BYTES}
 """what accuracy and loss are drawn against, by the name that the page uses"""
 RATE = Axis(
     key="rate",
     title="Samples per second",
     about="Samples per second of the cluster’s clock, of all workers, since the last evaluation.",
 )
-SENT = replace(BYTES, title="Bytes sent", scale="linear")
 MOST_COMPARED = 60  # runs side by side
 MOST_POINTS = 250  # of a line
 MOST_NODES = 24  # with a bar each
@@ -59,7 +71,7 @@ class Views:
     def whole(self, id_: str) -> Json:
         """The figures of a run that do not show its history. They take long to make and seldom change."""
         folder = self.index.folder(id_)
-        settled = self.index.stamp(id_, but=("history.jsonl", "checkpoints"))
+        settled = self.index.stamp(id_, but=("history.jsonl", "early.jsonl", "checkpoints"))
         return {"figures": self._keep((id_, "whole"), settled, lambda: self._drawn(folder))}
 
     @staticmethod
@@ -168,15 +180,17 @@ def _rate(before: Json, row: Json) -> float | None:
 
 def _scales(runs: Sequence[RunView]) -> list[str]:
     """What these runs can be drawn against; the first is the default."""
-    return [name for name in SCALES if name != "steps" or any(run.acts for run in runs)]
+    rows = [row for run in runs for row in run.history]
+    return [name for name, x in SCALES.items() if x in (EPOCH, TIME, BYTES) or any(row.get(x.key) for row in rows)]
 
 
 def _figures(series: Sequence[Series], scale: str) -> list[Json]:
-    """The headline and the loss on the chosen scale; consensus distance, throughput and bytes by epoch."""
+    """The headline, the losses and logged values on the chosen scale; consensus, throughput and bytes by epoch."""
     scales = _scales([run for one in series for run in one.runs])
     rate = replace(RATE, title="Environment steps per second", about="") if "steps" in scales else RATE
     senders = [one for one in series if any(row["bytes"] for run in one.runs for row in run.history)]
-    drawn = [figure for y in tested(series) for figure in curves(series, y, SCALES[scale or scales[0]])]
+    quantities = [*tested(series), training(series)[1], *logged(series)]
+    drawn = [figure for y in quantities for figure in curves(series, y, SCALES[scale or scales[0]])]
     drawn += [*consensus_figures(series), *curves(series, rate, EPOCH), *curves(senders, SENT, EPOCH)]
     return [figure.to_json() for figure in drawn]
 

@@ -16,13 +16,13 @@ The page, the files (``report --figures`` and ``--tables``) and the live page th
 read by `manyhands.runs.reading.RunView`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from manyhands.report.charts.classes import accuracy_figures, class_figures, confused_figures, confusion_figures
 from manyhands.report.charts.clients import client_figures, client_run_figures, reply_figures
 from manyhands.report.charts.figure import Figure
-from manyhands.report.charts.learning import learning_figures
+from manyhands.report.charts.learning import asked_curves, learning_figures
 from manyhands.report.charts.networks import network_figures
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.charts.per_worker import worker_figures
@@ -67,6 +67,29 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
             if figures:
                 sections[f"{heading}: {where}" if where else heading] = _named(figures, of)
     return sections
+
+
+def asked_figures(rows: Sequence[Row], name: str) -> list[Figure]:
+    """The curves that a name such as ``drift_by_step`` can mean. There are too many to make all in advance."""
+    return [
+        figure
+        for prefix, where, own in divided(rows)
+        for figure in placed(asked_curves([row.series for row in own], name, own[0].target), prefix, where)
+    ]
+
+
+def divided(rows: Sequence[Row]) -> Iterator[tuple[str, str, list[Row]]]:
+    """The rows of each task and condition, after the beginning of their keys and words that tell them from others."""
+    tasks = list(dict.fromkeys(row.series.task for row in rows))
+    for task, of in zip(tasks, prefixes(tasks), strict=True):
+        conditions = by_condition([row for row in rows if row.series.task == task])
+        for (condition, own), prefix in zip(conditions.items(), prefixes(list(conditions)), strict=True):
+            yield of + prefix, ", ".join(filter(None, [task if len(tasks) > 1 else "", condition])), own
+
+
+def placed(figures: Sequence[Figure], prefix: str, where: str) -> list[Figure]:
+    """The figures of one part of `divided`, with keys and titles that say which."""
+    return [replace(one, title=f"{one.title}: {where}") if where else one for one in _named(figures, prefix)]
 
 
 def run_figures(run: RunView, key: str) -> list[Figure]:

@@ -29,6 +29,7 @@ class Axis:
     scale: Literal["linear", "log", "steps"] = "linear"
     write: Callable[[Number], str] = numbers.general
     about: str = ""  # a sentence for captions
+    whole: bool = False  # whether it counts, and so has ticks only at whole numbers
 
 
 def _in_units(*units: tuple[float, str]) -> str:
@@ -67,6 +68,7 @@ def axis(field: str, metric: Axis, ends: tuple[float, float], values: Iterable[f
     log = metric.scale != "linear"
     ticks = sorted(set(values)) if metric.scale == "steps" else log_ticks(*ends) if log else None
     options = ({"tickCount": 5} if ticks is None else {"values": ticks}) | options
+    options |= {"tickMinStep": 1} if metric.whole else {}
     scale = {"type": "log" if log else "linear", "domain": list(ends), "nice": False}
     text = {"labelExpr": _TICKS.get(metric.unit, _TICKS[""]), "labelOverlap": True}
     title = metric.title or None

@@ -33,8 +33,16 @@ def bench_figures(tables: Sequence[Json]) -> dict[str, list[Figure]]:
         "configurations": _agreement,
     }
     made = {table["key"]: makers[table["key"]](table) for table in tables if table["key"] in makers}
-    drawn = {key: [figure for figure in figures if figure.chart.rows] for key, figures in made.items()}
+    drawn = {key: [_true(figure) for figure in figures if figure.chart.rows] for key, figures in made.items()}
     return {key: figures for key, figures in drawn.items() if figures}
+
+
+def _true(figure: Figure) -> Figure:
+    """Its caption names bars only if it has some: a simulation is not repeated, and one seed has no interval."""
+    drawn = figure.chart.spec["datasets"].get("lines", [])
+    if any(low is not None for line in drawn if line["width"] != 1 for low in line["low"]):
+        return figure
+    return replace(figure, caption=figure.caption.replace(QUARTILES, "").replace(SEEDS, ""))
 
 
 # ---- from tables to charts
@@ -100,8 +108,16 @@ def _label(row: Json) -> str:
 
 def _batch_size(table: Json) -> list[Figure]:
     words = {
-        "rate": ("images_per_second", "Images per second", "b / t of one worker."),
-        "epoch": ("seconds_per_epoch", "Time per epoch", "⌈N / b⌉ · t of one worker."),
+        "rate": (
+            "images_per_second",
+            "Images per second",
+            "The batch size b divided by the time t of a step, on one worker.",
+        ),
+        "epoch": (
+            "seconds_per_epoch",
+            "Time per epoch",
+            "⌈N / b⌉ steps for N samples, times the time of a step, on one worker.",
+        ),
         "share": (
             "share_of_peak",
             "Share of peak",
@@ -150,7 +166,7 @@ def _communication(table: Json) -> list[Figure]:
 
 def _strong(table: Json) -> list[Figure]:
     speedup = "T₁ / Tₙ for the same work, shared by n workers. The thin line is the ideal, n."
-    bandwidth = "Bytes that a worker sent, divided by the time of its exposed and hidden communication."
+    bandwidth = "Bytes that a worker sent, divided by the time of its exposed and hidden communication and its waiting."
     return [
         _scaling(table, "speedup", "speedup", speedup, float, log=True),
         _scaling(table, "efficiency", "efficiency", "T₁ / (n · Tₙ). The thin line is the ideal.", lambda n: 1.0),

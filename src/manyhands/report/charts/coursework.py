@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
@@ -22,8 +23,8 @@ COURSEWORK = (
     "confusion_matrix",
     "baseline_vs_distributed_comparison",
 )
-MOST = 10  # series in one chart
-MOST_MATRICES = 4
+MOST = 13  # series in one chart: four strategies with three numbers of workers, and the baseline
+MOST_MATRICES = 6
 
 
 def coursework_figures(rows: Sequence[Row]) -> list[Figure]:
@@ -54,7 +55,8 @@ def _of_condition(rows: Sequence[Row]) -> list[Figure]:
     progress, loss = training(series)
     learning = [one for y in (*tested(series), loss) for one in curves(series, y, progress, target)]
     gains = speedup_figures([row for row in rows if row.series.family in families])
-    time = [*(one for one in gains if one.key != "throughput"), *time_figures(series)]
+    again = "throughput" if any(one.key == "speedup" for one in gains) else ""  # the efficiency tells it too
+    time = [*(one for one in gains if one.key != again), *time_figures(series)]
     few, few_note = _choose(rows, MOST_MATRICES)
     mistakes = "Confusion matrices"
     if matrices := _matrices([row.series for row in few]):
@@ -64,7 +66,7 @@ def _of_condition(rows: Sequence[Row]) -> list[Figure]:
         mistakes, matrices, few_note = "Most confused classes", confused_figures(series), note
     groups = {
         "training_curves": ("Training curves", learning, note),
-        "speedup_analysis": ("Speedup, efficiency, and where the time goes", time, note),
+        "speedup_analysis": ("Speedup, efficiency, and where the time goes" if gains else "Time", time, note),
         "confusion_matrix": (mistakes, matrices, few_note),
         "baseline_vs_distributed_comparison": ("One worker and distributed strategies", _comparison(shown), note),
     }
@@ -80,18 +82,21 @@ def _together(key: str, title: str, figures: Sequence[Figure], notes: Sequence[s
     first, *more = figures
     chart = replace(first.chart, alt=" ".join(one.chart.alt for one in figures))
     caption = " ".join(note.strip() for note in [*said, *notes] if note)
-    return replace(first, key=key, title=title, caption=caption, chart=chart, more=more)
+    return replace(first, key=key, name="", title=title, caption=caption, chart=chart, more=more)
 
 
 def _choose(rows: Sequence[Row], most: int) -> tuple[list[Row], str]:
-    """The baseline and the most accurate others, each with its largest number of workers; and a sentence about that."""
-    largest = {row.series.family: row for row in rows}.values()  # few workers come first
-    ranked = sorted(largest, key=lambda row: (not row.series.is_baseline, -row.merit))
-    chosen = [row for row in rows if row in ranked[:most]]
-    if len(chosen) == len(rows):
-        return chosen, ""
-    if len(ranked) <= most:
-        return chosen, "Each strategy is shown with its largest number of workers."
+    """All rows if there is room; else the baseline and the most accurate strategies, and a sentence about that.
+
+    A strategy is shown with all its numbers of workers, unless these alone are too many.
+    """
+    if len(rows) <= most:
+        return list(rows), ""
+    families: dict[str, list[Row]] = {}
+    for row in sorted(rows, key=lambda row: (not row.series.is_baseline, -row.merit)):
+        families.setdefault(row.series.family, []).append(row)
+    first = list(chain(*families.values()))[:most]
+    chosen = [row for row in rows if row in first]
     return chosen, f"Shown are {len(chosen)} of {len(rows)} series: one worker, and the most accurate strategies."
 
 

@@ -99,6 +99,7 @@ class Figure:
     chart: Chart
     broad: bool = False  # whether it has a row of the page to itself
     more: Sequence["Figure"] = ()  # whose charts are in the same file
+    name: str = ""  # by which users ask for it, if the end of its key does not tell
 
     def to_json(self) -> Json:
         """For the live page."""

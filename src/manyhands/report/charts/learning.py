@@ -1,20 +1,23 @@
-"""Learning curves: accuracy, loss and other values of the history against epochs, rounds, time and bytes.
+"""Learning curves: accuracy, loss and other values of the history against rounds, steps, epochs, time and bytes.
 
-A line is the mean over the seeds of a series, with its 95 % interval.
+A line is the mean over the seeds of a series, with a band that shows how much they differ.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from statistics import median
+from itertools import pairwise
+from statistics import fmean, median, stdev
 
 from manyhands import measures
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import Figure, Line, Point, lines
 from manyhands.report.clients import GAIN_WORDS, TESTED
-from manyhands.report.series import INK, Series
+from manyhands.report.series import INK, Bands, Series, in_text, prefixes
 from manyhands.report.target import goal
+from manyhands.runs.quantities import noted, quantities
+from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
 
 MOST_POINTS = 500  # in one chart, to keep the page small
@@ -29,7 +32,7 @@ TRAIN_LOSS = Axis(
     title="Training loss",
     scale="log",
     write=numbers.plain,
-    about="Mean over the samples that were used for training since the last evaluation.",
+    about="Mean over the samples that were used for training since the point before.",
 )
 LENGTH = Axis(
     key="test_episode_length",
@@ -62,16 +65,30 @@ STEPS = Axis(
     write=numbers.exact,
     about="Steps that all workers together have taken in their environments.",
 )
-ROUND = Axis(key="round", title="round")
+ROUND = Axis(key="round", title="round", whole=True)
+STEP = Axis(key="step", title="step", write=numbers.exact, about="Steps of one worker.", whole=True)
 TIME = Axis(key="seconds", title="time", unit="s", write=numbers.duration, about="Time on the cluster’s clock.")
 BYTES = Axis(
     key="bytes",
-    title="bytes",
+    title="bytes sent by all nodes",
     unit="B",
     scale="log",
     write=numbers.size,
-    about="Sent by all nodes. Strategies that send nothing are not shown.",
+    about="Algorithmic bytes, without protocol headers.",
 )
+SCALES = {"round": ROUND, "step": STEP, "epoch": EPOCH, "time": TIME, "bytes": BYTES, "environment_steps": STEPS}
+"""what any quantity can be drawn against, by the end of the figure's name"""
+SPREADS: dict[Bands, str] = {
+    "interval": "95 % interval over the seeds",
+    "std": "± one standard deviation over the seeds",
+    "range": "lowest to highest value of the seeds",
+    "none": "",
+}
+SENT = replace(BYTES, title="Bytes sent by all nodes", scale="linear")
+_KNOWN = {axis.key: axis for axis in (LOSS, TRAIN_LOSS, LENGTH, CONSENSUS, WORST, GAIN)}
+_SHARES = ("spread", "personal_accuracy")
+_LOGGED = "Logged by the strategy: the mean over all its nodes since the last evaluation."
+_COUNTED = "Counted by the strategy: the total so far."
 
 
 def tested(series: Sequence[Series]) -> list[Axis]:
@@ -88,21 +105,74 @@ def tested(series: Sequence[Series]) -> list[Axis]:
     return [first] if headline == measures.LOSS else [first, LOSS]
 
 
+def recorded(series: Sequence[Series]) -> dict[str, Axis]:
+    """All quantities of which some run has a value, by the beginning of a figure's name: ``accuracy``, ``drift``."""
+    rows = [row for one in series for run in one.runs for row in run.evaluations]
+    keys = dict.fromkeys(key for row in rows for key, value in quantities(row).items() if value is not None)
+    known = _KNOWN | {axis.key: axis for axis in tested(series)}
+    about = {key: _COUNTED for row in rows for key in noted(row, "figures")}
+    about |= {key: _LOGGED for row in rows for key in noted(row, "logged")}
+    axes = [known.get(key) or _axis(key, known, about.get(key, "")) for key in keys]
+    axes += [SENT, replace(TIME, title="Time")] if rows else []
+    return {figure_name(axis): axis for axis in axes}
+
+
+def logged(series: Sequence[Series]) -> list[Axis]:
+    """The quantities that the strategies have passed to ``node.log``."""
+    return [axis for axis in recorded(series).values() if axis.about == _LOGGED]
+
+
+def _axis(key: str, known: dict[str, Axis], about: str) -> Axis:
+    """The axis of a quantity without one of its own. Validation data have the same scale as test data."""
+    title = key[:1].upper() + key[1:].replace("_", " ")
+    if like := known.get(key.replace("validation_", "test_", 1)):
+        return replace(like, key=key, title=title)
+    if key in _SHARES:
+        return Axis(key=key, title=title, unit="share", write=numbers.percent)
+    return Axis(key=key, title=title, about=about)
+
+
+def figure_name(y: Axis) -> str:
+    """What the names of its figures begin with."""
+    return prefixes([y.key.removeprefix("test_"), ""])[0].rstrip("_")
+
+
 def scaled(y: Axis, series: Sequence[Series]) -> Axis:
     """The axis, but linear if some of its values are negative, such as the loss of a probability density."""
-    values = [row.get(y.key) or 0.0 for one in series for run in one.runs for row in run.history]
+    if y.scale == "linear":
+        return y
+    values = [row.get(y.key) or 0.0 for one in series for run in one.runs for row in run.evaluations]
     return replace(y, scale="linear") if min(values, default=0.0) < 0 else y
 
 
 def learning_figures(series: Sequence[Series], target: float | None = None) -> list[Figure]:
-    """The headline and the loss by epoch, time and bytes, then training loss and consensus distance by epoch.
+    """The headline and the loss by round, epoch, time and bytes, then training loss, logged values and consensus.
 
     If the workers act in environments, their steps replace the epochs.
     """
     first, loss = training(series)
-    pairs = [(y, x) for x in (first, TIME, BYTES) for y in tested(series)]
-    figures = [figure for y, x in [*pairs, (LENGTH, first), (loss, first)] for figure in curves(series, y, x, target)]
-    return figures + consensus_figures(series)
+    rounds = [ROUND] if in_rounds(series) else []
+    pairs = [(y, x) for x in (*rounds, first, TIME, BYTES) for y in tested(series)]
+    pairs += [(LENGTH, first), (loss, first), *((y, [*rounds, first][0]) for y in logged(series))]
+    return [figure for y, x in pairs for figure in curves(series, y, x, target)] + consensus_figures(series)
+
+
+def asked_curves(series: Sequence[Series], name: str, target: float | None = None) -> list[Figure]:
+    """The figures that a name or key such as ``drift_by_step`` can mean: any recorded quantity, by any scale."""
+    plain = "_" + name.replace("_by_simulated_time", "_by_time").replace("_by_real_time", "_by_time")
+    return [
+        figure
+        for what, y in recorded(series).items()
+        for scale, x in SCALES.items()
+        if plain.endswith(f"_{what}_by_{scale}")
+        for figure in curves(series, y, x, target)
+    ]
+
+
+def in_rounds(series: Sequence[Series]) -> bool:
+    """Whether all distributed strategies among the series have rounds."""
+    runs = [one.runs[0] for one in series if not one.is_baseline]
+    return bool(runs) and all(any(row["round"] for row in run.history) for run in runs)
 
 
 def training(series: Sequence[Series]) -> tuple[Axis, Axis]:
@@ -127,32 +197,73 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
     A dotted line marks the ``target`` of the headline.
     """
     y, most = scaled(y, series), max(20, MOST_POINTS // max(1, len(series)))
+    scale = next(name for name, one in SCALES.items() if one.key == x.key)
     figures = []
     for clock in dict.fromkeys(one.clock if x is TIME else "" for one in series):
         lines_of = {one: _curve(one, y, x, most) for one in series if clock in ("", one.clock)}
         drawn = {one: line for one, line in lines_of.items() if line.points}
         if not drawn:
             continue
-        several = any(len(one.runs) > 1 for one in drawn)
         whole = list(drawn.values())
         chart, note = lines(whole, x, y), ""
         end = _end(whole) if x is TIME else None
         shown = [_cut(line, end) for line in whole] if end else whole
         if target is not None and y.key == (headline := series[0].headline).key:
             shown.append(_level(target, shown))
-            note = f" Dotted line: {goal(target, headline)}."
+            note = f" Thin horizontal line: {goal(target, headline)}."
         if end:
             longer = [f"{line.name} (until {x.write(last)})" for line in whole if (last := line.points[-1].x) > end]
             note += f" Not shown to the end: {', '.join(longer)}."
+        absent = [one for one in lines_of if one not in drawn and _has(one, y)]
+        said = [y.about or x.about, spread_words(list(drawn), "Bands"), _ragged(list(drawn)), _absent(absent, scale)]
         figures.append(
             Figure(
-                key=f"{y.key.removeprefix('test_')}_by_{f'{clock}_' if clock else ''}{x.title.replace(' ', '_')}",
-                title=f"{y.title} by {x.title}{f', {clock} clock' if clock else ''}",
-                caption=(y.about or x.about) + (" Bands: 95 % interval over the seeds." if several else "") + note,
+                key=f"{figure_name(y)}_by_{f'{clock}_' if clock else ''}{scale}",
+                name=f"{figure_name(y)}_by_{scale}",
+                title=f"{y.title} by {scale.replace('_', ' ')}{f', {clock} clock' if clock else ''}",
+                caption=(" ".join(filter(None, said)) + note).strip(),
                 chart=replace(chart, spec=lines(shown, x, y).spec) if note else chart,
             )
         )
     return figures
+
+
+def spread_words(series: Sequence[Series], marks: str) -> str:
+    """For captions: what the ``marks``, such as bands, show of the seeds. Empty if no series has several."""
+    several = [one for one in series if len(one.runs) > 1]
+    if not several:
+        return ""
+    counts = sorted({len(one.runs) for one in series})
+    seeds = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else counts[0]
+    spread = SPREADS[several[0].bands]
+    return f"Mean of {seeds} seeds." + (f" {marks}: {spread}." if spread else "")
+
+
+def over_seeds(x: float, values: Sequence[float], bands: Bands) -> Point:
+    """The mean of the seeds' values, with the ends of its band."""
+    mean = fmean(values)
+    if len(values) < 2 or bands == "interval":
+        return Point(x, estimate(values))
+    if bands == "range":
+        return Point(x, mean, min(values), max(values))
+    return Point(x, mean, mean - stdev(values), mean + stdev(values)) if bands == "std" else Point(x, mean)
+
+
+def _has(series: Series, y: Axis) -> bool:
+    return any((row | quantities(row)).get(y.key) is not None for row in series.runs[0].history)
+
+
+def _absent(series: Sequence[Series], scale: str) -> str:
+    """Which series have the quantity, but no place on the horizontal axis."""
+    if not series:
+        return ""
+    what = {"round": "rounds", "step": "recorded steps", "bytes": "bytes sent"}.get(scale, scale.replace("_", " "))
+    return f"Not shown, without {what}: {', '.join(in_text(one.label) for one in series)}."
+
+
+def _ragged(series: Sequence[Series]) -> str:
+    uneven = any(len({len(run.history) for run in one.runs}) > 1 for one in series)
+    return "A line ends where its first seed stops." if uneven else ""
 
 
 def _level(target: float, drawn: Sequence[Line]) -> Line:
@@ -186,12 +297,41 @@ def _curve(series: Series, y: Axis, x: Axis, most: int) -> Line:
 
     Their epochs can differ slightly: clients chosen by other seeds have other numbers of samples.
     """
+    first, *others = by_seed = [_values(run, y, x) for run in series.runs]
     points: list[Point] = []
-    for rows in zip(*(run.history for run in series.runs), strict=False):
-        places, values = [row.get(x.key) for row in rows], [row.get(y.key) for row in rows]
-        place = None if None in places else sum(places) / len(places)
-        value = None if None in values else estimate(values)
-        known = value is not None and (y.scale == "linear" or value.mean > 0)
-        if place is not None and (place > 0 or x.scale == "linear") and (known or points):
-            points.append(Point(place, value if known else None))
+    for turn in [turn for turn in first if all(turn in other for other in others)]:
+        place = fmean(own[turn][0] for own in by_seed)
+        values = [value for own in by_seed if (value := own[turn][1]) is not None]
+        known = len(values) == len(by_seed) and (y.scale == "linear" or fmean(values) > 0)
+        if (place > 0 or x.scale == "linear") and (known or points):
+            points.append(over_seeds(place, values, series.bands) if known else Point(place, None))
     return Line(name=series.label, points=thinned(points, most), colour=series.colour, dash=series.dash)
+
+
+def _values(run: RunView, y: Axis, x: Axis) -> dict[tuple[int, int], tuple[float, float | None]]:
+    """Place and value of the evaluations, by the number of history rows so far and of evaluations since the last.
+
+    None is a gap in the line: the value was not a number. Evaluations that do not measure the quantity are left out.
+    """
+    found: dict[tuple[int, int], tuple[float, float | None]] = {}
+    in_history, rows, since = {id(row) for row in run.history}, 0, 0
+    left_out = _overlapping(run, x) if y.key == TRAIN_LOSS.key else set()
+    for row in run.evaluations:
+        rows, since = (rows + 1, 0) if id(row) in in_history else (rows, since + 1)
+        known = row if y.key in row else quantities(row)
+        is_measured = y.key in known and (known[y.key] is not None or not since)
+        if is_measured and row.get(x.key) is not None and id(row) not in left_out:
+            found[rows, since] = row[x.key], known[y.key]
+    return found
+
+
+def _overlapping(run: RunView, x: Axis) -> set[int]:
+    """The identities of the rows that a curve of the training loss leaves out, because others cover the same samples.
+
+    A row of the history has the mean over a whole epoch. After the means over parts of that epoch, it would look like
+    a jump. So curves by epoch show whole epochs if there are several, and all other curves show the parts.
+    """
+    parts = {id(row) for row in run.early if row["train_loss"] is not None}
+    if x is EPOCH and sum(row["train_loss"] is not None for row in run.history) > 1:
+        return parts
+    return {id(row) for before, row in pairwise(run.evaluations) if id(before) in parts and id(row) not in parts}

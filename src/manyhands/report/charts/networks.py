@@ -20,6 +20,7 @@ from manyhands.runs.reading import RunView, seconds_to_target
 from manyhands.runs.statistics import Estimate, difference, estimate
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)
+ON_NETWORK = "learning_on_network"
 ENOUGH = 1.1
 """how many times as long as the fastest strategy all-reduce may take"""
 
@@ -203,7 +204,7 @@ def network_figures(rows: Sequence[Row]) -> list[Figure]:
     figures, y, x = [found.figure], tested(found.series)[0], replace(TIME, scale="log")
     for name, prefix in zip(found.times, prefixes(list(found.times)), strict=True):
         for one in curves([_on(series, name) for series in found.series], y, x, found.target):
-            figures.append(replace(one, key=f"{prefix}learning_on_network", title=f"{one.title} on {name}"))
+            figures.append(replace(one, key=f"{prefix}{ON_NETWORK}", name=ON_NETWORK, title=f"{one.title} on {name}"))
     return figures
 
 

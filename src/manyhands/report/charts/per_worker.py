@@ -9,7 +9,7 @@ from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import BLUE, RED, Chart, Figure, Line, Point, lines
-from manyhands.report.charts.learning import EPOCH, TRAIN_LOSS
+from manyhands.report.charts.learning import EPOCH, ROUND, TRAIN_LOSS
 from manyhands.report.series import INK
 from manyhands.runs.reading import RunView
 
@@ -20,17 +20,32 @@ LEVELS = (0.05, 0.25, 0.5, 0.75, 0.95)
 
 
 def worker_figures(run: RunView, key: str) -> list[Figure]:
-    """The training loss of each worker by epoch; nothing unless several workers computed one."""
-    rows = [row for row in run.worker_losses if any(value is not None for value in row["train_loss"])]
+    """The training loss of each worker by epoch or round; nothing unless several workers computed one."""
+    rows = run.worker_losses or _losses_of_clients(run)
+    rows = [row for row in rows if any(value is not None for value in row["train_loss"])]
     last = rows[-1]["train_loss"] if rows else []
     if sum(loss is not None for loss in last) < 2:
         return []
-    chart, caption = per_worker(rows, "train_loss", TRAIN_LOSS, EPOCH, each="worker")
+    negative = any((loss or 0.0) < 0 for row in rows for loss in row["train_loss"])
+    scaled = replace(TRAIN_LOSS, scale="linear") if negative else TRAIN_LOSS
+    chart, caption = per_worker(rows, "train_loss", scaled, EPOCH if run.worker_losses else ROUND, each="worker")
     if len(last) <= MOST_LINES:
         table = [[str(rank), numbers.plain(loss)] for rank, loss in enumerate(last) if loss is not None]
         chart = replace(chart, header=("Worker", "Loss at the end"), rows=table)
     caption = f"{caption} {TRAIN_LOSS.about}"
     return [Figure(key=f"{key}_workers_loss", title="Training loss of each worker", caption=caption, chart=chart)]
+
+
+def _losses_of_clients(run: RunView) -> list[Json]:
+    """Rows like those of workers; nothing unless all clients train in each round, as lines need that."""
+    rows = [row for row in run.clients if row["ranks"]]
+    if any(len(row["ranks"]) < run.workers for row in rows[-1:]):
+        return []
+    losses = [dict(zip(row["ranks"], row["train_loss"], strict=True)) for row in rows]
+    return [
+        {"completed": row["completed"], "train_loss": [own.get(rank) for rank in range(run.workers)]}
+        for row, own in zip(rows, losses, strict=True)
+    ]
 
 
 def per_worker(rows: Sequence[Json], key: str, y: Axis, x: Axis, *, each: str) -> tuple[Chart, str]:

@@ -91,8 +91,8 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
         ),
         "throughput": (
             "Throughput",
-            "Samples, or steps in environments, per second relative to one worker on the same clock that learns by the "
-            "same algorithm; ideal: n.",
+            "The speedup per epoch, T₁ / Tₙ: samples, or steps in environments, per second relative to one worker on "
+            "the same clock that learns by the same algorithm; ideal: n.",
         ),
         "efficiency": ("Efficiency", "The throughput divided by the number of workers; ideal: 100 %."),
     }

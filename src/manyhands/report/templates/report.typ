@@ -4,17 +4,50 @@
 // A name such as that of a graph can have many commas without spaces, where a line can end.
 #let cells(rows) = rows.map(((name, ..rest)) => (name.replace(",", ",\u{200b}"), ..rest)).flatten().map(cell => [#cell])
 
-#set document(title: report.title, date: none)
+#set document(title: report.title, author: report.author, date: none)
 #set page(paper: "a4", margin: (x: 18mm, y: 20mm), numbering: "1 / 1")
 #set text(size: 10pt, lang: "en")
 #set par(justify: true)
 #set table(stroke: none, inset: (x: 4pt, y: 3.5pt))
 #show heading.where(level: 1): set text(size: 13pt)
+#show heading.where(level: 2): set text(size: 11pt)
 #show heading: set block(above: 1.6em, below: 0.8em)
 #show figure.caption: it => block(width: 100%, align(left, text(size: 8.5pt)[*#it.supplement #context it.counter.display()*. #it.body]))
 #show raw.where(block: true): it => block(width: 100%, fill: luma(244), inset: 6pt, radius: 2pt, text(size: 8.5pt, it))
 
 #par(justify: false, text(size: 17pt, weight: "bold", hyphenate: false, report.title))
+#if report.author != "" { block(below: 1.6em, text(size: 11pt, report.author)) }
+
+// Two in a row, with the charts on one level and the captions below them.
+#let pictures(figures) = for pair in figures.chunks(2) {
+  block(breakable: false, above: 6mm, grid(
+    columns: (1fr, 1fr), column-gutter: 6mm,
+    ..pair.map(one => figure(image(one.file, alt: one.alt), caption: [*#one.title*. #one.caption])),
+  ))
+}
+#let numbers(one) = {
+  set text(size: 8.5pt, hyphenate: true)
+  set par(justify: false)
+  let long = one.rows.any(row => row.first().len() > 40)
+  block(breakable: one.rows.len() > 20, table(
+    columns: (if long { 2fr } else { auto },) + (1fr,) * (one.header.len() - 1),
+    align: (column, row) => (if column == 0 { left } else { right }) + bottom,
+    table.hline(),
+    table.header(..one.header.map(name => strong(name))),
+    table.hline(stroke: 0.5pt),
+    ..cells(one.rows),
+    table.hline(),
+  ))
+  text(fill: grey, one.words)
+}
+#let how(part) = block(breakable: part.commands.len() > 5, {
+  for command in part.commands { raw(command, lang: "sh", block: true) }
+  set par(justify: false)
+  text(size: 9pt, table(
+    columns: (auto, 1fr), inset: (x: 0pt, y: 2.5pt), column-gutter: 5mm,
+    ..part.facts.map(((name, value)) => (text(fill: grey, name), [#value])).flatten(),
+  ))
+})
 
 #for answer in report.answers [
   #if report.answers.len() > 1 [= #answer.task]
@@ -45,15 +78,35 @@
 
 #for sentence in report.sentences [- #sentence]
 
-#if report.figures.len() > 0 [= Figures]
-#grid(
-  columns: (1fr, 1fr), column-gutter: 6mm, row-gutter: 6mm,
-  ..report.figures.map(one => figure(image(one.file, alt: one.alt), caption: [*#one.title*. #one.caption])),
-)
+#for one in report.sweeps [
+  = #one.title
+  #numbers(one)
+  #pictures(one.figures)
+]
 
-= How it was run
-#if report.command != "" { raw(report.command, lang: "sh", block: true) }
-#text(size: 9pt, table(
-  columns: (auto, 1fr), inset: (x: 0pt, y: 2.5pt), column-gutter: 5mm,
-  ..report.facts.map(((name, value)) => (text(fill: grey, name), [#value])).flatten(),
-))
+#for one in report.tables [
+  = #one.title
+  #numbers(one)
+]
+
+#if report.figures.len() > 0 { if report.sweeps.len() > 0 [= More figures] else [= Figures] }
+#pictures(report.figures)
+
+#if report.facts.len() > 0 [
+  = How it was run
+  #how(report)
+]
+
+#for sheet in report.sheets [
+  #if sheet.title != "" [= #sheet.title]
+  #block(sticky: true, text(size: 8.5pt, fill: grey, sheet.kind))
+  #for sentence in sheet.sentences [- #sentence]
+  #for one in sheet.tables [
+    == #one.title
+    #numbers(one)
+    #pictures(one.figures)
+  ]
+  == How it was run
+  #how(sheet)
+  #for note in sheet.notes { par(text(size: 8.5pt, fill: grey, note)) }
+]

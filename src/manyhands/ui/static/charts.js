@@ -89,8 +89,8 @@ export function show(place, figures) {
 
 // What curves are drawn against: one of those that the runs have, at first the first one.
 export function scales(offered, chosen, choose) {
-  const names = { steps: "by environment steps", epoch: "by epoch", time: "by time", bytes: "by bytes" };
+  const names = { steps: "by environment steps" };
   return h("div", { class: "switch", role: "group", "aria-label": "Show curves" },
     offered.map((name) => h("button",
-      { type: "button", "aria-pressed": String(name === (chosen || offered[0])), onclick: () => choose(name) }, names[name])));
+      { type: "button", "aria-pressed": String(name === (chosen || offered[0])), onclick: () => choose(name) }, names[name] ?? `by ${name}`)));
 }

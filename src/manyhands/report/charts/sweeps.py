@@ -1,0 +1,245 @@
+"""Sweeps: runs of one strategy that differ in a number, such as the workers or the batch size, drawn against it."""
+
+import json
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from statistics import fmean
+
+from manyhands.config.json_files import Json, flatten
+from manyhands.config.units import bytes_per_second
+from manyhands.errors import UserError
+from manyhands.report import numbers
+from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.figure import Figure, Line, lines
+from manyhands.report.charts.learning import curves, over_seeds, spread_words, tested, training
+from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
+from manyhands.report.series import Series, prefixes, styles
+from manyhands.report.tables import Row, Table
+from manyhands.runs import reading
+from manyhands.runs.files import finite
+from manyhands.runs.reading import RunView
+
+Quantity = Callable[[RunView], float | None]
+Lines = list[dict[float, Series]]
+"""for each line of a chart, its series by the value of the option"""
+
+BANDWIDTH = "cluster.bandwidth"
+EPOCH_TIME = Axis(
+    key="epoch_time",
+    title="Time per epoch",
+    unit="s",
+    write=numbers.duration,
+    about="Time of the run, without evaluations, divided by its epochs.",
+)
+EFFECTIVE = Axis(
+    key="effective_bandwidth",
+    title="Effective bandwidth",
+    unit="B/s",
+    write=partial(numbers.in_unit, unit="B/s"),
+    about="Bytes that a worker sent, divided by the time of its exposed and hidden communication and its waiting.",
+)
+WORDS = (
+    "Speedup per epoch: T₁ / Tₙ, the time of one worker divided by that of n workers for the same epochs. It does not "
+    "say how well they learn. Efficiency: T₁ / (n · Tₙ). Compute and communication: means over the workers, per epoch; "
+    "communication includes waiting, but not what computation hides. Training loss: mean over the last epoch or round "
+    "that was evaluated."
+)
+_TITLES = {"lr": "learning rate", BANDWIDTH: "bandwidth"}
+_FOLLOWING = ("workers", "batch_size", "lr")
+"""each of them is often adapted to those before it, and the learning rate to any option"""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Sweep:
+    """The finished series of one task, condition and clock, and the ``options`` that they vary."""
+
+    rows: Sequence[Row]
+    options: dict[str, Lines]
+
+    @classmethod
+    def of(cls, rows: Sequence[Row]) -> "Sweep | None":
+        """For the rows of one task and condition; None unless some of them differ in nothing but a number."""
+        rows = [row for row in rows if row.series.finished and row.series.runs[0].history]
+        clock = next((clock for clock, _ in Counter(row.series.clock for row in rows).most_common()), None)
+        rows = [row for row in rows if row.series.clock == clock]
+        series = [row.series for row in rows]
+        keys = dict.fromkeys(["workers", *(key for one in series for key in _options(one))])
+        options = {key: found for key in keys if (found := _lines(series, key))}
+        return cls(rows=rows, options=options) if options else None
+
+    @property
+    def title(self) -> str:
+        return f"Sweep over {numbers.listed([_title(key) for key in self.options])}"
+
+    @cached_property
+    def figures(self) -> list[Figure]:
+        """The learning curves of all series, the results against each option, and where the time goes."""
+        series = [row.series for row in self.rows]
+        (progress, loss), score = training(series), tested(series)[0]
+        figures = [*curves(series, loss, progress), *curves(series, score, progress, self.rows[0].target)]
+        final = replace(score, title=f"Final {score.title.lower()}", about="At the end of the training.")
+        for key in self.options:
+            figures += self._against(key, final, lambda run: reading.final(run, score.key))
+            if any(_differ([_epoch_time(one.runs[0]) for one in line.values()]) for line in self.options[key]):
+                figures += self._against(key, EPOCH_TIME, _epoch_time)
+        if "workers" in self.options:
+            figures += [one for one in speedup_figures(self.rows) if one.key in ("throughput", "efficiency")]
+            figures += self._against("workers", EFFECTIVE, _bandwidth)
+        return figures + time_figures(series)
+
+    def _against(self, key: str, y: Axis, quantity: Quantity) -> list[Figure]:
+        """A quantity against an option; nothing unless some line has two points."""
+        found = self.options[key]
+        own = [[one for one in line.values() if key != "workers" or not one.is_baseline] for line in found]
+        drawn = []
+        for line, named, (colour, dash) in zip(found, own, styles([one[0].strategy for one in own]), strict=True):
+            values = {place: list(one.by_seed(quantity).values()) for place, one in line.items()}
+            points = [
+                over_seeds(place, values[place], one.bands)
+                for place, one in line.items()
+                if len(values[place]) == len(one.runs)
+            ]
+            drawn += [Line(name=_shared_name(named), points=points, colour=colour, dash=dash)] if points else []
+        if all(len(line.points) < 2 for line in drawn):
+            return []
+        series = [one for line in found for one in line.values()]
+        said = [y.about, f"{series[0].clock.capitalize()} clock." if y.unit in ("s", "B/s") else ""]
+        if key == "workers" and y is not EFFECTIVE and any(one.is_baseline for one in series):
+            said.append("One worker is the baseline single.")
+        said += [
+            f"The {_title(other)} changes too."
+            for other in _following(key)
+            if any(len({_options(one).get(other) for one in line}) > 1 for line in own)
+        ]
+        x = _axis(key, min(place for line in found for place in line))
+        name = prefixes([f"{y.key.removeprefix('test_')} by {key.rpartition('.')[2]}", ""])[0].rstrip("_")
+        caption = " ".join(filter(None, [*said, spread_words(series, "Bars")]))
+        return [Figure(key=name, name=name, title=f"{y.title} by {x.title}", caption=caption, chart=lines(drawn, x, y))]
+
+    @property
+    def table(self) -> Table:
+        """What each series took per epoch, and what it learned."""
+        headline = self.rows[0].series.headline
+        columns: dict[str, Callable[[Row], str]] = {
+            "Strategy": lambda row: row.series.label,
+            "Time per epoch": lambda row: numbers.duration(row.series.estimate(_epoch_time)),
+            "Speedup per epoch": lambda row: numbers.times(row.throughput),
+            "Efficiency": lambda row: numbers.percent(row.efficiency, 0),
+            "Compute": lambda row: _per_epoch(row, "compute", "acting", "compression"),
+            "Communication": lambda row: _per_epoch(row, "exposed_communication", "waiting"),
+            "Training loss": lambda row: numbers.plain(
+                row.series.estimate(partial(reading.final, quantity="train_loss"))
+            ),
+            f"Final test {headline.name}": lambda row: numbers.measured(headline, row.score),
+        }
+        return Table(
+            key="sweep",
+            title=self.title,
+            words=f"{self.rows[0].series.clock.capitalize()} clock. {WORDS}",
+            header=list(columns),
+            rows=[[text(row) for text in columns.values()] for row in self.rows],
+        )
+
+
+# ---- what is varied
+
+
+def _options(series: Series) -> Json:
+    return {key: value for key, value in flatten(series.runs[0].specification).items() if key != "seed"}
+
+
+def _value(series: Series, key: str) -> float | None:
+    """The option as a number, if it is one; a bandwidth in bits per second."""
+    value = _options(series).get(key)
+    if key == BANDWIDTH and isinstance(value, str):
+        with suppress(UserError):
+            value = 8 * bytes_per_second(value)
+    return finite(value)
+
+
+def _following(key: str) -> tuple[str, ...]:
+    return _FOLLOWING[_FOLLOWING.index(key) + 1 :] if key in _FOLLOWING else _FOLLOWING[-1:]
+
+
+def _lines(series: Sequence[Series], key: str) -> Lines:
+    """The series that differ only in this option, or in what is adapted to it; nothing if no two do.
+
+    A line over the workers begins with the baseline.
+    """
+    values = {one: value for one in series if (value := _value(one, key)) is not None}
+    values = {one: value for one, value in values.items() if key != "workers" or not one.is_baseline}
+    if len(set(values.values())) < 2:
+        return []
+    following = _following(key)
+    for first in range(len(following) + 1):  # an option is adapted unless it has several values at one place
+        groups: dict[str, list[Series]] = {}
+        for one in sorted(values, key=values.__getitem__):
+            rest = {name: value for name, value in _options(one).items() if name not in (key, *following[first:])}
+            groups.setdefault(json.dumps(rest, sort_keys=True), []).append(one)
+        found = [{values[one]: one for one in group} for group in groups.values()]
+        if sum(map(len, found)) == len(values):
+            break
+    else:
+        return []
+    if all(len(line) < 2 for line in found):
+        return []
+    return [_from_one_worker(line, series) for line in found] if key == "workers" else found
+
+
+def _from_one_worker(line: dict[float, Series], series: Sequence[Series]) -> dict[float, Series]:
+    baseline = next(iter(line.values())).baselines[0]
+    alone = [one for one in series if any(run is baseline for run in one.runs)]
+    return {1: alone[0]} | line if alone else line
+
+
+def _shared_name(series: Sequence[Series]) -> str:
+    """The parts that all their labels have: "gossip · ring" for "gossip · ring · 2 workers" and "… · 4 workers"."""
+    first, *others = (one.label.split(" · ") for one in series)
+    return " · ".join(part for part in first if all(part in other for other in others))
+
+
+def _title(key: str) -> str:
+    return _TITLES.get(key) or key.rpartition(".")[2].replace("_", " ")
+
+
+def _axis(key: str, least: float) -> Axis:
+    if key == "workers":
+        return WORKERS
+    unit = "bit/s" if key == BANDWIDTH else ""
+    return Axis(key=key, title=_title(key), unit=unit, scale="steps" if least > 0 else "linear")
+
+
+# ---- what is measured
+
+
+def _epoch_time(run: RunView) -> float | None:
+    seconds, epochs = reading.seconds(run), reading.final(run, "epoch")
+    return seconds / epochs if seconds is not None and epochs else None
+
+
+def _seconds(run: RunView, parts: Sequence[str]) -> float | None:
+    """The mean over the workers of the time for these activities."""
+    workers = [node for node in run.ledger["nodes"] if node["role"] == "worker"] if run.ledger else []
+    return fmean(sum(node["seconds"].get(part, 0.0) for part in parts) for node in workers) if workers else None
+
+
+def _per_epoch(row: Row, *parts: str) -> str:
+    def share(run: RunView) -> float | None:
+        seconds, epochs = _seconds(run, parts), reading.final(run, "epoch")
+        return seconds / epochs if seconds is not None and epochs else None
+
+    return numbers.duration(row.series.estimate(share))
+
+
+def _bandwidth(run: RunView) -> float | None:
+    sent = reading.bytes_per_worker(run)
+    seconds = _seconds(run, ("exposed_communication", "hidden_communication", "waiting"))
+    return sent / seconds if sent and seconds else None
+
+
+def _differ(values: Sequence[float | None]) -> bool:
+    known = [value for value in values if value is not None]
+    return bool(known) and max(known) > 1.001 * min(known)

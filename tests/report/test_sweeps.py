@@ -1,0 +1,62 @@
+"""What a study varies decides what its report shows."""
+
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from manyhands.report.contents import Contents
+from manyhands.report.pdf import usual_figures
+
+
+def lines_of(contents: Contents, key: str) -> dict[str, dict[str, Any]]:
+    (figure,) = [one for part in contents.sweeps for one in part.figures if one.key == key]
+    return {line["series"]: line for line in figure.chart.spec["datasets"]["lines"]}
+
+
+def test_a_sweep_over_workers_shows_each_number(fake: ModuleType, tmp_path: Path) -> None:
+    fake.write_run(tmp_path / "single", "single")
+    for workers in (8, 2, 4):
+        fake.with_worker_losses(fake.write_run(tmp_path / str(workers), "gossip", workers=workers), workers)
+    contents = Contents.read([tmp_path])
+    (part,) = contents.sweeps
+    assert part.table.title == "Sweep over workers"
+    assert [row[0] for row in part.table.rows] == ["single", *(f"gossip · {n} workers" for n in (2, 4, 8))]
+    line = lines_of(contents, "epoch_time_by_workers")["gossip"]
+    assert line["x"] == [1, 2, 4, 8]
+    assert line["y"] == pytest.approx([4.0, *(0.65 * (8 / n) ** 0.9 for n in (2, 4, 8))], rel=1e-4)
+    assert part.table.rows[3][2] == f"{4 / 0.65:.2f}×"
+    assert len({line["colour"] for line in lines_of(contents, "train_loss_by_epoch").values()}) == 4
+    keys = [one.key for one in usual_figures(contents)]
+    assert keys[0] == "train_loss_by_epoch"
+    assert sum(key.endswith("workers_loss") for key in keys) == 3
+
+
+def test_two_options_have_a_line_for_each_value_of_the_other(fake: ModuleType, tmp_path: Path) -> None:
+    for workers in (2, 4):
+        for batch in (16, 64):
+            fake.write_run(tmp_path / f"{workers}-{batch}", workers=workers, batch_size=batch)
+    contents = Contents.read([tmp_path])
+    assert contents.sweeps[0].table.title == "Sweep over workers and batch size"
+    by_batch = lines_of(contents, "accuracy_by_batch_size")
+    assert {name: line["x"] for name, line in by_batch.items()} == {
+        f"all-reduce · {workers} workers": [16, 64] for workers in (2, 4)
+    }
+    assert lines_of(contents, "accuracy_by_workers").keys() == {"all-reduce · batch 16", "all-reduce · batch 64"}
+
+
+def test_a_rate_that_follows_the_workers_is_named_and_not_swept(fake: ModuleType, tmp_path: Path) -> None:
+    for workers, lr in ((2, 0.1), (4, 0.1), (8, 0.2)):
+        fake.write_run(tmp_path / str(workers), workers=workers, lr=lr)
+    contents = Contents.read([tmp_path])
+    (part,) = contents.sweeps
+    assert part.table.title == "Sweep over workers"
+    assert [line["x"] for line in lines_of(contents, "accuracy_by_workers").values()] == [[2, 4, 8]]
+    assert any("The learning rate changes too." in one.caption for one in part.figures)
+
+
+def test_a_comparison_of_strategies_is_no_sweep(study: Path) -> None:
+    contents = Contents.read([study])
+    assert contents.sweeps == []
+    assert {"train_loss_by_epoch", "time_shares"} <= {one.key for one in usual_figures(contents)}
