@@ -31,7 +31,7 @@ def test_a_folder_with_a_study_and_benchmarks_becomes_one_page_and_one_pdf(fake:
         write_bench(fake, tmp_path / name, name.capitalize())
     contents = Contents.read([tmp_path])
     assert [run.strategy for run in contents.runs] == ["gossip"]
-    assert contents.title == "1 run and 2 benchmarks"
+    assert contents.title == "1\u00a0run and 2\u00a0benchmarks"
     keys = [one.key for one in figures_of(contents, ["seconds_per_epoch"])]
     assert keys == ["laptop_seconds_per_epoch", "server_seconds_per_epoch"]
 
