@@ -11,21 +11,24 @@ from torch import Tensor
 from problem import Problem, largest
 
 
-def demo(problem: Problem, *, steps: int, momentum_decay: float, k: float | None = None) -> Tensor:
+def demo(problem: Problem, *, steps: int, momentum_decay: float, mean_over: str, k: float | None = None) -> Tensor:
     theta, step = problem.x0, problem.optimizer()
     m = [torch.zeros_like(theta)] * problem.n
     for t in range(steps):
         q = []
         for i in range(problem.n):
             m[i] = momentum_decay * m[i] + problem.gradient(theta, problem.batch(i))
-            q.append(m[i] if k is None else problem.each_block(m[i], lambda block: extract(block, k)))
-            m[i] = m[i] - q[i]
-        theta = step(theta, sum(q) / problem.n, problem.lr(t))
+            q.append(problem.each_block(m[i], lambda block: strongest_frequencies(block, k or 1.0)))
+            m[i] = m[i] - problem.each_block(q[i], from_frequencies)
+        count = sum(sent != 0 for sent in q).clamp(min=1) if mean_over == "senders" else problem.n
+        theta = step(theta, problem.each_block(sum(q) / count, from_frequencies), problem.lr(t))
     return theta
 
 
-def extract(matrix: Tensor, k: float) -> Tensor:
-    """Its strongest frequencies."""
+def strongest_frequencies(matrix: Tensor, k: float) -> Tensor:
     waves = torch.from_numpy(np.asarray(dctn(matrix.numpy(), norm="ortho")))
-    strongest = largest(waves.flatten(), max(1, round(k * waves.numel()))).view(waves.shape)
-    return torch.from_numpy(idctn(strongest.numpy(), norm="ortho").round(14))  # a rounding error must have no sign
+    return largest(waves.flatten(), max(1, round(k * waves.numel()))).view(waves.shape)
+
+
+def from_frequencies(waves: Tensor) -> Tensor:
+    return torch.from_numpy(idctn(waves.numpy(), norm="ortho").round(14))  # a rounding error must have no sign

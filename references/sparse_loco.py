@@ -10,7 +10,14 @@ from problem import Problem, largest
 
 
 def sparse_loco(
-    problem: Problem, *, steps: int, period: int, outer_lr: float, error_decay: float, k: float | None = None
+    problem: Problem,
+    *,
+    steps: int,
+    period: int,
+    outer_lr: float,
+    error_decay: float,
+    mean_over: str,
+    k: float | None = None,
 ) -> Tensor:
     R, theta, inner_opts = problem.n, problem.x0, [problem.optimizer() for _ in range(problem.n)]
     e = [torch.zeros_like(theta)] * R
@@ -23,7 +30,8 @@ def sparse_loco(
             wanted = error_decay * e[r] + theta - theta_r
             sent.append(wanted if k is None else problem.each_block(wanted, lambda block: compress(block, k)))
             e[r] = wanted - sent[r]
-        theta = theta - outer_lr * sum(sent) / R
+        count = sum(one != 0 for one in sent).clamp(min=1) if mean_over == "senders" else R
+        theta = theta - outer_lr * sum(sent) / count
     return theta
 
 

@@ -118,6 +118,7 @@ CASES: dict[str, list[Case]] = {
         Case("demo:compression=block-top-k:0.1,dct=true", UNEQUAL),
         Case("demo", {"optimizer": SignSGD(), "lr": 0.01}),
         Case("demo:compression=none", MOMENTUM),
+        Case("demo:mean_over=senders,compression=block-top-k:0.1,dct=true"),
     ],
     "diloco": [
         Case("diloco:period=5", ADAMW),
@@ -223,6 +224,7 @@ CASES: dict[str, list[Case]] = {
         Case("sparse-loco:period=5", ADAMW),
         Case("sparse-loco:period=5,compression=block-top-k:0.25,bits=2", UNEQUAL),
         Case("sparse-loco:compression=none,outer_lr=0.8", ADAMW),
+        Case("sparse-loco:period=5,mean_over=senders,compression=block-top-k:0.25,bits=2"),
     ],
     "streaming-diloco": [
         Case("streaming-diloco", ADAMW),

@@ -5,6 +5,8 @@ import pytest
 import torch
 from scipy.fft import dctn, idctn
 
+from manyhands.errors import UserError
+from manyhands.strategies import parse_strategy
 from manyhands.updates.compression import COMPRESSIONS, Coder
 
 SHAPES = ((70, 130), (5,), (3, 2, 2))
@@ -50,3 +52,26 @@ def test_two_bits_keep_the_sign_and_whether_a_number_is_large() -> None:
     assert small < middle < large
     assert torch.equal(found[chosen].abs() == large, block[chosen].abs() > middle)
     assert float(found.abs().sum()) == pytest.approx(float(block[chosen].abs().sum()), rel=1e-5)
+
+
+@pytest.mark.parametrize("text", ["block-top-k:0.3", "block-top-k:0.3,2", "block-top-k:0.3,dct=true"])
+def test_the_mean_over_senders_divides_by_those_who_sent_a_number(text: str) -> None:
+    compression, transformed = COMPRESSIONS.parse(text), "dct" in text
+    coder = Coder(compression, ((128, 64),), {}, "update", seed=0, rank=0)
+    vectors = torch.randn(5, 128 * 64, generator=torch.Generator().manual_seed(0))
+    payloads = [coder.encode(vector, feedback=False) for vector in vectors]
+
+    def numbers(vector: torch.Tensor) -> np.ndarray:
+        both = vector.view(2, 64, 64).double().numpy()
+        return np.asarray(dctn(both, axes=(1, 2), norm="ortho")) if transformed else both
+
+    each = np.ma.masked_inside([numbers(coder.decode(payload)) for payload in payloads], -1e-3, 1e-3)
+    assert set(each.count(axis=0).flatten()) == {0, 1, 2, 3, 4, 5}
+    found = numbers(compression.mean_of_senders(payloads, coder.stream))
+    np.testing.assert_allclose(found, each.mean(axis=0).filled(0), atol=1e-5)
+
+
+@pytest.mark.parametrize("strategy", ["demo", "sparse-loco"])
+def test_the_mean_over_senders_refuses_other_compressions(strategy: str) -> None:
+    with pytest.raises(UserError, match="senders needs the compression block-top-k or none, not int8"):
+        parse_strategy(f"{strategy}:mean_over=senders,compression=int8")

@@ -44,7 +44,7 @@ from manyhands.training.mesh import Axis, Ranks
 from manyhands.training.stage import Of, Stage
 from manyhands.training.step import StepOutput, naming_faults
 from manyhands.training.weighing import Weighing
-from manyhands.updates.compression import Coder, Compression, Uncompressed, Use, UseKind
+from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use, UseKind
 from manyhands.updates.statistics import attach, detach, join, split
 
 Role = Literal["worker", "server"]
@@ -557,11 +557,17 @@ class Node:
             return attach(self._coder("vector", part.numel()).encode(part, feedback=False), exact)
 
     async def mean(
-        self, vector: Tensor, collective: Collective = NATIVE, stream: str = "update", decay: float = 1.0
+        self,
+        vector: Tensor,
+        collective: Collective = NATIVE,
+        stream: str = "update",
+        decay: float = 1.0,
+        over: MeanOver = "workers",
     ) -> Tensor:
         """The mean over all workers of their updates, compressed on the way.
 
         ``decay``: the share of the last error of compression that is added to this update.
+        ``over``: with ``senders``, each number of ``block-top-k`` is the mean of only the workers that have sent it.
         """
         if isinstance(self.compression, Uncompressed):
             return await self.all_reduce(vector, collective)
@@ -577,7 +583,7 @@ class Node:
             return await self.all_combine(part, combine)
 
         with self.compressing("mean", vector.numel()):
-            mean = await self._coder(stream, vector.numel(), decay).mean(vector, all_reduce, all_combine)
+            mean = await self._coder(stream, vector.numel(), decay).mean(vector, all_reduce, all_combine, over)
         return join(mean, await self.all_reduce(exact, collective)) if len(exact) else mean
 
     @contextmanager

@@ -3,8 +3,8 @@ from typing import TYPE_CHECKING
 
 from manyhands.bounds import WithinOne
 from manyhands.strategies.base import Strategy, register
-from manyhands.updates.blocks import BlockTopK
-from manyhands.updates.compression import Compression
+from manyhands.updates.blocks import BlockTopK, check_mean_over
+from manyhands.updates.compression import Compression, MeanOver
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -22,6 +22,8 @@ class DeMo(Strategy):
     """the share of the momentum that was not sent and stays for the next step"""
     compression: Compression = BlockTopK(0.01, dct=True)
     """what of the momentum is sent"""
+    mean_over: MeanOver = "workers"
+    """senders: average each frequency over the workers that sent it, as the authors' code does"""
 
     paper = "Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization"
     url = "https://arxiv.org/abs/2411.19870"
@@ -29,7 +31,11 @@ class DeMo(Strategy):
     default_optimizer = "sign"
     symmetric = True
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_mean_over(self.mean_over, self.compression)
+
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
             gradient = await node.gradient(batch)
-            node.step(await node.mean(gradient, decay=self.momentum_decay))
+            node.step(await node.mean(gradient, decay=self.momentum_decay, over=self.mean_over))

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 from manyhands.bounds import Positive, WithinOne
 from manyhands.strategies.base import register
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.updates.blocks import BlockTopK
-from manyhands.updates.compression import Compression
+from manyhands.updates.blocks import BlockTopK, check_mean_over
+from manyhands.updates.compression import Compression, MeanOver
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -25,6 +25,8 @@ class SparseLoCo(Periodic):
     """the share of what was not sent that is added to the next progress"""
     compression: Compression = BlockTopK(0.02, bits=2)
     """what of the progress is sent"""
+    mean_over: MeanOver = "workers"
+    """senders: average each value over the workers that sent it, as the authors' code does"""
 
     paper = "Sarfi et al. 2025, Communication Efficient LLM Pre-training with SparseLoCo"
     url = "https://arxiv.org/abs/2508.15706"
@@ -32,11 +34,16 @@ class SparseLoCo(Periodic):
     needs_anchor = True
     default_optimizer = "adamw"
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_mean_over(self.mean_over, self.compression)
+
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
             node.step(await node.gradient(batch))
             if self.ends_period(node, batch):
                 anchor = self.anchor(node)[: len(node.parameters)]
-                anchor -= self.outer_lr * await node.mean(anchor - node.parameters, decay=self.error_decay)
+                progress = await node.mean(anchor - node.parameters, decay=self.error_decay, over=self.mean_over)
+                anchor -= self.outer_lr * progress
                 node.parameters.copy_(anchor)
                 await self.average_statistics(node)

@@ -1,11 +1,13 @@
 """Top-k in each block of a matrix, as in DeMo and SparseLoCo."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from math import pi, prod
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from manyhands.updates.compression import COMPRESSIONS, Sparse, Stream
+from manyhands.errors import UserError
+from manyhands.updates.compression import COMPRESSIONS, Compression, MeanOver, Sparse, Stream
 from manyhands.updates.quantisation import as_bytes, as_floats, pack, unpack
 
 if TYPE_CHECKING:
@@ -69,6 +71,30 @@ class BlockTopK(Sparse):
     def decode(self, payload: "Tensor", stream: Stream) -> "Tensor":
         import torch
 
+        vector = payload.new_empty(stream.size, dtype=torch.float32)
+        for tiling, (places, numbers) in zip(_tilings(stream.shapes), self._unpack(payload, stream), strict=True):
+            self._write(vector, numbers.new_zeros(tiling.blocks, tiling.size).scatter_(1, places, numbers), tiling)
+        return vector
+
+    def mean_of_senders(self, payloads: "Sequence[Tensor]", stream: Stream) -> "Tensor":
+        import torch
+
+        vector = payloads[0].new_empty(stream.size, dtype=torch.float32)
+        if vector.is_meta:
+            return vector
+        messages = [self._unpack(payload, stream) for payload in payloads]
+        for tiling, *sent in zip(_tilings(stream.shapes), *messages, strict=True):
+            totals, senders = vector.new_zeros(2, tiling.blocks, tiling.size)
+            for places, numbers in sent:  # one message at a time, so that a GPU adds in the order of ranks too
+                totals.scatter_add_(1, places, numbers)
+                senders.scatter_add_(1, places, torch.ones_like(numbers))
+            self._write(vector, totals / senders.clamp(min=1), tiling)
+        return vector
+
+    def _unpack(self, payload: "Tensor", stream: Stream) -> "list[tuple[Tensor, Tensor]]":
+        """For each tiling, the positions in a message and the numbers there, both [blocks, k]."""
+        import torch
+
         tilings = _tilings(stream.shapes)
         counts = [tiling.blocks * self.entries(tiling.size) for tiling in tilings]
         heads = [8 * tiling.blocks if self.bits == 2 else 0 for tiling in tilings]
@@ -76,17 +102,20 @@ class BlockTopK(Sparse):
         levels, body, places = payload.split_with_sizes([sum(heads), len(payload) - sum(heads) - tail, tail])
         chosen = unpack(places, sum(counts), PLACE).long().split_with_sizes(counts)
         values = (unpack(body, sum(counts), 2) if self.bits == 2 else as_floats(body)).split_with_sizes(counts)
-        vector = payload.new_empty(stream.size, dtype=torch.float32)
+        entries = []
         for tiling, where, sent, means in zip(tilings, chosen, values, levels.split_with_sizes(heads), strict=True):
             numbers = sent.view(tiling.blocks, -1)
             if self.bits == 2:
                 small, large = as_floats(means).view(2, -1, 1)
                 numbers = torch.where(numbers % 2 == 1, large, small) * (1 - (numbers & 2).float())
-            blocks = numbers.new_zeros(tiling.blocks, tiling.size).scatter_(1, where.view(tiling.blocks, -1), numbers)
-            lengths = [layer.stop - layer.start for layer in tiling.layers]
-            for layer, part in zip(tiling.layers, self._numbers(blocks, tiling).split_with_sizes(lengths), strict=True):
-                vector[layer] = part
-        return vector
+            entries.append((where.view(tiling.blocks, -1), numbers))
+        return entries
+
+    def _write(self, vector: "Tensor", blocks: "Tensor", tiling: "Tiling") -> None:
+        """Put the matrices that these blocks make up into their places in a vector."""
+        lengths = [layer.stop - layer.start for layer in tiling.layers]
+        for layer, part in zip(tiling.layers, self._numbers(blocks, tiling).split_with_sizes(lengths), strict=True):
+            vector[layer] = part
 
     def _blocks(self, numbers: "Tensor", tiling: "Tiling") -> "Tensor":
         """The blocks of matrices, or their frequencies, [blocks, numbers]; those at the edges are filled with zeros."""
@@ -108,6 +137,12 @@ class BlockTopK(Sparse):
             blocks = _cosines(tiling.height, blocks.device).T @ blocks @ _cosines(tiling.width, blocks.device)
         matrices = blocks.transpose(1, 2).reshape(-1, down * tiling.height, across * tiling.width)
         return matrices[:, : tiling.rows, : tiling.columns].reshape(-1)
+
+
+def check_mean_over(over: MeanOver, compression: Compression) -> None:
+    """Raise UserError if a strategy cannot take this mean with this compression."""
+    if over == "senders" and not (compression.lossless or isinstance(compression, BlockTopK)):
+        raise UserError(f"--strategy.mean-over senders needs the compression block-top-k or none, not {compression}")
 
 
 class Tiling(NamedTuple):

@@ -6,6 +6,7 @@ configuration without it.
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import prod
 from statistics import NormalDist
 from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
@@ -32,6 +33,8 @@ class Use(NamedTuple):
     """length of the vector"""
 
 
+MeanOver = Literal["workers", "senders"]
+"""what a mean of sparse messages divides each sum by: all workers, or those that have sent this number"""
 AllReduce = Callable[["Tensor"], Awaitable["Tensor"]]
 """returns the mean over all workers of a tensor that each of them passes"""
 AllCombine = Callable[["Tensor", Callable[["Sequence[Tensor]"], "Tensor"]], Awaitable["Tensor"]]
@@ -171,6 +174,10 @@ class Compression(Value):
             return total.div_(len(payloads))
 
         return await all_combine(payload, mean), own
+
+    def mean_of_senders(self, payloads: "Sequence[Tensor]", stream: Stream) -> "Tensor":
+        """The mean of each number over the messages that contain it, and 0 if none does; float32 [n]."""
+        raise UserError(f"compression {self} has no mean over senders: use block-top-k")
 
 
 COMPRESSIONS: Family[Compression] = Family("compression", Compression)
@@ -385,10 +392,14 @@ class Coder:
             return payload.float().new_empty(self.stream.size)
         return self.compression.decode(payload, self.stream)
 
-    async def mean(self, vector: "Tensor", all_reduce: AllReduce, all_combine: AllCombine) -> "Tensor":
+    async def mean(
+        self, vector: "Tensor", all_reduce: AllReduce, all_combine: AllCombine, over: MeanOver = "workers"
+    ) -> "Tensor":
         """The mean over all workers of their vectors. All of them must call this, with the same stream."""
         if self.compression.lossless:
             return (await self.compression.mean(vector, self.stream, all_reduce, all_combine))[0]
+        if over == "senders":  # an all-reduce would lose who has sent what, so the messages are always gathered
+            return await all_combine(self.encode(vector), partial(self.compression.mean_of_senders, stream=self.stream))
         wanted = self._with_residual(vector)
         mean, own = await self.compression.mean(wanted, self.stream, all_reduce, all_combine)
         self.stream.keep("residual", wanted - own)
