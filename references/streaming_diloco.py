@@ -1,6 +1,9 @@
 """Douillard et al. 2025, Streaming DiLoCo with overlapping communication, algorithm 2.
 
 https://arxiv.org/abs/2501.18512. Fragment p is a slice of the weights, and t_p = p · H / P.
+
+Not as in the paper: fragments are equal slices instead of groups of layers, and first travel within the first period.
+`outer_lr` is 0.7 instead of 0.4. Four-bit values are rounded both ways, with error feedback.
 """
 
 import torch
