@@ -8,7 +8,6 @@ usage: python docs/tables.py
 import ast
 import json
 import re
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields
 from functools import lru_cache
@@ -26,7 +25,7 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import duration, size
-from manyhands.report.reproduction import HEADER, rows
+from manyhands.report.reproduction import HEADER, rows, summary
 from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Single, Strategy, formula, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.studies import reproduction
@@ -195,14 +194,7 @@ def _power(number: float) -> str:
 
 def verdicts(_: Strategy) -> str:
     """How many published numbers have each verdict."""
-    results, counts = reproduction.last_results(), Counter[str]()
-    for name, one in reproduction.reproductions().items():
-        counts.update(reproduction.tally(one.published, results.get(name)))
-    reproduced, close, missed = (counts[each] for each in ("reproduced", "close", "missed"))
-    total = reproduced + close + missed
-    return (
-        f"Of {total} published numbers, manyhands reproduces {reproduced}, comes close to {close} and misses {missed}."
-    )
+    return _wrapped(summary(reproduction.reproductions(), reproduction.last_results()))
 
 
 def reproductions(_: Strategy) -> str:
@@ -215,9 +207,8 @@ def reproductions(_: Strategy) -> str:
         how = [f"takes {published.takes}", *([last.machine] if last else []), *[f"{seeds} seeds"] * (seeds > 1)]
         command = last.command if last else f"manyhands reproduce {name}"
         lines += ["", f"## {one.title}", "", f"`{command}` ({'; '.join(how)})", ""]
-        if last:
-            lines += [_row(HEADER), _row(["---"] * len(HEADER)), *map(_row, rows(published, last)), ""]
-        lines.append(_wrapped(f"{'' if last else 'Not run. '}[{published.source}]({published.url}). {published.note}"))
+        lines += [_row(HEADER), _row(["---"] * len(HEADER)), *map(_row, rows(published, last)), ""]
+        lines.append("\n\n".join(map(_wrapped, [f"[{published.source}]({published.url}).", *published.remarks])))
     return "\n".join(lines)
 
 

@@ -7,7 +7,7 @@ communication, on two workers. DiLoCo averages after every 100th step. Only size
 stack of equal layers. We look for the lowest sufficient bandwidth by bisection. We measure the second of three
 periods, because the first and the last do not send every fragment.
 
-Compression takes no time here. To add a strategy, add its published number to ``PUBLISHED`` and its options to
+Compression takes no time here. To add a strategy, add its numbers to ``PAPER`` and ``SIMULATOR``, and its options to
 ``STRATEGIES``.
 """
 
@@ -26,17 +26,19 @@ from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
 
 NAME = "DiLoCo: bandwidth for computing 80 % of the time"
+PAPER = {"data-parallel": 152.6, "DiLoCo": 6.2, "streaming": 5.2, "streaming, overlapped, 4 bits": 0.9}
+SIMULATOR = dict(zip((f"{name} (simulator)" for name in PAPER), (175.5, 6.24, 5.28, 1.04), strict=True))
+"""from the functions behind https://arthurdouillard.com/diloco/, with the settings below; its own table has no 80 %"""
 PUBLISHED = Published(
     source="Douillard et al. 2025, Streaming DiLoCo with overlapping communication, table 4: 1 billion parameters, "
     "steps of 0.1 s",
     url="https://arxiv.org/abs/2501.18512",
-    numbers={"data-parallel": 152.6, "DiLoCo": 6.2, "streaming": 5.2, "streaming, overlapped, 4 bits": 0.9},
+    numbers=PAPER | SIMULATOR,
     unit="Gbit/s",
     takes="15 s",
-    note="Our all-reduce starts with the first gradients of the backward pass, after a third of the step. At 152.6 "
-    "Gbit/s, it takes 105 ms, so it would have to start after 20 ms. Streaming without overlap waits as long as DiLoCo "
-    "here, only in eight parts. An overlap of one step hides only half of our exchange. The published numbers come "
-    "from a grid with steps of 21 %. Table 5 of Kale et al. 2025 confirms all of them except DiLoCo's.",
+    note="The paper's numbers come from a grid with steps of 21 %. The last four come from the code of its first "
+    "author's simulator (https://arthurdouillard.com/diloco/), which misses 152.6 too. It sends outer gradients during "
+    "the backward pass; we send them after the step. With that one change, it gives 6.40, 6.40 and 1.21.",
 )
 STRATEGIES = {
     "data-parallel": "all-reduce",
@@ -79,7 +81,8 @@ def measure(_: object) -> Mapping[str, Sequence[float]]:
         return replace(lab.outline(run, task), numbers=torch.bfloat16)  # as in the paper; a run sends float32
 
     model = ModelInfo.of(outline("all-reduce"))
-    return {name: [bandwidth(outline(strategy), model)] for name, strategy in STRATEGIES.items()}
+    found = {name: [bandwidth(outline(strategy), model)] for name, strategy in STRATEGIES.items()}
+    return found | {f"{name} (simulator)": value for name, value in found.items()}
 
 
 def bandwidth(run: Outline, model: ModelInfo) -> float:

@@ -6,7 +6,8 @@ This takes about 35 minutes on two cores. ``low_communication_quick.py`` gives a
 
 Every method first gets six trials, which stop at the target. Three vary the outer learning rate and momentum, or the
 learning rate if the method has no outer step. Three more multiply the learning rate of the fastest by 0.5, 2 and 4.
-Then the fastest of the six is trained with three other seeds.
+Then the fastest of the six is trained with three other seeds. The trials use validation text, and the target was chosen
+from them too.
 
 The networks differ only in their bandwidth. A step takes only 2 ms, so long-distance latency would dominate. With a
 large model, it matters less. To see its effect, add ``--network home-dsl wan``.

@@ -5,6 +5,9 @@
 The task is LunarLander-v3 of Gymnasium. Those who crash get a return below 0, and those who land softly more than 200.
 All methods learn with V-trace, and each worker's gradient is that of 64 steps in environments. With more workers,
 synchronous methods therefore average over more experience for each step of the optimizer.
+
+Every run has all its epochs, so the test episodes stop none. All methods share one learning rate, which is not tuned
+for each. It and the target were set without validation episodes.
 """
 
 from manyhands import Simulated, Specification
@@ -26,7 +29,6 @@ def specifications() -> list[Specification]:
             batch_size=8,
             lr=0.001,
             epochs=60,
-            until=TARGET,
             evaluate_every=4,
             test_samples=30,
         )

@@ -73,9 +73,11 @@ PUBLISHED = Published(
     numbers={cell.name("IID"): cell.iid for cell in CELLS} | {cell.name("non-IID"): cell.skewed for cell in CELLS},
     unit="rounds",
     takes="1 h",
-    note="The paper tunes the learning rate of each cell, but reports neither the rates nor the initial weights nor "
-    "the scaling of pixels. Each of these makes as much difference: for IID, B = 10 and C = 0.1, we need 96 rounds "
-    "with a rate of 0.05, 58 with 0.1 and 40 with 0.2.",
+    unknown_settings="The paper reports neither its tuned rates nor the initial weights nor the scaling of pixels. For "
+    "IID, B = 10 and C = 0.1, we need 96 rounds with a rate of 0.05, 58 with 0.1, 40 with 0.2, and 31 with normalised "
+    "pixels.",
+    chosen="We chose one rate for each B by test accuracy, from trials with C = 0.1 and C = 0. The paper also tunes "
+    "and stops on the test set.",
 )
 
 

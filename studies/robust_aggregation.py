@@ -19,7 +19,7 @@ from statistics import fmean
 import torch
 
 from manyhands import RunView, Simulated, Specification, Task, load_task
-from manyhands.strategies import parse_strategy
+from manyhands.strategies import Strategy, parse_strategy
 from manyhands.studies.reproduction import Published
 from manyhands.tasks.partition import Shards
 from manyhands.tasks.task import Samples
@@ -36,7 +36,10 @@ PUBLISHED = Published(
     "fourth powers of distances; ours adds up squares, as in the paper that defines it. Krum varies a lot: the table "
     "in the same repository has 89.90 ± 4.75 %. An accuracy of 80.5 % is the share of the two most frequent digits.",
 )
-AGGREGATIONS = {"mean": "uniform", "Krum": "krum:0", "median": "median"}
+STRATEGIES = {
+    name: parse_strategy(f"parameter-server:aggregation={aggregation}")
+    for name, aggregation in {"mean": "uniform", "Krum": "krum:0", "median": "median"}.items()
+}
 SEEDS = (0, 1, 2)
 
 
@@ -51,27 +54,29 @@ def long_tail() -> Task:
     return replace(task, train=tail(task.train), test=tail(task.test).first(1920))
 
 
+def specification(strategy: Strategy, seed: int) -> Specification:
+    return Specification(
+        task=f"{__file__}:long_tail",
+        strategy=strategy,
+        cluster=Simulated(),
+        workers=24,
+        batch_size=32,
+        epochs=141,
+        lr=0.01,
+        partition=Shards(1),
+        seed=seed,
+    )
+
+
+def accuracies(runs: Sequence[RunView], strategy: Strategy) -> list[float]:
+    """Of the runs with this strategy, in percent."""
+    chosen = [run for run in runs if Specification.from_json(run.specification).strategy == strategy]
+    return [100 * fmean(row["test_accuracy"] for row in run.history[-5:]) for run in chosen]
+
+
 def specifications() -> list[Specification]:
-    return [
-        Specification(
-            task=f"{__file__}:long_tail",
-            strategy=parse_strategy(f"parameter-server:aggregation={aggregation}"),
-            cluster=Simulated(),
-            workers=24,
-            batch_size=32,
-            epochs=141,
-            lr=0.01,
-            partition=Shards(1),
-            seed=seed,
-        )
-        for seed in SEEDS
-        for aggregation in AGGREGATIONS.values()
-    ]
+    return [specification(strategy, seed) for seed in SEEDS for strategy in STRATEGIES.values()]
 
 
 def measure(runs: Sequence[RunView]) -> Mapping[str, Sequence[float]]:
-    def accuracies(aggregation: str) -> list[float]:
-        chosen = [run for run in runs if run.specification["strategy"]["aggregation"] == aggregation]
-        return [100 * fmean(row["test_accuracy"] for row in run.history[-5:]) for run in chosen]
-
-    return {name: accuracies(aggregation) for name, aggregation in AGGREGATIONS.items()}
+    return {name: accuracies(runs, strategy) for name, strategy in STRATEGIES.items()}

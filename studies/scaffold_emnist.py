@@ -6,10 +6,11 @@ This repeats the rows of the paper's table 3 for SGD, and for SCAFFOLD and FedAv
 are 100 clients, and 20 take part in a round. A local epoch has five steps. SGD takes one step with all samples.
 
 Section 7 of the paper does not say which variant of EMNIST it uses. We take "byclass", with 62 classes. All our images
-come from its smaller file: 50,000 for training, and 5,000 others for the test. The download has 562 MB.
+come from its smaller file: 50,000 for training, 5,000 for the test and 5,000 for validation. The download has 562 MB.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +20,7 @@ import pooch
 from manyhands import RunView, Specification, Task
 from manyhands.errors import UserError
 from manyhands.strategies import parse_strategy
+from manyhands.studies.grid import Tuning
 from manyhands.studies.reproduction import Published
 from manyhands.tasks.datasets.formats import read_idx_pair
 from manyhands.tasks.datasets.registry import data_folder
@@ -27,8 +29,8 @@ from manyhands.tasks.partition import Similarity
 
 NAME = "SCAFFOLD, table 3: rounds to 50 % on EMNIST"
 TARGET = 0.5
-LR = 0.017
-"""SGD with similar clients needs 24 rounds at a rate of 0.3. This rate is smaller by 24 / 416, the published rounds."""
+RATES = (0.03, 0.1, 0.3, 1.0)
+"""every cell tries these on validation images, and takes the one that reaches the target first"""
 SEEDS = (0, 1, 2)
 SIMILARITIES = (0.0, 0.1, 1.0)
 ROUNDS = {
@@ -55,18 +57,20 @@ PUBLISHED = Published(
         cell(*method, similarity): rounds
         for method, row in ROUNDS.items()
         for similarity, rounds in zip(SIMILARITIES, row, strict=True)
-        if (method[0], similarity) != ("fedsgd", 1.0)  # LR comes from this cell, so it proves nothing
     },
     unit="rounds",
-    takes="7 min",
-    note="The paper tunes the learning rate of each method, but reports neither the rates nor the variant of EMNIST. "
-    "Both decide the number of rounds. We use one rate for all methods. The main findings agree: SCAFFOLD needs the "
-    "fewest rounds if clients differ, and FedAvg catches up if they are similar. But our FedAvg does not get slower "
-    "with more local epochs, as theirs does. A run that misses the target would count as 1,000 rounds; none did.",
+    takes="perhaps 30 min",
+    note="Not run with tuned rates, because our machine does not have EMNIST. One rate of 0.017 for all methods gave "
+    "20 to 491 rounds, and missed all 14 numbers that it was not fitted to. Clients hardly drift at that rate: "
+    "SCAFFOLD with E = 1 took 97 rounds at every similarity.",
+    unknown_settings="The paper reports neither its tuned rates nor the variant of EMNIST. With similar clients, our "
+    "SGD needs 24 rounds at a rate of 0.3, where the paper has 416.",
+    chosen="Each cell takes the fastest of four rates on validation images. As in the paper, a run ends when its test "
+    "accuracy reaches the target.",
 )
 
 
-def emnist() -> Task:
+def emnist(tested: slice = slice(50_000, 55_000)) -> Task:
     folder = data_folder() / "emnist"
     if not all((folder / file).exists() for file in FILES):
         try:
@@ -74,8 +78,20 @@ def emnist() -> Task:
         except OSError:
             raise UserError(f"cannot download EMNIST: get {URL} and unpack it in {folder}") from None
     images, labels = read_idx_pair([folder / file for file in FILES])
-    train, test = ((images[part], labels[part].astype(np.int64)) for part in (slice(50_000), slice(50_000, 55_000)))
+    train, test = ((images[part], labels[part].astype(np.int64)) for part in (slice(50_000), tested))
     return Task(model=partial(build, "logistic", (1, 28, 28), 62), train=train, test=test)
+
+
+def validation() -> Task:
+    """Other images replace the test set."""
+    return emnist(slice(55_000, 60_000))
+
+
+def rates(run: Specification) -> list[Specification]:
+    return [replace(run, lr=lr) for lr in RATES]
+
+
+TUNING = Tuning(stages=(rates,), task=f"{__file__}:validation")
 
 
 def specifications() -> list[Specification]:
@@ -85,7 +101,6 @@ def specifications() -> list[Specification]:
             strategy=parse_strategy(f"{strategy}:fraction=0.2,local_epochs={epochs}"),
             workers=100,
             batch_size=100,
-            lr=LR,
             rounds=1000,
             until=TARGET,
             partition=Similarity(similarity),
@@ -94,7 +109,6 @@ def specifications() -> list[Specification]:
         for seed in SEEDS
         for strategy, epochs in ROUNDS
         for similarity in SIMILARITIES
-        if cell(strategy, epochs, similarity) in PUBLISHED.numbers
     ]
 
 

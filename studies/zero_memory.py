@@ -1,9 +1,13 @@
-"""The memory that a large model needs on each of 64 workers, and what ZeRO saves.
+"""The memory that a large model keeps on each of 64 workers, and what ZeRO saves.
 
     manyhands reproduce zero-memory
 
-A dry run of one step of a GPT with 7.45 billion parameters, AdamW and mixed precision; the paper has 7.5 billion. As in
-the paper, activations do not count. `manyhands layouts` compares more ways to divide the same model.
+Dry runs of one step of a GPT with 7.5 billion parameters, AdamW and mixed precision. The paper counts the memory that
+stays, without activations and without the buffers for the block that is being computed. Our ledger has the peak, which
+includes these buffers. They are proportional to the size of a block. So we divide the same number of parameters into 16
+and into 25 layers, and extend the line through the two peaks to blocks of no size.
+
+`manyhands layouts` compares more ways to divide such a model.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,30 +18,38 @@ from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
 from manyhands.training.mesh import Mesh
 
-NAME = "ZeRO: memory of each worker"
+NAME = "ZeRO: resident memory of each worker"
 PUBLISHED = Published(
     source="Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models, figure 1",
     url="https://arxiv.org/abs/1910.02054",
     numbers={"no sharding": 120, "stage 1": 31.4, "stage 2": 16.6, "stage 3": 1.9},
     unit="GB",
     takes="5 s",
-    note="The paper counts what stays in memory. We also count what a worker has for a moment: the gradients and the "
-    "gathered weights of a block, 0.27 GB each, and its own share of the new weights, 0.23 GB.",
+    note="As in the paper, this is the memory that stays. At the peak, a worker in stage 3 also has the weights and "
+    "gradients of one block: 0.8 GB more with 25 layers. In stages 1 and 2, it keeps its own share of the weights "
+    "beside the gathered ones, which takes 0.23 GB.",
 )
 STRATEGIES = ("all-reduce", "zero:stage=1", "zero:stage=2", "zero:stage=3")
 WORKERS = 64
+FEW, MANY = (16, 6250), (25, 5000)
+"""layers and their width: 12 · layers · width² is 7.5 billion"""
 
 
-def measure(_: object) -> Mapping[str, Sequence[float]]:
+def peaks(layers: int, width: int) -> list[float]:
+    """For each strategy, the most that a worker holds apart from activations, in GB."""
     from manyhands.predict.layouts import LayoutPredictor
     from manyhands.tasks.registry import outline_task
 
-    task = "shakespeare/gpt:layers=37,width=4096,heads=32"
+    task = f"shakespeare/gpt:layers={layers},width={width},heads=50"
     run = Specification(task=task, workers=WORKERS, batch_size=1, optimizer=AdamW(), cluster=Simulated(profile="a100"))
     predictor = LayoutPredictor(outline_task(task), run, memory=200e9)
+    costs = [predictor.predict(parse_strategy(strategy), Mesh(WORKERS)) for strategy in STRATEGIES]
+    return [(cost.needs - cost.memory["activations"]) / 1e9 for cost in costs]
 
-    def needs(strategy: str) -> float:
-        cost = predictor.predict(parse_strategy(strategy), Mesh(WORKERS))
-        return (cost.needs - cost.memory["activations"]) / 1e9
 
-    return {name: [needs(strategy)] for name, strategy in zip(PUBLISHED.numbers, STRATEGIES, strict=True)}
+def measure(_: object) -> Mapping[str, Sequence[float]]:
+    few, many = FEW[0], MANY[0]
+    return {  # peak = resident + buffers / layers
+        name: [(many * with_many - few * with_few) / (many - few)]
+        for name, with_few, with_many in zip(PUBLISHED.numbers, peaks(*FEW), peaks(*MANY), strict=True)
+    }

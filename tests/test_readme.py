@@ -24,8 +24,8 @@ def test_the_first_block_has_the_two_commands_that_continuous_integration_runs()
 
 def test_published_numbers_are_counted_as_on_their_page() -> None:
     page = (README.parent / "docs" / "reproductions.md").read_text()
-    (sentence,) = re.findall(r"<!-- verdicts -->\n(.*)\n", page)
-    assert sentence in " ".join(README.read_text().split())
+    (sentence,) = re.findall(r"<!-- verdicts -->\n([^<]*)", page)
+    assert " ".join(sentence.split()) in " ".join(README.read_text().split())
 
 
 @pytest.mark.parametrize("code", [block for block in blocks("python") if "import" in block])

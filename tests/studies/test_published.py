@@ -81,6 +81,20 @@ def test_the_table_of_mcmahan_et_al_is_whole() -> None:
         assert replace(one.strategy, fraction=1.0) == FedAvg()
 
 
+def test_scaffold_tunes_every_cell_on_validation_images() -> None:
+    study = load("scaffold_emnist")
+    assert study.tuning
+    assert study.tuning.task.endswith(":validation")
+    assert len(study.specifications) == 3 * 15
+    assert [one.lr for one in study.tuning.stages[0](study.specifications[0])] == [0.03, 0.1, 0.3, 1.0]
+
+
+def test_only_published_rounds_to_a_test_accuracy_stop_on_the_test_set() -> None:
+    names = [*OTHERS, *(one.path.stem for one in reproductions().values() if one.study)]
+    stopping = {name for name in names for one in load(name).specifications if one.until and not one.validation}
+    assert stopping == {"mcmahan_2nn", "scaffold_emnist"}
+
+
 @pytest.mark.real_data("mnist")
 def test_a_study_runs_and_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     argv = ["compare", "--from", str(STUDIES / "niid_bench_mnist.py"), "--out", str(tmp_path / "study"), "--json"]

@@ -1,9 +1,22 @@
 """Published numbers: the rule of the verdicts, and what can be repeated in seconds."""
 
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+
 import pytest
 
+from manyhands.report.reproduction import rows, summary
 from manyhands.runs.statistics import Estimate
-from manyhands.studies.reproduction import Verdict, last_results, reproductions, verdict
+from manyhands.studies.reproduction import (
+    Published,
+    Reproduced,
+    Reproduction,
+    Verdict,
+    last_results,
+    reproductions,
+    verdict,
+)
 
 KNOWN = reproductions()
 
@@ -27,6 +40,30 @@ def test_the_verdict_follows_the_rule(published: float, mean: float, half: float
 @pytest.mark.parametrize(("published", "means"), [(68.2, (66.3, 66.1)), (98.9, (98.5, 98.3))])
 def test_an_accuracy_is_only_close_within_few_points(published: float, means: tuple[float, float]) -> None:
     assert [verdict(published, Estimate(mean, None, 1), "%") for mean in means] == ["close", "missed"]
+
+
+def test_numbers_that_cannot_be_compared_are_shown_and_counted() -> None:
+    plain = Published(source="", url="", takes="", numbers={"same": 10, "far": 20, "absent": 30})
+    ours = {"same": Estimate(10, None, 1), "far": Estimate(40, None, 1)}
+    result = Reproduced(numbers=ours, date="", command="", machine="")
+    unknown, small = replace(plain, unknown_settings="No rates."), replace(plain, other_scale="Tiny.")
+    assert [row[2:] for row in rows(unknown, result)[:2]] == [["10", "settings unknown"], ["40", "settings unknown"]]
+    assert (unknown.remarks, small.remarks) == (["Settings unknown: No rates."], ["Other scale: Tiny."])
+    known = {}
+    for name, published in {"plain": plain, "unknown": unknown, "small": small}.items():
+        known[name] = Reproduction(Path(name), ModuleType(name))
+        vars(known[name].module)["PUBLISHED"] = published
+    assert summary(known, dict.fromkeys(known, result)) == (
+        "Of 9 published numbers, manyhands reproduces 1, comes close to 0 and misses 1. Another 2 depend on "
+        "unpublished settings, and 2 need a larger scale; 2 of these would count as missed. The other 3 were not run."
+    )
+
+
+def test_resident_memory_is_that_of_the_formulas_of_zero() -> None:
+    """Two bytes for a weight, two for its gradient and twelve for the optimizer; stages 1 and 2 add a share."""
+    whole, share = 7.5, 7.5 / 64
+    expected = [16 * whole, 4 * whole + 14 * share, 2 * whole + 16 * share, 16 * share]
+    assert [ours.mean for ours in last_results()["zero-memory"].numbers.values()] == pytest.approx(expected, rel=0.005)
 
 
 @pytest.mark.parametrize("name", KNOWN)

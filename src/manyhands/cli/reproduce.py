@@ -112,13 +112,12 @@ def _show(chosen: "Reproduction", result: "Reproduced") -> None:
 
     published = chosen.published
     terminal.console().print(for_terminal(HEADER, rows(published, result), chosen.title))
-    for text in (f"Published: {published.source}, {published.url}.", published.note, RULE):
-        if text:
-            print(terminal.wrapped(text))
+    for text in (f"Published: {published.source}, {published.url}.", *published.remarks, RULE):
+        print(terminal.wrapped(text))
 
 
 def _list(output: Output) -> int:
-    from manyhands.report.reproduction import OVERVIEW, overview
+    from manyhands.report.reproduction import OVERVIEW, overview, summary
     from manyhands.report.tables import for_terminal
     from manyhands.studies.reproduction import last_results, reproductions
 
@@ -133,6 +132,7 @@ def _list(output: Output) -> int:
     elif output.quiet:
         print("\n".join(known))
     else:
-        terminal.console().print(for_terminal(OVERVIEW, overview(known, results), left=2))
+        terminal.console().print(for_terminal(OVERVIEW, overview(known, results), left=4))
+        print(terminal.wrapped(summary(known, results)))
         print("manyhands reproduce NAME repeats one of them")
     return 0

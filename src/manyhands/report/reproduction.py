@@ -1,12 +1,14 @@
 """Tables of reproductions, for the terminal and the documentation."""
 
+from collections import Counter
 from collections.abc import Mapping
+from typing import get_args
 
 from manyhands.report import numbers
-from manyhands.studies.reproduction import Published, Reproduced, Reproduction, decimals, tally, verdict
+from manyhands.studies.reproduction import Published, Reproduced, Reproduction, Verdict, decimals, tally, verdict
 
 HEADER = ("", "published", "ours", "verdict")
-OVERVIEW = ("published numbers", "name", "takes", "reproduced", "close", "missed")
+OVERVIEW = ("published numbers", "name", "takes", "verdicts")
 
 
 def rows(published: Published, result: Reproduced | None) -> list[list[str]]:
@@ -18,7 +20,7 @@ def rows(published: Published, result: Reproduced | None) -> list[list[str]]:
         if result and ours:
             ending = [
                 f"{numbers.plain(ours, digits)}{unit}",
-                "shorter run" if result.shorter else verdict(number, ours, published.unit),
+                "shorter run" if result.shorter else published.verdict(name, ours),
             ]
         else:
             ending = [numbers.NONE, "no result" if result else "not run"]
@@ -31,6 +33,25 @@ def overview(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced
     lines = []
     for name, one in known.items():
         counts = tally(one.published, results.get(name))
-        verdicts = [str(counts[each] or "") for each in ("reproduced", "close", "missed")]
-        lines.append([one.title, name, one.published.takes, *(verdicts if counts else ["not run", "", ""])])
+        verdicts = "\n".join(f"{counts[each]} {each}" for each in get_args(Verdict) if counts[each])
+        lines.append([one.title, name, one.published.takes, verdicts])
     return lines
+
+
+def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]) -> str:
+    """How many of all published numbers have each verdict, and how many of those that we cannot compare differ."""
+    counts: Counter[Verdict] = Counter()
+    differ = 0
+    for name, one in known.items():
+        published, result = one.published, results.get(name)
+        counts.update(tally(published, result))
+        if result and (published.unknown_settings or published.other_scale):
+            pairs = [(published.numbers[label], ours) for label, ours in result.numbers.items()]
+            differ += sum(verdict(number, ours, published.unit) == "missed" for number, ours in pairs)
+    unknown, scale = counts["settings unknown"], counts["other scale"]
+    return (
+        f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
+        f"{counts['close']} and misses {counts['missed']}. Another {unknown} depend on unpublished settings, and "
+        f"{scale} need a larger scale; {differ} of these would count as missed. The other {counts['not run']} were "
+        "not run."
+    )

@@ -36,12 +36,14 @@ FOLDER = next(
 RESULTS = FOLDER / "results.json"
 """the last result of each reproduction"""
 
-Verdict = Literal["reproduced", "close", "missed"]
+Verdict = Literal["reproduced", "close", "missed", "settings unknown", "other scale", "not run"]
 CLOSE = 0.1
 RULE = (
     "Reproduced: our 95 % interval contains the published number, apart from its rounding. Close: the numbers differ "
     "by at most 10 %. Percentages must also be within 2 points; if the published one is above 95 %, the limit is 0.5. "
-    "Missed: they differ by more, however wide the interval is. A single seed has no interval."
+    "Missed: they differ by more, however wide the interval is. A single seed has no interval. Settings unknown: the "
+    "source omits settings that decide the number. Other scale: we train a far smaller model. These two verdicts apply "
+    "to a whole study, whether its numbers agree or not."
 )
 
 
@@ -59,6 +61,30 @@ class Published:
     """how long a reproduction takes on two cores"""
     note: str = ""
     """what differs from the source, and why a number is missed"""
+    unknown_settings: str = ""
+    """the evidence that unpublished settings decide the numbers; they then all have the verdict ``settings unknown``"""
+    other_scale: str = ""
+    """the evidence that the numbers need a larger training than ours; they then all have the verdict ``other scale``"""
+    chosen: str = ""
+    """which rates, targets and stops are our own choice, and on which data we chose them"""
+
+    def verdict(self, name: str, ours: Estimate | None) -> Verdict:
+        """That of one of the numbers, by the `RULE`."""
+        if ours is None:
+            return "not run"
+        if self.unknown_settings:
+            return "settings unknown"
+        return "other scale" if self.other_scale else verdict(self.numbers[name], ours, self.unit)
+
+    @property
+    def remarks(self) -> list[str]:
+        """The paragraphs to show below the numbers."""
+        titled = {
+            "Settings unknown": self.unknown_settings,
+            "Other scale": self.other_scale,
+            "Our choices": self.chosen,
+        }
+        return [*filter(None, [self.note]), *(f"{title}: {text}" for title, text in titled.items() if text)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +152,7 @@ def decimals(number: float) -> int:
 
 
 def verdict(published: float, ours: Estimate, unit: str = "") -> Verdict:
-    """How close our number is, by the `RULE`."""
+    """How close our number is, by the `RULE`: reproduced, close or missed."""
     difference, points = abs(ours.mean - published), 0.5 if published > 95 else 2
     if difference > CLOSE * abs(published) or (unit == "%" and difference > points):
         return "missed"
@@ -134,11 +160,9 @@ def verdict(published: float, ours: Estimate, unit: str = "") -> Verdict:
 
 
 def tally(published: Published, result: Reproduced | None) -> Counter[Verdict]:
-    """How many numbers have each verdict. Those that were not measured do not count."""
+    """How many numbers have each verdict."""
     found = result.numbers if result else {}
-    return Counter(
-        verdict(number, found[name], published.unit) for name, number in published.numbers.items() if name in found
-    )
+    return Counter(published.verdict(name, found.get(name)) for name in published.numbers)
 
 
 def last_results() -> dict[str, Reproduced]:
