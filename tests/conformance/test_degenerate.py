@@ -69,8 +69,8 @@ NEVER_ONE = {
 
 def test_every_strategy_states_when_it_is_large_batch_sgd() -> None:
     assert AS_ONE.keys() | NEVER_ONE == {*ON_DATA}
-    late_or_in_pairs = {"eager-diloco", "noloco"}
-    assert {name for name in NEVER_ONE if not parse_strategy(name).order_matters} == late_or_in_pairs
+    late_in_pairs_or_never = {"eager-diloco", "noloco", "alone"}
+    assert {name for name in NEVER_ONE if not parse_strategy(name).order_matters} == late_in_pairs_or_never
 
 
 @pytest.mark.fast_cases("all-reduce", "gossip", "diloco", "fedavg")

@@ -79,4 +79,4 @@ def test_every_strategy_says_it_with_letters_that_are_explained(name: str) -> No
     every = dict.fromkeys(formula.SYMBOLS, 1.0)
     amounts = [amount for role in formula.read(strategy.sends).values() for amount in role]
     assert all(amount.bytes(every) >= 0 for amount in amounts)
-    assert bool(amounts) == (name != "single")
+    assert bool(amounts) == (name not in ("single", "alone"))

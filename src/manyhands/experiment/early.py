@@ -45,10 +45,11 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
     layout, tested = experiment.layout, len(task.test) + len(task.validation or ())
     weights = layout.parameters + layout.buffers
     most = CHEAP / (tested * (weights + layout.frozen))
-    most = (
-        min(most, HELD_BYTES / (4 * weights)) if held else max(most, AFFORDABLE * plan.total * len(task.train) / tested)
-    )
-    all_until, growth = EVERY_STEP, GROWTH
+    all_until, growth = min(EVERY_STEP, most / 10), GROWTH
+    if held:
+        most = min(most, HELD_BYTES / (4 * weights))
+    else:
+        most = max(most, AFFORDABLE * plan.total * len(task.train) / tested)
     while len(steps := _geometric(all_until, growth, per_epoch, last)) > most:
         if growth > last:
             return ()
