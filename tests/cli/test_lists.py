@@ -132,6 +132,17 @@ def test_each_run_is_compared_with_one_worker_on_the_same_device(
     assert [row["throughput"]["mean"] for row in rows] == pytest.approx([2 / 4] * 2, rel=0.1)
 
 
+@pytest.mark.parametrize(
+    ("words", "cluster"),
+    [
+        ("--cluster simulated:slow=0:4 --speeds lognormal:1 --profile a100", Simulated(profile="a100")),
+        ("--cluster processes --hosts 2 --bandwidth 10G", Processes(threads=1, hosts=1, network="10Gbit/s")),
+    ],
+)
+def test_the_baseline_is_one_worker_of_the_usual_speed(words: str, cluster: Simulated | Processes) -> None:
+    assert plan(words).specifications[0].cluster == cluster
+
+
 def test_an_option_that_no_usual_strategy_has_is_refused() -> None:
     argv = ["--strategy.mu", "0.1", "1"]
     with pytest.raises(UserError, match=r"none of the strategies .* has the option --strategy\.mu"):

@@ -18,7 +18,7 @@ Build = Callable[[Mapping[str, Any]], Any]
 """builds the value of a field from the words that argparse read, by option"""
 
 
-ALIASES = {"--stragglers": "--slow", "--bandwidth": "--network", "--cluster.bandwidth": "--network"}
+ALIASES = {"--stragglers": "--slow", "--bandwidth": "--cluster.network", "--cluster.bandwidth": "--cluster.network"}
 """other names of options, in every command that has no option of that name itself"""
 WIDEST_CHOICES = 40
 """columns of the choices after an option; a longer list goes into the help text, where it can wrap"""

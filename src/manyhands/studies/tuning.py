@@ -63,7 +63,8 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
             seconds, score = _outcome(results[trial])
             chosen = trial == best[method]
             if chosen:
-                tell(f"{name} chose {settings or 'its only trial'}{_at_the_edge(trial, tried[method])}")
+                why = "was best on validation data" if seconds is None else "reached the target first"
+                tell(f"{name}: {settings or 'the only trial'} {why}{_at_the_edge(trial, tried[method])}")
             records.append(
                 TrialRecord(method=name, settings=settings, score=score, seconds_to_target=seconds, chosen=chosen)
             )
@@ -116,7 +117,7 @@ def _at_the_edge(best: Specification, trials: Sequence[Specification]) -> str:
     rates = sorted({one.chosen_lr for one in trials if one.chosen_optimizer.name == best.chosen_optimizer.name})
     if len(rates) < 2 or best.chosen_lr not in (rates[0], rates[-1]):
         return ""
-    return f": the {'smallest' if best.chosen_lr == rates[0] else 'largest'} rate that it tried"
+    return f"; no {'smaller' if best.chosen_lr == rates[0] else 'larger'} rate was tried"
 
 
 def _model_of(experiment: Experiment) -> tuple[object, str]:
