@@ -86,6 +86,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.paper import write_charts
     from manyhands.report.prediction import prediction_sheet, terminal_prediction
     from manyhands.runs.folder import RunFolder, new_run_path
+    from manyhands.runs.migrations import stamped
 
     profile = DeviceProfile.load(options.profile)
     predictor = Predictor(task_to_time(options.task, options.partition, options.output.data_dir), profile)
@@ -102,7 +103,7 @@ def run(argv: Sequence[str]) -> int:
         pictures = write_charts(write_sheet(prediction_sheet(content), page), folder.path)
     if output.json:
         files = {"folder": str(folder.path), "report": str(page), "pictures": list(map(str, pictures))}
-        print(json.dumps(files | content))
+        print(json.dumps(files | stamped(content)))
         return 0
     if not output.quiet:
         terminal_prediction(content)
