@@ -23,7 +23,7 @@ def fields_of(form: Form) -> dict[str, Any]:
 def test_every_field_of_a_specification_is_asked_for() -> None:
     asked = fields_of(TRAIN)
     names = set(Specification.__dataclass_fields__) - {"loss"}
-    assert asked.keys() == {f"--{name.replace('_', '-')}" for name in names}
+    assert {flag.replace("--no-", "--") for flag in asked} == {f"--{name.replace('_', '-')}" for name in names}
     assert asked["--batch-size"] == {
         "flag": "--batch-size",
         "label": "batch size",
@@ -47,7 +47,9 @@ def test_each_strategy_brings_its_own_options() -> None:
 
 def test_every_field_of_a_study_is_asked_for() -> None:
     names = set(Compare.__dataclass_fields__) - {"from_", "lists", "loss", "output"}
-    assert fields_of(COMPARE).keys() == {f"--{name.replace('_', '-')}" for name in names}
+    assert {flag.replace("--no-", "--") for flag in fields_of(COMPARE)} == {
+        f"--{name.replace('_', '-')}" for name in names
+    }
 
 
 @pytest.mark.parametrize(
