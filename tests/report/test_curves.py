@@ -113,6 +113,15 @@ def test_curves_have_the_evaluations_within_epochs(fake: ModuleType, tmp_path: P
     assert line_of(contents, "train_loss_by_epoch")["x"] == [1, 2, 3, 4]
 
 
+def test_dense_early_evaluations_do_not_displace_the_later_ones(fake: ModuleType, tmp_path: Path) -> None:
+    folder = logging_run(fake, tmp_path / "run")
+    early = [{"completed": step / 999, "epoch": step / 999, "test_accuracy": 0.2} for step in range(1, 999)]
+    write_rows(folder / "early.jsonl", early)
+    places = line_of(Contents.read([folder]), "accuracy_by_epoch")["x"]
+    assert {0, 1, 2, 3, 4} <= set(places)
+    assert len(places) < 200
+
+
 @pytest.mark.parametrize(("bands", "words"), [("std", "standard deviation"), ("range", "lowest to highest")])
 def test_bands(fake: ModuleType, tmp_path: Path, bands: Bands, words: str) -> None:
     folders = [fake.write_run(tmp_path / str(seed), "gossip", seed=seed, epochs=3) for seed in range(3)]

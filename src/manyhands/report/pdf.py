@@ -99,7 +99,8 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
         keys = {one.key for one in among}
         return [_figure(one, owners.get(one.key, "")) for one in figures if one.key in keys]
 
-    placed = {one.key for part in (*contents.sweeps, *contents.sheets) for one in part.figures}
+    placed = {one.key for part in contents.sweeps for one in part.figures}
+    placed |= {one.key for sheet in contents.sheets for one in sheet.figures}
     return {
         "title": contents.title,
         "author": contents.author,

@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
+from math import log
 from statistics import fmean, median, stdev
 
 from manyhands import measures
 from manyhands.report import numbers
-from manyhands.report.charts.axes import Axis, thinned
+from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, Point, lines
 from manyhands.report.clients import GAIN_WORDS, TESTED
 from manyhands.report.series import INK, Bands, Series, in_text, prefixes
@@ -305,7 +306,18 @@ def _curve(series: Series, y: Axis, x: Axis, most: int) -> Line:
         known = len(values) == len(by_seed) and (y.scale == "linear" or fmean(values) > 0)
         if (place > 0 or x.scale == "linear") and (known or points):
             points.append(over_seeds(place, values, series.bands) if known else Point(place, None))
-    return Line(name=series.label, points=thinned(points, most), colour=series.colour, dash=series.dash)
+    return Line(name=series.label, points=_spaced(points, x, most), colour=series.colour, dash=series.dash)
+
+
+def _spaced(points: Sequence[Point], x: Axis, most: int) -> list[Point]:
+    """At most ``most`` points: the first, and the last in each equal part of the axis. Early evaluations are dense."""
+    if len(points) <= most:
+        return list(points)
+    places = [point.x if x.scale == "linear" else log(point.x) for point in points]
+    start = min(places)
+    part = (max(places) - start) / (most - 2) or 1.0
+    last = {int((place - start) / part): point for place, point in zip(places[1:], points[1:], strict=True)}
+    return [points[0], *last.values()]
 
 
 def _values(run: RunView, y: Axis, x: Axis) -> dict[tuple[int, int], tuple[float, float | None]]:

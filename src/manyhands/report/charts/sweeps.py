@@ -35,17 +35,17 @@ EPOCH_TIME = Axis(
     about="Time of the run, without evaluations, divided by its epochs.",
 )
 EFFECTIVE = Axis(
-    key="effective_bandwidth",
-    title="Effective bandwidth",
+    key="bandwidth",
+    title="Bandwidth",
     unit="B/s",
     write=partial(numbers.in_unit, unit="B/s"),
-    about="Bytes that a worker sent, divided by the time of its exposed and hidden communication and its waiting.",
+    about="Bytes that a worker sent, divided by the time of its exposed and hidden communication.",
 )
 WORDS = (
     "Speedup per epoch: T₁ / Tₙ, the time of one worker divided by that of n workers for the same epochs. It does not "
-    "say how well they learn. Efficiency: T₁ / (n · Tₙ). Compute and communication: means over the workers, per epoch; "
-    "communication includes waiting, but not what computation hides. Training loss: mean over the last epoch or round "
-    "that was evaluated."
+    "say how well they learn. Efficiency: T₁ / (n · Tₙ). Compute, communication and waiting for others: means over the "
+    "workers, per epoch, without communication that computation hides. Training loss: mean over the last epoch or "
+    "round that was evaluated."
 )
 _TITLES = {"lr": "learning rate", BANDWIDTH: "bandwidth"}
 _FOLLOWING = ("workers", "batch_size", "lr")
@@ -129,7 +129,8 @@ class Sweep:
             "Speedup per epoch": lambda row: numbers.times(row.throughput),
             "Efficiency": lambda row: numbers.percent(row.efficiency, 0),
             "Compute": lambda row: _per_epoch(row, "compute", "acting", "compression"),
-            "Communication": lambda row: _per_epoch(row, "exposed_communication", "waiting"),
+            "Communication": lambda row: _per_epoch(row, "exposed_communication"),
+            "Waiting": lambda row: _per_epoch(row, "waiting"),
             "Training loss": lambda row: numbers.plain(
                 row.series.estimate(partial(reading.final, quantity="train_loss"))
             ),
@@ -236,7 +237,7 @@ def _per_epoch(row: Row, *parts: str) -> str:
 
 def _bandwidth(run: RunView) -> float | None:
     sent = reading.bytes_per_worker(run)
-    seconds = _seconds(run, ("exposed_communication", "hidden_communication", "waiting"))
+    seconds = _seconds(run, ("exposed_communication", "hidden_communication"))
     return sent / seconds if sent and seconds else None
 
 
