@@ -7,6 +7,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 
 import pytest
+from pypdf import PdfReader
 
 from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.flags import parse
@@ -21,6 +22,19 @@ TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--ep
 @pytest.fixture(autouse=True)
 def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.slow
+def test_one_command_gives_a_pdf_with_title_and_author(capsys: pytest.CaptureFixture[str]) -> None:
+    heading = ["--pdf", "--title", "Lab 1", "--author", "Ada"]
+    argv = [*TINY, "--strategy", "fedavg", "--workers", "2", "4", "--samples", "400", "--jobs", "1", *heading]
+    assert main([*argv, "--quiet"]) == 0
+    pdf, page = map(Path, capsys.readouterr().out.splitlines())
+    text = " ".join(" ".join(one.extract_text() for one in PdfReader(pdf).pages).split())
+    assert text.startswith("Lab 1 Ada")
+    for workers in (2, 4):
+        assert f"Training loss of each worker: fedavg · {workers} workers" in text
+    assert "<h1>Lab 1</h1>" in page.read_text(encoding="utf-8")
 
 
 def test_table_fits_80_columns_and_the_report_comes_last(capsys: pytest.CaptureFixture[str]) -> None:

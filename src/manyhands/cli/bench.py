@@ -128,6 +128,8 @@ class Scaling:
     repeats: Count = 5
     """repeats of each timed run, interleaved, for the median and the quartiles"""
     samples: FirstSamples = None
+    test_samples: Count | None = None
+    """evaluate on the first N test samples, which is not timed but takes time after each run; default: all"""
     seed: tuple[Whole, ...] = (0, 1, 2, 3, 4)
     """random seeds, for the comparison of accuracies"""
     accuracy_epochs: Count = 5
@@ -262,6 +264,7 @@ def _scaling(argv: Sequence[str]) -> int:
         cluster=cluster,
         workers=1,
         samples=options.samples,
+        test_samples=options.test_samples,
         epochs=options.epochs,
         batch_size=options.batch_size,
         lr=options.lr,

@@ -66,7 +66,7 @@ added or changed, such as more seeds or a strategy in your own file."""
 
 BESIDE_FROM = (
     "--seed, --rounds, --samples, --evaluate-every, --device, "
-    "--out, --target, --network, --jobs, --export, --data-dir, --json, --quiet"
+    "--out, --target, --network, --jobs, --export, --pdf, --title, --author, --data-dir, --json, --quiet"
 )
 """the options that --from allows"""
 OF_THE_SIMULATION = ("profile", "racks", "uplink")
@@ -143,6 +143,12 @@ class Compare(Training, Compared):
     """share the runs among the machines of a Ray cluster; all of them must see this folder and --out"""
     export: tuple[Tool, ...] = ()
     """also write the runs for these tools at the end; see manyhands export"""
+    pdf: bool = False
+    """also write the report as report.pdf, to hand in"""
+    title: str = ""
+    """title of the report; default: the task and what the runs differ in"""
+    author: str = ""
+    """written below the title"""
     output: Output = field(default_factory=Output, metadata=FLAT)
     lists: Lists = field(default_factory=dict, metadata={"lists": LISTED})
     """the options above that have several values, and those of strategies, clusters and optimizers"""
@@ -179,7 +185,19 @@ def train_and_show(plan: StudyPlan, options: Compare, command: str) -> None:
     except KeyboardInterrupt:
         raise KeyboardInterrupt("run the same command again to continue") from None
     viewers = export([run.folder for run in study.runs], options.export, out.parent)
-    _show(study, output, viewers)
+    _show(study, output, viewers, _hand_in(study, options))
+
+
+def _hand_in(study: "Study", options: Compare) -> Path | None:
+    """Give the page its title and author, and write the PDF if it is asked for."""
+    from manyhands.report.page import write_page
+    from manyhands.report.pdf import write_pdf
+
+    contents = study.contents
+    if options.title or options.author:
+        contents = replace(contents, own_title=options.title, author=options.author)
+        write_page(contents, study.report)
+    return write_pdf(contents, study.report.with_suffix(".pdf")) if options.pdf else None
 
 
 def _folder(options: Compare) -> Path:
@@ -362,7 +380,7 @@ def has_known_rates(options: Compare) -> bool:
     return usual and not varied and options.task == FIRST.task and not options.from_
 
 
-def _show(study: "Study", output: Output, viewers: dict[str, str]) -> None:
+def _show(study: "Study", output: Output, viewers: dict[str, str], pdf: Path | None) -> None:
     """Print the answer, the tables and last the report's place; raises RunError if a run has failed."""
     from manyhands.cli.export import show_viewers
     from manyhands.report.tables import for_terminal, terminal_table
@@ -378,6 +396,7 @@ def _show(study: "Study", output: Output, viewers: dict[str, str]) -> None:
         content |= {"networks": contents.networks.to_json()} if contents.networks else {}
         content |= {"trials": study.trials} if study.trials else {}
         content |= {"viewers": viewers} if viewers else {}
+        content |= {"pdf": str(pdf)} if pdf else {}
         print(json.dumps({"folder": str(study.folder), "report": str(study.report), **content}))
     elif not output.quiet:
         console = terminal.console()
@@ -403,7 +422,7 @@ def _show(study: "Study", output: Output, viewers: dict[str, str]) -> None:
             print(terminal.wrapped(fastest.words))
         show_viewers(viewers)
     if not output.json:
-        print(study.report)
+        print(*filter(None, [pdf, study.report]), sep="\n")
     if failed := [run for run in contents.runs if run.status in ("failed", "stopped")]:
         first = failed[0]
         raise RunError(
