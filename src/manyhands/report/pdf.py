@@ -57,15 +57,17 @@ def usual_figures(contents: Contents) -> list[Figure]:
     """What the runs vary decides: the figures of a sweep, or of a comparison. Then all figures of the benchmarks."""
     series = [row.series for row in contents.rows]
     scores = dict.fromkeys(figure_name(tested([one])[0]) for one in series)
-    is_swept = {part.task for part in contents.sweeps} == {one.task for one in series}
-    names = [name.replace("accuracy", score) for name in (OF_SWEEPS if is_swept else FIGURES) for score in scores]
+    rivals = {one.strategy for one in series if not one.is_baseline}
+    is_comparison = len(rivals) > 1 or not {one.task for one in series} <= {part.task for part in contents.sweeps}
+    names = [*(FIGURES if is_comparison else ()), *(OF_SWEEPS if contents.sweeps else ())]
+    names = [name.replace("accuracy", score) for name in names for score in scores]
     names += [f"{figure_name(y)}_by_{scale}" for y in logged(series) for scale in ("round", "epoch")]
     figures = [one for part in contents.sweeps for one in part.figures]
     for name in names:
         found = find(contents.files, name)
         is_crowded = name in ("workers_loss", "partition") and len(found) > MOST_OF_RUNS
         figures += [] if is_crowded or (name == "partition" and _is_even(series)) else found
-    figures += [] if is_swept else _timelines(contents)
+    figures += _timelines(contents) if is_comparison else []
     figures += [one for sheet in contents.sheets for one in sheet.figures]
     return list({one.key: one for one in figures}.values())
 
@@ -181,7 +183,7 @@ def _wrapped(command: str) -> str:
     first, *options = re.split(r" (?=--)", command) if "'" not in command else [command]
     lines = [first]
     for option in options:
-        if len(lines[-1]) + len(option) < LINE:
+        if len(lines[-1]) + len(option) < LINE or lines == [first]:
             lines[-1] += f" {option}"
         else:
             lines.append(f"    {option}")

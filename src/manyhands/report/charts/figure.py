@@ -154,6 +154,9 @@ def lines(drawn: Sequence[Line], x: Axis, y: Axis, *, each: str = "Series") -> C
     values = [
         value for row in rows for name in ("y", "low", "high")[: 3 if row["width"] == 1 else 1] for value in row[name]
     ]
+    # Ranges and quartiles are values that were measured, so they are shown whole.
+    ranges = [end for line in shown for point in line.points for end in (point.low, point.high) if end is not None]
+    values += [end for end in ranges if end > 0 or y.scale == "linear"]
     ends = reach([value for value in values if value is not None], y, 1.1)
     up = axis("y", y, ends) | ({} if scattered else {"title": None})  # the titles of the other figures name it
     interval, layers = {"y": up | {"field": "low"}, "y2": {"field": "high"}}, []
