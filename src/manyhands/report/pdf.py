@@ -1,10 +1,11 @@
 """The report as one PDF, for coursework: the answer, its table, figures, benchmarks, and how it was run."""
 
 import json
-import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib.resources import files
+from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -180,10 +181,12 @@ def _commands(contents: Contents) -> list[str]:
 
 def _wrapped(command: str) -> str:
     """A long command on several lines, which a shell still reads as one."""
-    first, *options = re.split(r" (?=--)", command) if "'" not in command else [command]
+    words = list(map(shlex.quote, shlex.split(command)))
+    starts = [place for place, word in enumerate(words) if word.startswith("--")][1:]
+    first, *options = (" ".join(words[start:end]) for start, end in pairwise([0, *starts, len(words)]))
     lines = [first]
     for option in options:
-        if len(lines[-1]) + len(option) < LINE or lines == [first]:
+        if len(lines[-1]) + len(option) < LINE:
             lines[-1] += f" {option}"
         else:
             lines.append(f"    {option}")

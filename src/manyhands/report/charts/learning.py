@@ -315,7 +315,7 @@ def _spaced(points: Sequence[Point], x: Axis, most: int) -> list[Point]:
         return list(points)
     places = [point.x if x.scale == "linear" else log(point.x) for point in points]
     start = min(places)
-    part = (max(places) - start) / (most - 2) or 1.0
+    part = (max(places) - start) / (3 * most // 4) or 1.0
     last = {int((place - start) / part): point for place, point in zip(places[1:], points[1:], strict=True)}
     return [points[0], *last.values()]
 
