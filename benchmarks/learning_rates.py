@@ -3,7 +3,8 @@
 python benchmarks/learning_rates.py [STRATEGY ...]
 
 Each strategy tries the same multiples of its optimizer's default rate, with the same seeds, which the comparison does
-not use. The rate that reaches the target soonest on the simulated clock wins. A run ends as soon as it cannot win.
+not use. The rate that reaches the target soonest, on validation data and the simulated clock, wins. A run ends as soon
+as it cannot win.
 """
 
 import sys
@@ -16,11 +17,11 @@ from typing import Any
 from manyhands import train
 from manyhands.errors import RunError
 from manyhands.experiment.specification import Specification
-from manyhands.runs.reading import RunView, seconds_to_target
+from manyhands.runs.reading import RunView, crossing
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import FIRST, RATES
 
-FACTORS = (1, 0.5, 2, 4, 8)
+FACTORS = (4, 2, 1, 8, 0.5)
 SEEDS = (100, 101)
 
 
@@ -32,7 +33,7 @@ def seconds(specification: Specification, limit: float) -> float:
     """Simulated seconds to the target; infinite if the run does not reach it within the limit."""
 
     def observe(row: dict[str, Any]) -> None:
-        if row["seconds"] > limit and row["test_accuracy"] < FIRST.until:
+        if row["seconds"] > limit and crossing(RunView.read(Path(folder) / "run"), FIRST.until) is None:
             raise TooSlow
 
     with TemporaryDirectory() as folder:
@@ -40,12 +41,14 @@ def seconds(specification: Specification, limit: float) -> float:
             run = RunView.read(train(specification, out=Path(folder) / "run", observer=observe))
         except (RunError, TooSlow):  # a RunError says that it diverged
             return inf
-        return seconds_to_target(run, FIRST.until) or inf
+        time = crossing(run, FIRST.until)
+        return inf if time is None else time.value or time.high
 
 
 def search(name: str) -> dict[float, float]:
     """Seconds to the target by learning rate, added up over the seeds."""
     base = replace(FIRST, strategy=parse_strategy(name), workers=1 if name == "single" else FIRST.workers, lr=None)
+    base = replace(base, evaluate_every=0.5)
     found: dict[float, float] = {}
     for factor in FACTORS:
         tried, total = replace(base, lr=factor * base.chosen_lr), 0.0

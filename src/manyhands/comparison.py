@@ -55,7 +55,9 @@ class Study:
         The first columns are the strategy, the number of workers, the seed, and all options in which the runs differ.
         They have the names of the command line: ``lr``, ``strategy.period``. The other columns are results in SI units:
         ``accuracy`` (0 to 1) or the first metric of another task, ``loss``, ``seconds``, ``bytes_per_worker`` and, if
-        the study has a target, ``seconds_to_target``. With ``history``, they are those of ``history.jsonl``.
+        the study has a target, ``seconds_to_target``. That is missing if the evaluations before and after,
+        ``seconds_to_target_low`` and ``seconds_to_target_high``, are too far apart. With ``history``, the results are
+        those of ``history.jsonl``.
         Each name that the strategy has passed to ``node.log`` is a column too; in the row of a run, its last value.
         """
         make_frame = optional("pandas", "pandas", "frame() needs pandas").DataFrame

@@ -399,15 +399,17 @@ def test_a_study_takes_all_options_of_a_training() -> None:
 
 
 def test_the_answer_comes_first_and_its_numbers_are_those_of_the_history(capsys: pytest.CaptureFixture[str]) -> None:
-    """The time to the target is where the line between two evaluations crosses it."""
+    """The first steps are evaluated one by one, so the time to the target is that of one of them."""
     assert main([*TINY, "--strategy", "gossip", "--target", "0.3", "--out", "study"]) == 0
     first = capsys.readouterr().out.splitlines()[0].replace("\u00a0", " ")
 
     def seconds(name: str) -> float:
-        (path,) = Path("study").glob(f"{name}*/history.jsonl")
-        before, after = (json.loads(line) for line in path.read_text().splitlines())
-        part = (0.3 - before["test_accuracy"]) / (after["test_accuracy"] - before["test_accuracy"])
-        return float(part * after["seconds"])
+        (path,) = Path("study").glob(f"{name}*/early.jsonl")
+        return float(
+            next(row for row in map(json.loads, path.read_text().splitlines()) if row["test_accuracy"] >= 0.3)[
+                "seconds"
+            ]
+        )
 
     gain = seconds("single") / seconds("gossip")
     assert gain > 1

@@ -41,6 +41,9 @@ def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
         else:
             assert [one["name"] for one in found] == ["home-dsl", "10G"]
             assert found[0]["seconds"] == pytest.approx(trained[run.strategy], rel=1e-9)
+            early = next([row["seconds"] for row in one.early] for one in there.runs if one.strategy == run.strategy)
+            assert found[0]["early"] == pytest.approx(early, rel=1e-9)
+            assert early
     figure, *curves = study.contents.sections["Other networks"]
     assert [one.title for one in curves] == ["Test accuracy by time on home-dsl", "Test accuracy by time on 10G"]
     assert figure.chart.header == ("Strategy", "home-dsl", "10G")

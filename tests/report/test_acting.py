@@ -28,6 +28,7 @@ def acting(fake: ModuleType, folder: Path, strategy: str = "fedavg", steps: int 
             "epoch": float(epoch),
             "round": None,
             "completed": epoch,
+            "step": epoch,
             "samples": 80 * epoch,
             "environment_steps": 20 * epoch,
             "train_loss": None,

@@ -2,14 +2,19 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from io import StringIO
 from pathlib import Path
 from types import ModuleType
 
 import pytest
+from rich.console import Console
+from scipy.stats import ttest_rel
 
-from manyhands.report.answers import comparison_tables, find_answers
+from manyhands.report import numbers
+from manyhands.report.answers import comparison_tables, differences_for_terminal, find_answers
 from manyhands.report.tables import Row, summary_rows
-from manyhands.runs.reading import RunView
+from manyhands.runs.reading import RunView, seconds_to_target
+from manyhands.runs.statistics import Estimate, Interval
 
 RowsOf = Callable[[Path], list[Row]]
 
@@ -54,34 +59,47 @@ def test_one_seed_is_said_once(fake: ModuleType, tmp_path: Path, rows_of: RowsOf
     assert comparison_tables(found) == []
 
 
-@pytest.mark.parametrize(
-    ("early", "name", "more"),
-    [(("gossip", 2), "gossip (2 workers)", ""), (("single", 1), "single", " So the speedups may be too high.")],
-)
-def test_a_time_with_no_evaluation_before_it_is_an_upper_limit(
-    early: tuple[str, int], name: str, more: str, fake: ModuleType, tmp_path: Path
+@pytest.mark.parametrize("untrained", [True, False])
+def test_a_target_within_the_first_epoch_gives_an_interval_and_no_speedup(
+    untrained: bool, fake: ModuleType, tmp_path: Path
 ) -> None:
-    """Runs with a large test set do not evaluate the untrained model."""
-    runs = {
-        (strategy, workers): RunView.read(fake.write_run(tmp_path / str(workers), strategy, workers=workers))
-        for strategy, workers in (("gossip", 8), ("gossip", 2), ("single", 1))
-    }
-    for target in (0.01, 0.3):  # the untrained model has the first
-        assert "first evaluation" not in " ".join(find_answers(summary_rows(list(runs.values()), target))[0].notes)
-    runs[early] = replace(runs[early], history=runs[early].history[1:])
-    (found,) = find_answers(summary_rows(list(runs.values()), 0.3))
-    note = found.notes[-1].replace("\u00a0", " ")
-    assert note == f"{name} may need less time: the first evaluation already met the target.{more}"
+    """As in runs of releases that evaluated once per epoch. With a large test set, they skip the untrained model."""
+    runs = [RunView.read(fake.write_run(tmp_path / name, name)) for name in ("gossip", "single")]
+    runs = [run if untrained else replace(run, history=run.history[1:]) for run in runs]
+    (found,) = find_answers(summary_rows(runs, 0.3))
+    cells = [[column.text(row).replace("\u00a0", " ") for column in found.columns[1:4]] for row in found.shown]
+    assert cells == [["≤ 650 ms", "–", "≤ 11.6 MB"], ["≤ 4.00 s", "–", "0 B"]]
+    assert "The evaluations of gossip and single are too far apart" in found.notes[-1]
+    single = found.shown[-1]
+    assert single.quantities["seconds_to_target"] is None
+    assert single.intervals["seconds_to_target_between"] == Interval(0.0, 4.0)
+
+
+def test_real_seconds_are_not_in_the_column_of_simulated_ones(rows: list[Row]) -> None:
+    (found,) = find_answers(rows)
+    real = [row for row in found.shown if row.series.clock == "real"]
+    assert [found.columns[1].text(row) for row in real] == ["–", "–"]
+    (note,) = [note for note in found.notes if "on the real clock" in note]
+    assert all(f"{row.series.strategy} {numbers.duration(row.seconds_to_target)}" in note for row in real)
+
+
+def test_paired_differences_are_printed_with_the_interval_of_scipy(rows: list[Row]) -> None:
+    (found,) = find_answers(rows)
+    first, second = ([seconds_to_target(run, 0.95) for run in row.series.runs] for row in found.rows[:2])
+    low, high = ttest_rel(second, first).confidence_interval()
+    console = Console(width=80, record=True, file=StringIO())
+    console.print(differences_for_terminal(found.differences))
+    assert f"+{numbers.duration(Estimate((low + high) / 2, (high - low) / 2, 2))}" in console.export_text()
 
 
 def test_seeds_that_do_not_settle_the_order_say_so(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
-    for seed, epochs in enumerate((2, 5, 3)):
+    for seed, epochs in enumerate((3, 5, 3)):
         fake.reaches(fake.write_run(tmp_path / f"a{seed}", "gossip", seed=seed), 0.9, epochs)
         fake.reaches(fake.write_run(tmp_path / f"b{seed}", "local-sgd", seed=seed), 0.9, 4)
         fake.reaches(fake.write_run(tmp_path / f"c{seed}", "fedavg", seed=seed), 0.9, 9)
     (found,) = find_answers(rows_of(tmp_path, 0.8))
     (note,) = found.notes
-    assert note == "local-sgd may be as good as gossip: with these seeds, the difference could be due to chance."
+    assert note == "gossip may be as good as local-sgd: with these seeds, the difference could be due to chance."
 
 
 def test_what_cannot_be_compared_is_apart(rows: list[Row]) -> None:

@@ -14,10 +14,17 @@ from manyhands.runs.reading import RunView, find_runs
 
 @pytest.fixture
 def run(fake: ModuleType, tmp_path: Path) -> Callable[..., None]:
-    """Writes a run that reaches 90 % accuracy after so many seconds, in a straight line from 0."""
+    """Writes a run that reaches 90 % accuracy after so many seconds, with its second step."""
 
     def write(
-        strategy: str, seconds: float, *, seed: int = 0, reached: float = 0.9, more: int = 1, **options: object
+        strategy: str,
+        seconds: float,
+        *,
+        seed: int = 0,
+        reached: float = 0.9,
+        more: int = 1,
+        steps: int = 1,
+        **options: object,
     ) -> None:
         folder = tmp_path / f"{strategy}-{seed}-{options}".replace("/", "-")
         fake.write_run(folder, strategy, seed=seed, **({"partition": "iid"} | options))
@@ -27,6 +34,7 @@ def run(fake: ModuleType, tmp_path: Path) -> Callable[..., None]:
                 "test_accuracy": reached * place / 2,
                 "seconds": seconds * place / 2,
                 "epoch": more * row["epoch"],
+                "step": steps * place,
             }
         (folder / "history.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
@@ -91,7 +99,7 @@ def test_intervals_decide_whether_it_is_faster(run: Write, said: Said) -> None:
     for seed, seconds in enumerate((4, 4.2, 3.8)):
         run("single", 12, seed=seed)
         run("gossip", seconds, seed=seed)
-    assert said() == "With gossip, 8 workers reach 90 % accuracy 3.0 ± 0.4 times as fast as one."
+    assert said() == "With gossip, 8 workers reach 90 % accuracy 3.0 times as fast as one (2.9 to 3.2 over 3 seeds)."
 
 
 def test_seeds_that_differ_prove_nothing(run: Write, said: Said) -> None:
@@ -99,7 +107,8 @@ def test_seeds_that_differ_prove_nothing(run: Write, said: Said) -> None:
         run("single", 12, seed=seed)
         run("gossip", seconds, seed=seed)
     assert said() == (
-        "With gossip, 8 workers reach 90 % accuracy 1.69 times as fast as one, but 3 seeds are too few to be sure."
+        "With gossip, 8 workers reach 90 % accuracy 1.69 times as fast as one (0.75 to 3.0 over 3 seeds), "
+        "which could be chance."
     )
 
 
@@ -107,7 +116,7 @@ def test_about_as_fast_is_not_faster(run: Write, said: Said) -> None:
     for seed, seconds in enumerate((11, 13.2, 12)):
         run("single", 12, seed=seed)
         run("gossip", seconds, seed=seed)
-    assert said() == "With gossip, 8 workers reach 90 % accuracy about as fast as one."
+    assert said() == "With gossip, 8 workers reach 90 % accuracy about as fast as one (0.91 to 1.09 over 3 seeds)."
 
 
 @pytest.mark.parametrize("seconds", [11.8, 12.2])
@@ -129,14 +138,68 @@ def test_more_samples_can_be_the_reason(run: Write, said: Said) -> None:
     assert said().endswith("takes 2.0 times as long to reach 90 % accuracy, because it needs more samples.")
 
 
-def test_in_a_scaling_study_one_worker_does_not_compete(run: Write, said: Said, tmp_path: Path) -> None:
+def test_a_sweep_over_workers_is_in_order_and_has_speedup_and_efficiency(
+    run: Write, said: Said, tmp_path: Path
+) -> None:
     run("single", 12)
-    for workers, seconds in ((1, 12), (2, 8), (4, 6), (8, 4)):
+    for workers, seconds in ((8, 4), (1, 12), (4, 6), (2, 8)):
         run("all-reduce", seconds, workers=workers)
-    assert said() == "With all-reduce, 2, 4 and 8 workers reach 90 % accuracy 1.50, 2.0 and 3.0 times as fast as one."
+    assert said() == (
+        "With all-reduce, 2, 4 and 8 workers process samples 1.50, 2.0 and 3.0 times as fast as one. "
+        "They reach 90 % accuracy 1.50, 2.0 and 3.0 times as fast."
+    )
     (found,) = find_answers(summary_rows([RunView.read(folder) for folder in find_runs(tmp_path)], 0.9))
-    assert {row.series.workers for row in found.rows} == {8}
-    assert "one worker" in [reason for reason, _ in found.apart]
+    assert found.apart == ()
+    cells = {one.heading: [one.text(row).replace("\u00a0", " ") for row in found.rows] for one in found.columns}
+    assert cells["Workers"] == ["1", "2", "4", "8"]  # single did the same as all-reduce with one worker
+    assert cells["Speedup T₁/Tₙ"] == ["1.00×", "1.50×", "2.00×", "3.00×"]
+    assert cells["Efficiency"] == ["100 %", "75 %", "50 %", "38 %"]
+
+
+def test_strategies_with_other_numbers_of_workers_are_ranked_together(run: Write, said: Said) -> None:
+    run("single", 12)
+    run("gossip", 4)
+    run("local-sgd", 6)
+    run("all-reduce", 3, workers=2)
+    assert said() == "With all-reduce, 2 workers reach 90 % accuracy 4.0 times as fast as one."
+
+
+def test_evaluations_that_are_far_apart_give_no_speedup(run: Write, said: Said) -> None:
+    run("single", 12, steps=100)
+    run("gossip", 4)
+    assert (
+        said()
+        == "gossip reaches 90 % accuracy in 4.00 s. One worker needs 6.00–12.0 s: too few evaluations for a speedup."
+    )
+    assert said(0.4).endswith("One worker needs at most 6.00 s: too few evaluations for a speedup.")
+    run("local-sgd", 5, steps=100)
+    assert said().startswith(
+        "gossip and local-sgd reach 90 % accuracy in 4.00 s and 2.50–5.00 s; these runs cannot tell which is faster."
+    )
+
+
+def test_no_winner_is_named_that_the_seeds_cannot_tell_from_the_next(run: Write, said: Said) -> None:
+    for seed, (gossip, local) in enumerate(((4, 3.8), (3, 3.6), (4.4, 4.6))):
+        run("single", 12, seed=seed)
+        run("gossip", gossip, seed=seed, reached=0.9 + seed / 100)
+        run("local-sgd", local, seed=seed, reached=0.91)
+        run("fedavg", 2 * gossip, seed=seed, reached=0.9 - 0.1 * (1 + seed / 100))
+    assert said() == (
+        "With gossip and local-sgd, 8 workers reach 90 % accuracy 3.2 and 3.0 times as fast as one "
+        "(2.6 to 4.0 over 3 seeds); the seeds cannot tell which is faster."
+    )
+    assert said(0.99) == "No strategy reached 99 % accuracy: the best final test accuracy is 91.00 ± 2.48 %."
+
+
+def test_a_model_that_has_learned_nothing_is_named_first(run: Write, said: Said) -> None:
+    run("single", 12, reached=0.1)
+    assert said(None) == "The model has learned nothing: a test accuracy of 10.00 % is no better than guessing."
+    run("all-reduce", 2, reached=0.105)
+    assert said(None).startswith("All models have learned nothing: a test accuracy of at best 10.50 % is no better")
+    assert "times" not in said(None)
+    run("gossip", 4)
+    assert said().startswith("all-reduce and single have learned nothing: ")
+    assert said().endswith("gossip reaches 90 % accuracy in 4.00 s.")
 
 
 def test_more_workers_that_do_not_reach_the_target(run: Write, said: Said) -> None:
@@ -144,8 +207,8 @@ def test_more_workers_that_do_not_reach_the_target(run: Write, said: Said) -> No
     for workers, seconds, reached in ((2, 8, 0.9), (4, 6, 0.9), (8, 4, 0.5)):
         run("all-reduce", seconds, workers=workers, reached=reached)
     assert said() == (
-        "With all-reduce, 2 and 4 workers reach 90 % accuracy 1.50 and 2.0 times as fast as one; "
-        "8 workers did not reach it."
+        "With all-reduce, 2, 4 and 8 workers process samples 1.50, 2.0 and 3.0 times as fast as one. "
+        "2 and 4 workers reach 90 % accuracy 1.50 and 2.0 times as fast; 8 workers did not reach it."
     )
 
 
@@ -190,7 +253,7 @@ def test_some_seeds_reach_the_target(run: Write, said: Said) -> None:
 def test_there_is_no_target(run: Write, said: Said) -> None:
     run("gossip", 4, reached=0.7)
     assert said(None) == "gossip ends with a test accuracy of 70.00 %."
-    run("local-sgd", 4, reached=0.1)
+    run("local-sgd", 4, reached=0.145)
     assert said(None) == "gossip ends with the highest test accuracy: 70.00 %."
 
 

@@ -1,6 +1,5 @@
 """Which strategy is the fastest on which network, in words."""
 
-from dataclasses import replace
 from pathlib import Path
 from shutil import copyfile
 from types import ModuleType
@@ -34,27 +33,39 @@ SLOW, FAST = {"name": "4g", "bandwidth": "10Mbit/s"}, {"name": "10G", "bandwidth
 def test_the_answer(
     gossip: tuple[float, float], usual: tuple[float, float], alone: float, words: str, fake: ModuleType, tmp_path: Path
 ) -> None:
-    runs = []
     more = ("gossip", 2, (0.01, 0.01))  # has fewer workers, so it does not compete
-    for strategy, workers, times in (
-        ("gossip", 4, gossip),
-        ("all-reduce", 4, usual),
-        ("single", 1, (alone, alone)),
-        more,
-    ):
-        folder = fake.write_run(tmp_path / f"{strategy}{workers}", strategy, workers=workers, partition="iid")
+    runs = timed(fake, tmp_path, ("gossip", 4, gossip), ("all-reduce", 4, usual), ("single", 1, (alone, alone)), more)
+    found = ByNetwork.of(summary_rows(runs, 0.85))
+    assert found.sentence == f"For this model, {words}"
+    assert "too far apart" not in found.table.words
+    coarse = ByNetwork.of(summary_rows(runs, 0.2))
+    assert coarse.sentence.startswith("The evaluations are too far apart")
+    assert all(row[2].startswith("≤") and set(row[3:]) == {"–"} for row in coarse.table.rows)
+
+
+def timed(fake: ModuleType, tmp_path: Path, *series: tuple[str, int, tuple[float, float]]) -> list[RunView]:
+    """Runs that learn the same, each with the seconds of an epoch on both networks."""
+    runs = []
+    for place, (strategy, workers, times) in enumerate(series):
+        batch = 1 + sum(other[:2] == (strategy, workers) for other in series[:place])
+        folder = fake.write_run(tmp_path / str(place), strategy, workers=workers, partition="iid", batch_size=batch)
         if runs:
-            copyfile(runs[0].folder / "history.jsonl", folder / "history.jsonl")  # all learn the same
+            copyfile(runs[0].folder / "history.jsonl", folder / "history.jsonl")
         rows = range(len(RunView.read(folder).history))
         seconds = [[time * row for row in rows] for time in times]
         networks = [one | {"seconds": own} for one, own in zip((SLOW, FAST), seconds, strict=True)]
         RunFolder(folder).update_run(networks=networks)
         runs.append(RunView.read(folder))
-    found = ByNetwork.of(summary_rows(runs, 0.5))
-    assert found.sentence == f"For this model, {words}"
-    assert "first evaluation" not in found.table.words
-    late = [replace(run, history=[row | {"seconds": row["seconds"] + 1} for row in run.history]) for run in runs]
-    assert "first evaluation" in ByNetwork.of(summary_rows(late, 0.01)).table.words
+    return runs
+
+
+def test_all_reduce_alone_is_compared_with_one_worker(fake: ModuleType, tmp_path: Path) -> None:
+    runs = timed(fake, tmp_path, ("all-reduce", 4, (7, 1)), ("all-reduce", 4, (8, 2)), ("single", 1, (2, 2)))
+    found = ByNetwork.of(summary_rows(runs, 0.95))
+    assert (
+        found.sentence == "For this model, 4\u00a0workers with all-reduce are faster than one on 10G, but slower on 4g."
+    )
+    assert [row[3:] for row in found.table.rows] == [["3.5× faster"], ["2.00×"]]
 
 
 def test_runs_without_such_times_have_no_figure(fake: ModuleType, tmp_path: Path) -> None:

@@ -33,7 +33,8 @@ def test_the_summary_names_the_strategies_that_conditions_slow_down(
     assert "Under iid, slow 0:4, parameter-server slowed down least: it took 1.20× as long" in text
     assert "as long to reach 85 % accuracy as under iid." in text
     assert "fedavg slowed down most (4.00×)." in text
-    assert "Under dirichlet:0.1, parameter-server slowed down least" in text
+    assert "Under dirichlet:0.1, local-sgd slowed down least" in text
+    assert "The evaluations of all-reduce are too far apart to tell." in text
     assert "fedavg did not reach it." in text
 
 

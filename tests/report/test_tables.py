@@ -61,7 +61,7 @@ def test_a_title_breaks_at_80_columns_but_not_between_a_number_and_its_unit(rows
 def test_without_intervals_the_terminal_needs_80_columns(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     rows = rows_of(fake.six_strategies(tmp_path / "one", seeds=1))
     lines = printed(terminal_table(rows), width=80).splitlines()
-    assert len(lines) == 3 + len(rows)
+    assert len(lines) == 4 + len(rows)
     assert not any("…" in line for line in lines)
 
 

@@ -74,7 +74,7 @@ def test_times_are_by_strategy_and_condition(crossed: list[Row]) -> None:
 
 def test_factors_are_taken_seed_by_seed(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     """The seeds differ widely, but each is four times as slow with a straggler: the factor has no spread."""
-    for seed, epochs in enumerate((2, 8)):
+    for seed, epochs in enumerate((3, 8)):
         for slow in ((), ("0:4",)):
             folder = fake.write_run(tmp_path / f"{seed}{len(slow)}", "all-reduce", seed=seed, slow=slow)
             fake.reaches(folder, 0.5, epochs)
@@ -202,7 +202,7 @@ def federated(fake: ModuleType, folder: Path, reached: int | None, **options: ob
     run: Path = fake.write_run(folder, "fedavg", rounds=10, epochs=10, **options)
     fake.reaches(run, 0.8, 99 if reached is None else reached)
     rows = [json.loads(line) for line in (run / "history.jsonl").read_text().splitlines()]
-    text = "".join(json.dumps(row | {"completed": int(row["epoch"])}) + "\n" for row in rows)
+    text = "".join(json.dumps(row | dict.fromkeys(("completed", "round"), int(row["epoch"]))) + "\n" for row in rows)
     (run / "history.jsonl").write_text(text)
     return run
 
@@ -215,12 +215,12 @@ def test_rounds_time_and_bytes_are_those_of_the_first_evaluation_that_reached_it
     (table,) = rounds_tables(rows_of(tmp_path, 0.8))
     (line,) = table.lines
     assert line.rounds is not None
-    assert (line.rounds.mean, line.rounds.n) == (4, 2)
-    assert line.rounds.half == pytest.approx(12.706, rel=1e-3)  # t(0.975; 1) · √2 / √2
+    assert (line.rounds.value.mean, line.rounds.value.n) == (4, 2)
+    assert line.rounds.value.half == pytest.approx(12.706, rel=1e-3)  # t(0.975; 1) · √2 / √2
     assert line.seconds is not None
-    assert line.seconds.mean == pytest.approx(4 * 0.58)
+    assert line.seconds.value.mean == pytest.approx(4 * 0.58)
     assert line.bytes is not None
-    assert line.bytes.mean == pytest.approx(4 * 2.5e5 * 8)
+    assert line.bytes.value.mean == pytest.approx(4 * 2.5e5 * 8)
     texts = [text.replace("\u00a0", " ") for text in line.texts]
     assert texts == ["fedavg", "4 ± 12.7", "2.32 ± 7.37 s", "8.00 ± 25.41 MB"]
     series = table.to_json()["series"][0]

@@ -241,7 +241,7 @@ def test_quantities_are_the_last_evaluations(tmp_path: Path) -> None:
     run = RunView.read(write(tmp_path / "run", rows=rows))
     assert reading.final(run, "test_accuracy") == 0.5  # not the best, 0.9
     assert reading.seconds(run) == 30.0
-    assert reading.seconds_to_target(run, 0.5) == 10.0
+    assert reading.crossing(run, 0.5) == reading.Crossing(0.0, 10.0, None)
     assert reading.seconds_to_target(run, 0.95) is None
 
 

@@ -383,6 +383,7 @@ def has_known_rates(options: Compare) -> bool:
 def _show(study: "Study", output: Output, viewers: dict[str, str], pdf: Path | None) -> None:
     """Print the answer, the tables and last the report's place; raises RunError if a run has failed."""
     from manyhands.cli.export import show_viewers
+    from manyhands.report.answers import differences_for_terminal
     from manyhands.report.tables import for_terminal, terminal_table
 
     contents = study.contents
@@ -407,8 +408,10 @@ def _show(study: "Study", output: Output, viewers: dict[str, str], pdf: Path | N
             print(terminal.wrapped(contents.crashes[0].words) + "\n")
         for one in contents.answers:
             print(f"{terminal.wrapped(one.sentence)}\n")
-            console.print(terminal_table(one.rows, one.apart, f"{one.task}, {one.circumstances}"))
+            console.print(terminal_table(one.rows, one.apart, f"{one.task}, {one.circumstances}", one.columns))
             print("\n".join(map(terminal.wrapped, one.notes)))
+            if one.differences:
+                console.print(differences_for_terminal(one.differences))
         for table in contents.times:
             if table.crossed:
                 console.print(table.for_terminal())
@@ -443,4 +446,4 @@ def _as_json(row: "Row") -> dict[str, Any]:
         "target": row.target,
         "runs": [str(run.folder) for run in series.runs],
         "warnings": list(dict.fromkeys(warning for run in series.runs for warning in run.warnings)),
-    } | {name: None if value is None else asdict(value) for name, value in row.quantities.items()}
+    } | {name: None if value is None else asdict(value) for name, value in (row.quantities | row.intervals).items()}

@@ -1,29 +1,28 @@
 """What a report says first: one sentence, the strategies that compete, and how sure their order is."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
-from functools import partial
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING
 
 from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
+from manyhands.report.differences import Quantity, gap, may_be_chance, quantities
 from manyhands.report.headline import headline, notes
-from manyhands.report.numbers import Number
 from manyhands.report.ranking import Groups, rank
 from manyhands.report.series import Series, in_text
-from manyhands.report.tables import Column, Row, Table, columns
-from manyhands.report.target import goal
+from manyhands.report.settings import command, settings
+from manyhands.report.tables import Column, Row, Table, columns, for_terminal, sweep_columns
 from manyhands.report.twins import with_twins
-from manyhands.runs import reading
-from manyhands.runs.reading import RunView
-from manyhands.runs.statistics import Difference, difference
+
+if TYPE_CHECKING:
+    import rich.console
 
 METHODS = (
     "Each strategy compared with the first. Paired by seed: the mean of the differences for each seed, "
     "± t(0.975; n − 1) · s / √n. Welch, if the seeds differ: ± t(0.975; ν) · √(s₁² / n₁ + s₂² / n₂). A difference is "
     "significant if its 95 % interval does not include zero. This is not corrected for choosing the first afterwards."
 )
-Quantity = Callable[[RunView], float | None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,10 +30,11 @@ class Answers:
     """The answers for one task.
 
     ``sentence`` opens the report; ``notes`` are further sentences that belong below the table, such as "One seed: …".
-    ``rows`` are the series that compete, the best first, under the same ``circumstances``, e.g. "8 workers, iid data,
-    simulated clock". ``apart`` has the series that cannot be compared with them, in groups, each with the reason in
-    words, such as "one worker". Show them below, without a rank. ``target`` is the value of the ``headline`` to which
-    times and bytes are measured, or None; see `manyhands.report.tables.columns`.
+    ``rows`` are the series that can be compared, in the order of a `Ranking`, under the same ``circumstances``, e.g.
+    "8 workers, iid data, simulated clock". ``rivals`` are those of them with equally many workers, the best first.
+    ``apart`` has the series that cannot be compared with them, in groups, each with the reason in words, such as "one
+    worker". Show them below, without a rank. ``target`` is the value of the ``headline`` to which times and bytes are
+    measured, or None; see `manyhands.report.tables.columns`.
     """
 
     task: str
@@ -44,12 +44,51 @@ class Answers:
     notes: tuple[str, ...]
     circumstances: str
     rows: tuple[Row, ...]
+    rivals: tuple[Row, ...]
     apart: Groups
+
+    @property
+    def varies_workers(self) -> bool:
+        return len({row.series.workers for row in self.rows}) > 1
 
     @property
     def columns(self) -> tuple[Column, ...]:
         """Those of the table."""
-        return columns(self.target, self.headline)
+        return (sweep_columns if self.varies_workers else columns)(self.target, self.headline)
+
+    @property
+    def shown(self) -> list[Row]:
+        """All rows in the order of the table."""
+        return [*self.rows, *(row for _, group in self.apart for row in group)]
+
+    @property
+    def repeating(self) -> Table:
+        """The rate and period of each row, and the command that repeats its first seed."""
+        several = any(len(row.series.runs) > 1 for row in self.shown)
+        return Table(
+            key="commands",
+            title="Commands that repeat the rows",
+            words="Each command repeats the first seed of its row; change --seed for the others." if several else "",
+            header=("Strategy", "Settings", "Command"),
+            rows=[
+                [row.series.label, ", ".join(settings(row.series)), command(row.series.runs[0])] for row in self.shown
+            ],
+        )
+
+    @property
+    def differences(self) -> Table | None:
+        """The rivals compared with the first, with intervals; None without several rivals and seeds."""
+        if len(self.rivals) < 2 or all(len(row.series.runs) == 1 for row in self.rivals):
+            return None
+        first, *others = [row.series for row in self.rivals]
+        compared = quantities(self.target, self.headline)
+        return Table(
+            key="comparison",
+            title=f"Compared with {first.label}",
+            words=METHODS,
+            header=("Strategy", *(text for one in compared for text in (one.name, "significant"))),
+            rows=[[own.label, *(text for one in compared for text in _cells(own, first, one))] for own in others],
+        )
 
     def to_json(self) -> Json:
         """For programs, with labels instead of rows. Differences are {"mean", "half", "n"}."""
@@ -64,15 +103,17 @@ class Answers:
             "compared_with_the_first": [
                 {
                     "strategy": row.series.label,
-                    "quantity": _spaced(name),
-                    "difference": asdict(gap.value),
-                    "method": gap.method,
-                    "significant": gap.settled,
+                    "first": self.rivals[0].series.label,
+                    "quantity": _spaced(quantity.name),
+                    "difference": asdict(found.value),
+                    "method": found.method,
+                    "significant": found.settled,
                 }
-                for row in self.rows[1:]
-                for name, quantity, _ in _quantities(self.target, self.headline)
-                if (gap := _gap(row.series, self.rows[0].series, quantity)) is not None
+                for row in self.rivals[1:]
+                for quantity in quantities(self.target, self.headline)
+                if (found := gap(row.series, self.rivals[0].series, quantity)) is not None
             ],
+            "commands": {label: text for label, _, text in self.repeating.rows},
         }
 
 
@@ -92,9 +133,10 @@ def find_answers(rows: Sequence[Row], about: str = "") -> list[Answers]:
                 target=own[0].target,
                 headline=own[0].series.headline,
                 sentence=headline(ranking),
-                notes=(*notes(ranking), *_undecided(ranking.rows), *([about] if about else [])),
+                notes=(*notes(ranking), *_undecided(ranking.rivals), *([about] if about else [])),
                 circumstances=ranking.circumstances,
                 rows=ranking.rows,
+                rivals=ranking.rivals,
                 apart=with_twins(ranking.apart, own, ranking.rows[0].series.clock) if ranking.rows else ranking.apart,
             )
         )
@@ -104,78 +146,42 @@ def find_answers(rows: Sequence[Row], about: str = "") -> list[Answers]:
 # ---- how sure the order is
 
 
-def _quantities(target: float | None, headline: Measure) -> list[tuple[str, Quantity, Callable[[Number], str]]]:
-    score: Quantity = lambda run: reading.final(run, headline.key)  # noqa: E731
-    last = (f"Final test {headline.name}", score, partial(numbers.measured, headline))
-    if target is None:
-        return [
-            last,
-            ("Time", reading.seconds, numbers.duration),
-            ("Bytes per worker", reading.bytes_per_worker, numbers.size),
-        ]
-    return [
-        (f"Time to {goal(target, headline)}", lambda run: reading.seconds_to_target(run, target), numbers.duration),
-        (
-            f"Bytes per worker to {goal(target, headline)}",
-            lambda run: reading.bytes_to_target(run, target),
-            numbers.size,
-        ),
-        last,
-    ]
-
-
 def _undecided(rows: Sequence[Row]) -> list[str]:
     """Which series may be as good as the first, because their difference in the first quantity is not significant."""
     if not rows:
         return []
-    first = rows[0].series
-    _, quantity, _ = _quantities(rows[0].target, first.headline)[0]
-    gaps = {row.series: _gap(row.series, first, quantity) for row in rows[1:]}
-    names = [one.variant for one, gap in gaps.items() if gap and gap.value.half is not None and not gap.settled]
+    first = rows[0]
+    quantity = quantities(first.target, first.series.headline)[0]
+    names = [in_text(row.series.variant) for row in rows[1:] if may_be_chance(row, first, quantity)]
     if not names:
         return []
-    who = numbers.listed(list(map(in_text, names)))
-    return [
-        f"{who} may be as good as {in_text(first.variant)}: with these seeds, the difference could be due to chance."
-    ]
-
-
-def _gap(series: Series, first: Series, quantity: Quantity) -> Difference | None:
-    """The quantity of a series less that of the first; None unless both have it for every seed."""
-    values = series.by_seed(quantity), first.by_seed(quantity)
-    known = all(len(own) == len(one.runs) for own, one in zip(values, (series, first), strict=True))
-    return difference(*values) if known else None
+    who, best = numbers.listed(names), in_text(first.series.variant)
+    return [f"{who} may be as good as {best}: with these seeds, the difference could be due to chance."]
 
 
 def comparison_tables(found: Sequence[Answers]) -> list[Table]:
-    """All that compete, compared with the first: one table for each task with several strategies and seeds."""
-    tables = []
-    for number, answers in enumerate(found):
-        if len(answers.rows) < 2 or all(len(row.series.runs) == 1 for row in answers.rows):
-            continue
-        first, *others = [row.series for row in answers.rows]
-        quantities = _quantities(answers.target, answers.headline)
-        tables.append(
-            Table(
-                key=f"comparison_{number}" if len(found) > 1 else "comparison",
-                title=f"Compared with {first.label}{f': {answers.task}' if len(found) > 1 else ''}",
-                words=METHODS,
-                header=("Strategy", *(text for name, _, _ in quantities for text in (name, "significant"))),
-                rows=[
-                    [
-                        one.label,
-                        *(text for _, quantity, write in quantities for text in _cells(one, first, quantity, write)),
-                    ]
-                    for one in others
-                ],
-            )
-        )
-    return tables
+    """The `Answers.differences` of each task that has them."""
+    return [
+        table if len(found) == 1 else replace(table, key=f"{table.key}_{number}", title=f"{table.title}: {one.task}")
+        for number, one in enumerate(found)
+        if (table := one.differences)
+    ]
 
 
-def _cells(series: Series, first: Series, quantity: Quantity, write: Callable[[Number], str]) -> tuple[str, str]:
+def _cells(series: Series, first: Series, quantity: Quantity) -> tuple[str, str]:
     """The difference to the first, with its sign, and whether it is significant."""
-    gap = _gap(series, first, quantity)
-    if gap is None:
+    found = gap(series, first, quantity)
+    if found is None:
         return numbers.NONE, ""
-    return numbers.signed(write(gap.value)), "one seed" if gap.value.half is None else "yes" if gap.settled else "no"
+    significant = "one seed" if found.value.half is None else "yes" if found.settled else "no"
+    return numbers.signed(quantity.write(found.value)), significant
+
+
+def differences_for_terminal(table: Table) -> "rich.console.Group":
+    """`Answers.differences` for ``rich``, with a star instead of the columns that say what is significant."""
+    header = ["strategy", *(name.lower().replace("worker to", "worker\nto") for name in table.header[1::2])]
+    rows = [
+        [name, *(text + ("*" if sure == "yes" else " ") for text, sure in zip(cells[::2], cells[1::2], strict=True))]
+        for name, *cells in table.rows
+    ]
+    return for_terminal(header, rows, f"{table.title}: difference ± 95\u00a0% interval; * it excludes zero")

@@ -3,11 +3,13 @@
 from collections.abc import Sequence
 
 from manyhands.report import numbers
-from manyhands.report.ranking import Ranking
+from manyhands.report.differences import final_score, may_be_as_fast, may_be_chance
+from manyhands.report.ranking import Ranking, order
 from manyhands.report.series import in_text
-from manyhands.report.tables import Row
-from manyhands.report.target import aim, seeds_at, upper_limits
-from manyhands.runs.statistics import Estimate
+from manyhands.report.tables import Row, time_text
+from manyhands.report.target import FEW, aim, data_of, goal, seeds_at, too_far_apart
+from manyhands.runs.reading import guessed, has_learned_nothing
+from manyhands.runs.statistics import differs_from_one
 
 MOSTLY = 0.5
 """share of the time for communication and waiting from which the sentence names it as the reason"""
@@ -15,55 +17,148 @@ ALIKE = 0.05
 """largest difference of a speedup from 1 that the sentence calls about as fast"""
 FALLEN = 0.02
 """how much worse than the target the final model can be until the sentence says so, as a share"""
-FEW = 3
-"""slower strategies that the sentence names"""
 SEEDS_VARY = "Returns vary much from seed to seed: use --seed 0 1 2."
 
 
 def headline(ranking: Ranking) -> str:
-    """What several workers gained over one, which strategies gained nothing, and why."""
+    """Which models have learned nothing; then what several workers gained over one, which gained nothing, and why."""
     if not ranking.rows:
         return "No run is finished yet."
-    reached = [row for row in ranking.rows if row.seconds_to_target]
+    every = _on_the_clock(ranking)
+    failed = [row for row in every if all(map(has_learned_nothing, row.series.runs))]
+    if len(failed) == len(every):
+        return _nothing_learned(failed, "The model has" if len(every) == 1 else "All models have")
+    useful = [row for row in ranking.rows if row not in failed]
+    said = []
+    if failed:
+        names = _names([in_text(row.series.subject) for row in failed], "models")
+        said.append(_nothing_learned(failed, f"{names} {'has' if len(failed) == 1 else 'have'}"))
+    if useful:
+        alone = next((row for row in every if row.series.runs == useful[0].series.baselines), None)
+        said.append((ranking.sweep and _sweep(useful)) or _ranked(sorted(useful, key=order), alone))
+    return " ".join(said)
+
+
+def _on_the_clock(ranking: Ranking) -> list[Row]:
+    """The rows of the ranking, and the baselines on their clock."""
+    apart = [row for _, group in ranking.apart for row in group]
+    return [*ranking.rows, *(row for row in apart if row.series.is_baseline and not row.other_clock)]
+
+
+def _names(names: Sequence[str], kind: str = "strategies") -> str:
+    return numbers.listed(names) if len(names) <= FEW else f"{len(names)} {kind}"
+
+
+def _nothing_learned(rows: Sequence[Row], who_has: str) -> str:
+    best = max(rows, key=lambda row: row.merit)
+    measure = best.series.headline
+    than = "guessing" if measure.share and guessed(best.series.runs[0]) else "before the training"
+    score = f"{'at best ' * (len(rows) > 1)}{_score(best)}"
+    return f"{who_has} learned nothing: a test {measure.name} of {score} is no better than {than}."
+
+
+def _sweep(rows: Sequence[Row]) -> str:
+    """What more workers gain with the strategy of the best row; empty if there is no baseline to tell."""
+    rows = [row for row in rows if row.series.workers > 1 and row.throughput]
+    if not rows:
+        return ""
+    best = min(rows, key=lambda row: (order(row)[0], -(numbers.mean(row.throughput) or 0.0)))
+    own = [row for row in rows if row.series.family == best.series.family]
+    gains = numbers.listed([numbers.factor(numbers.mean(row.throughput)) for row in own])
+    what = "take steps in environments" if best.series.runs[0].acts else "process samples"
+    said = (
+        f"With {in_text(best.series.variant)}, {_numbers_of_workers(own)} workers {what} {gains} times as fast as one"
+    )
+    if known := [row for row in own if row.speedups]:
+        who = "They" if known == own else f"{_numbers_of_workers(known)} workers"
+        gains = numbers.listed([numbers.factor(numbers.mean(row.speedup)) for row in known])
+        said += f". {who} reach {_aim(best)}{_link(best)} {gains} times as fast"
+    if best.time and (missed := [row for row in own if not row.time]):
+        seeds = " with all seeds" if len(best.series.runs) > 1 else ""
+        said += f"; {_numbers_of_workers(missed)} workers did not reach {'it' if known else _aim(best)}{seeds}"
+    return f"{said}."
+
+
+def _ranked(rows: Sequence[Row], alone: Row | None) -> str:
+    """The first, together with those that may be as fast. ``alone`` is their baseline."""
+    reached = [row for row in rows if row.time]
     if not reached:
-        return _without_target(ranking.rows)
-    first, target = reached[0], _aim(reached[0])
-    workers, name = numbers.count(first.series.workers, "worker"), in_text(first.series.variant)
-    alone = len(ranking.rows) == 1
-    scaled = [row for row in ranking.scaled if row.speedup]
+        return _without_target(rows)
+    first = reached[0]
+    best = [first, *(row for row in reached[1:] if may_be_as_fast(row, first))]
+    workers = {row.series.workers for row in best}
+    if not all(row.speedups for row in best) or len(workers) > 1 or workers == {1}:
+        return _times(best, alone, rivals=len(rows) > 1)
     by_chance = first.series.runs[0].acts and len(first.series.runs) == 1
     once, warning = ("In this one comparison, ", f" {SEEDS_VARY}") if by_chance else ("", "")
-    if first.speedup is None or first.series.workers == 1:
-        when = f"{'' if alone else ' first,'} in {numbers.duration(first.seconds_to_target)}"
-        return f"{name} reaches {target}{when}{_fallen(first, 'ends')}."
-    if _is_slower(first) and len(scaled) < 2:
-        longer = numbers.factor(1 / first.speedup.mean)
-        who = name if alone else f"{name}, the fastest,"
-        because = _because([first])
-        slower = f"{workers} are slower than one: {who} takes {longer} times as long to reach {target}{because}."
-        return f"{once}{slower}{warning}"
-    gain = _gain(first.speedup)
-    if len(scaled) > 1:
-        gain = f"{numbers.listed([numbers.factor(row.speedup) for row in scaled])} times as fast as one"
-        workers = f"{_numbers_of_workers(scaled)} workers"
-    if failed := [row for row in ranking.scaled if not row.seconds_to_target]:
-        gain += f"; {_numbers_of_workers(failed)} workers did not reach it"
-    link = " and are" if target[-1].isdigit() and gain[0].isdigit() else ""  # avoids "a loss of 2.4 1.5 times"
-    who = f"{once}{workers} with {name}" if once else f"With {name}, {workers}"
-    return f"{who} reach {target}{link} {gain}{_fallen(first, 'end')}{_slower(reached)}.{warning}"
+    many, target = numbers.count(first.series.workers, "worker"), _aim(first)
+    names = _names([in_text(row.series.variant) for row in best])
+    if all(map(_is_slower, best)):
+        longer = _factors([1 / (numbers.mean(row.speedup) or 1.0) for row in best])
+        who = names if len(rows) == 1 else f"{names}, the fastest,"
+        takes = f"{'takes' if len(best) == 1 else 'take'} {longer} times as long to reach {target}"
+        return f"{once}{many} are slower than one: {who} {takes}{_because(best, len(best))}.{warning}"
+    gain = _gain(best)
+    who = f"{once}{many} with {names}" if once else f"With {names}, {many}"
+    said = f"{who} reach {target}{_link(first) if gain[0].isdigit() else ''} {gain}"
+    if len(best) == 1:
+        return f"{said}{_fallen(first, 'end')}{_slower(reached, best)}.{warning}"
+    return f"{said}; {_cannot_tell(best, 'faster', 'fastest')}{_slower(reached, best)}.{warning}"
+
+
+def _times(best: Sequence[Row], alone: Row | None, *, rivals: bool) -> str:
+    """The times themselves, where there is no speedup."""
+    first = best[0]
+    names = _names([in_text(row.series.subject) for row in best])
+    if len(best) == 1:
+        said = f"{names} reaches {_aim(first)}{' first,' if rivals else ''} in {_time(first)}{_fallen(first, 'ends')}"
+    else:
+        times = list(dict.fromkeys(map(_time, best)))
+        each = times[0] if len(times) == 1 else numbers.listed(list(map(_time, best)))
+        when = each if len(best) <= FEW else f"at most {numbers.duration(max(order(row)[0] for row in best))}"
+        said = f"{names} reach {_aim(first)} in {when}; {_cannot_tell(best, 'faster', 'fastest')}"
+    if alone is None or alone in best or alone.time is None:
+        return f"{said}."
+    known = all(row.seconds_to_target for row in (alone, *best))
+    return f"{said}. One worker needs {_time(alone)}{'' if known else ': too few evaluations for a speedup'}."
+
+
+def _time(row: Row) -> str:
+    return time_text(row).replace("≤\u00a0", "at most ")
+
+
+def _cannot_tell(rows: Sequence[Row], more: str, most: str) -> str:
+    seeds = min(len(row.series.runs) for row in rows)
+    by_seeds = seeds > 1 and all(row.time is None or row.time.value for row in rows)
+    return f"{'the seeds' if by_seeds else 'these runs'} cannot tell which is {more if len(rows) == 2 else most}"
 
 
 def _aim(row: Row) -> str:
-    return aim(row.target or 0.0, row.series.headline)
+    return aim(row.target or 0.0, row.series.headline, data_of([row.series]))
 
 
-def _gain(speedup: Estimate) -> str:
-    """How much faster several workers are than one, and whether the seeds prove it."""
-    if abs(speedup.mean - 1) < ALIKE:
-        return "about as fast as one"
-    if speedup.mean - (speedup.half or 0.0) > 1:
-        return f"{numbers.factor(speedup)} times as fast as one"
-    return f"{numbers.factor(speedup.mean)} times as fast as one, but {speedup.n} seeds are too few to be sure"
+def _link(row: Row) -> str:
+    """Avoids "a loss of 2.4 1.5 times"."""
+    return " and are" if _aim(row)[-1].isdigit() else ""
+
+
+def _factors(values: Sequence[float]) -> str:
+    """``3.0 and 2.2``, or ``1.80 to 3.0`` for many."""
+    if len(values) > FEW:
+        return " to ".join(dict.fromkeys(numbers.factor(pick(values)) for pick in (min, max)))
+    return numbers.listed(list(map(numbers.factor, values)))
+
+
+def _gain(rows: Sequence[Row]) -> str:
+    """How much faster several workers are than one, with the range over the seeds, and whether these prove it."""
+    means = [numbers.mean(row.speedup) or 0.0 for row in rows]
+    each, seeds = [value for row in rows for value in row.speedups], len(rows[0].speedups)
+    low, high = numbers.factor(min(each)), numbers.factor(max(each))
+    spread = f" ({low} to {high} over {numbers.count(seeds, 'seed')})" if seeds > 1 and low != high else ""
+    if all(abs(mean - 1) < ALIKE for mean in means):
+        return f"about as fast as one{spread}"
+    sure = seeds == 1 or any(differs_from_one(row.speedups) for row in rows)
+    return f"{_factors(means)} times as fast as one{spread}{'' if sure else ', which could be chance'}"
 
 
 def _numbers_of_workers(rows: Sequence[Row]) -> str:
@@ -77,7 +172,8 @@ def _fallen(row: Row, ends: str) -> str:
     headline = row.series.headline
     room = FALLEN if headline.share else FALLEN * abs(row.target)
     allowed = row.target - room if headline.higher_is_better else row.target + room
-    return "" if headline.is_reached(row.score.mean, allowed) else f", but {ends} with {_score(row)}"
+    where = "" if data_of([row.series]) == "test" else " on the test set"
+    return "" if headline.is_reached(row.score.mean, allowed) else f", but {ends} with {_score(row)}{where}"
 
 
 def _score(row: Row) -> str:
@@ -86,15 +182,16 @@ def _score(row: Row) -> str:
 
 def _is_slower(row: Row) -> bool:
     """Whether several workers are slower than one, by more than chance and more than `ALIKE`."""
-    return row.speedup is not None and row.speedup.mean + max(ALIKE, row.speedup.half or 0.0) <= 1
+    sure = len(row.speedups) == 1 or differs_from_one(row.speedups)
+    return sure and row.speedup is not None and row.speedup.mean + ALIKE <= 1
 
 
-def _slower(reached: Sequence[Row]) -> str:
-    """Which strategies after the first are slower than one worker, and why.
+def _slower(reached: Sequence[Row], best: Sequence[Row]) -> str:
+    """Which strategies after the ``best`` are slower than one worker, and why.
 
     A strategy is named once if all its variants are slower.
     """
-    rows = [row for row in reached[1:] if _is_slower(row)]
+    rows = [row for row in reached if row not in best and _is_slower(row)]
     if not rows:
         return ""
     faster = {row.series.strategy for row in reached if row not in rows}
@@ -130,14 +227,22 @@ def _without_target(rows: Sequence[Row]) -> str:
     best = max(known, key=lambda row: row.merit)
     score = _score(best)
     names = [in_text(row.series.variant) for row in known if _score(row) == score]  # as far as the reader can see
-    who = numbers.listed(names) if len(names) <= FEW else f"{len(names)} strategies"
+    who = _names(names)
+    alike = [best, *(row for row in known if row is not best and may_be_chance(row, best, final_score(headline)))]
     if best.target is not None:
         seeds = {row: seeds_at(row.series, best.target) for row in known}
         if any(seeds.values()):
             first = max(known, key=lambda row: (seeds[row], row.merit))
             name, count = in_text(first.series.variant), len(first.series.runs)
             return f"No strategy reached {_aim(best)} with all seeds: {name} did with {seeds[first]} of {count}."
+        if len(alike) > 1:
+            return f"No strategy reached {_aim(best)}: the best final test {headline.name} is {score}."
         return f"No strategy reached {_aim(best)}: {who} came closest, with {score}."
+    if len(alike) > len(names):
+        who = _names([in_text(row.series.variant) for row in alike])
+        scores = numbers.listed(list(map(_score, alike))) if len(alike) <= FEW else f"at best {score}"
+        undecided = _cannot_tell(alike, "better", "best")
+        return f"{who} end with a test {headline.name} of {scores}; {undecided}.{_fastest(known)}"
     most = "highest" if headline.higher_is_better else "lowest"
     which = f"the {most} test {headline.name}:" if len(known) > len(names) else f"a test {headline.name} of"
     return f"{who} {'ends' if len(names) == 1 else 'end'} with {which} {score}.{_fastest(known)}"
@@ -160,8 +265,12 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     one = all(len(row.series.runs) == 1 for row in rows)
     compared = len(rows) > 1 or any(row.speedup and row.series.workers > 1 for row in rows)
     said = ["One seed: other seeds may change the numbers and the order."] if one and compared else []
-    every = [row.series for row in rows] + [row.series for _, group in ranking.apart for row in group]
-    if rows and (early := upper_limits(every, rows[0].target)):
-        baselines = [series for series in every if series.is_baseline]
-        said.append(early + (" So the speedups may be too high." if upper_limits(baselines, rows[0].target) else ""))
+    apart = [row for _, group in ranking.apart for row in group]
+    if rows and (coarse := too_far_apart([row.series for row in (*rows, *apart)], rows[0].target)):
+        said.append(coarse)
+    if others := [row for row in apart if row.other_clock]:
+        target, measure = others[0].target, others[0].series.headline
+        times = "; ".join(f"{in_text(row.series.name)} {time_text(row)}" for row in others)
+        to = "" if target is None else f" to {goal(target, measure)}"
+        said.append(f"Time{to} on the {others[0].series.clock} clock, not comparable with the table: {times}.")
     return tuple(said)

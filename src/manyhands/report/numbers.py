@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 from manyhands.measures import Measure
-from manyhands.runs.statistics import Estimate
+from manyhands.runs.statistics import Estimate, Interval
 
 NONE = "–"
 _RAISED = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
@@ -51,6 +51,18 @@ def times(value: Number) -> str:
 def factor(value: Number) -> str:
     """A ratio in a sentence: ``3.0``, and ``1.04`` if it is small."""
     return _write(value, 1.0, "", decimals=1 if (mean(value) or 0.0) >= 1.95 else 2)
+
+
+def between(interval: Interval | None, write: Callable[[Number], str]) -> str:
+    """An interval in a table: ``200–400 ms``, ``800 ms–1.60 s``, or ``≤ 200 ms`` if it begins at zero."""
+    if interval is None:
+        return NONE
+    low, high = write(interval.low), write(interval.high)
+    if low == high:
+        return high
+    if interval.low == 0:
+        return f"≤{_SPACE}{high}"
+    return f"{low.removesuffix(high.lstrip('0123456789.,'))}–{high}"
 
 
 def signed(text: str) -> str:

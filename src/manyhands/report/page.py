@@ -22,6 +22,7 @@ from manyhands.report.pdf import write_pdf
 from manyhands.report.play import playable
 from manyhands.report.run_section import common, methods, run_section, unfinished
 from manyhands.report.series import INK, Bands
+from manyhands.report.settings import settings
 from manyhands.report.sheets import Sheet
 from manyhands.report.summary import sentences
 
@@ -152,6 +153,7 @@ def _templates() -> "Environment":
         loader=PackageLoader("manyhands.report"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
     )
     environment.filters["whole"] = numbers.whole
+    environment.filters["settings"] = settings
     return environment
 
 

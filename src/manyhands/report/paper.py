@@ -34,6 +34,7 @@ NAMES = (
     "workers_loss",
     "time_to_accuracy",
     "speedup",
+    "speedup_by_target",
     "throughput",
     "efficiency",
     "time_shares",

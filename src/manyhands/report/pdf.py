@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.report import numbers
+from manyhands.report.answers import Answers
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.learning import figure_name, logged, tested
 from manyhands.report.contents import Contents
@@ -19,9 +20,10 @@ from manyhands.report.export import write_file
 from manyhands.report.paper import WIDTH, convert, draw, find, read_width
 from manyhands.report.run_section import common, plain, unfinished
 from manyhands.report.series import UNDISTURBED, Series
+from manyhands.report.settings import settings
 from manyhands.report.sheets import as_table
 from manyhands.report.summary import sentences
-from manyhands.report.tables import Row, Table, columns
+from manyhands.report.tables import Row, Table
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView, StudyView
 
@@ -81,7 +83,7 @@ def _timelines(contents: Contents) -> list[Figure]:
     """Those of the best and the worst series of each task."""
     figures = []
     for opening in contents.openings:
-        ranked = [row.series.label for row in opening.answers.rows if row.series.workers > 1]
+        ranked = [row.series.label for row in opening.answers.rivals if row.series.workers > 1]
         figures += [one for label, one in opening.timelines if label in (*ranked[:1], *ranked[-1:])]
     return figures
 
@@ -112,12 +114,11 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
                 "task": one.task,
                 "sentence": one.sentence,
                 "notes": [" ".join([f"{one.circumstances}." if one.circumstances else "", *one.notes])],
+                "commands": [[name, _wrapped(text)] for name, _, text in one.repeating.rows if text],
+                "repeating": one.repeating.words,
                 "header": [column.heading for column in one.columns],
-                "rows": [_cells(row, one.rows[0]) for row in one.rows],
-                "apart": [
-                    {"reason": reason, "rows": [_cells(row, one.rows[0] if one.rows else row) for row in rows]}
-                    for reason, rows in one.apart
-                ],
+                "rows": [_cells(row, one) for row in one.rows],
+                "apart": [{"reason": reason, "rows": [_cells(row, one) for row in rows]} for reason, rows in one.apart],
             }
             for one in contents.answers
         ],
@@ -202,8 +203,10 @@ def _facts(runs: Sequence[RunView]) -> list[tuple[str, str]]:
     ]
 
 
-def _cells(row: Row, first: Row) -> list[str]:
-    """The texts of a row, with its number of seeds if the ``first`` row has another one."""
-    name, *others = (column.text(row) for column in columns(row.target, row.series.headline))
+def _cells(row: Row, answers: Answers) -> list[str]:
+    """The texts of a row, with its settings, and its number of seeds if the first row has another one."""
+    name, *others = (column.text(row) for column in answers.columns)
     seeds = len(row.series.runs)
-    return [name if seeds == len(first.series.runs) else f"{name} ({numbers.count(seeds, 'seed')})", *others]
+    told = [text for text in settings(row.series) if text not in name]
+    told += [] if seeds == len(answers.shown[0].series.runs) else [numbers.count(seeds, "seed")]
+    return [f"{name} ({', '.join(told)})" if told else name, *others]

@@ -21,6 +21,7 @@ from manyhands.report.numbers import mean
 from manyhands.report.series import Series
 from manyhands.report.tables import Row
 from manyhands.runs import reading
+from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
 
@@ -75,11 +76,12 @@ def playable(rows: Sequence[Row]) -> Play | None:
 
 
 def _content(series: Series, operations: Json, network: Json) -> Json:
-    """A series: how it was trained, what its nodes do, and its mean score after each epoch or round."""
+    """A series: how it was trained, what its nodes do, and its mean score at each evaluation."""
     scores = []
-    for rows in zip(*(run.history for run in series.runs), strict=False):
+    for rows in zip(*(run.evaluations for run in series.runs), strict=False):
         values = [row.get(series.headline.key) for row in rows]
-        if None not in values and isinstance(rows[0].get("completed"), int):
+        places = {finite(row.get("completed")) for row in rows}
+        if None not in values and len(places) == 1 and None not in places:
             score = mean(estimate(values)) or 0.0
             scores.append([rows[0]["completed"], round(score, 5), numbers.measured(series.headline, score)])
     return {

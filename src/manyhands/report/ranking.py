@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from typing import TypeVar
 
@@ -11,25 +11,36 @@ from manyhands.config.units import bytes_per_second, format_rate
 from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.series import UNDISTURBED, Series
+from manyhands.report.settings import device
 from manyhands.report.tables import Row
 from manyhands.runs.reading import RunView
 
 T = TypeVar("T", bound=Hashable)
 Groups = tuple[tuple[str, tuple[Row, ...]], ...]
+ONE = "one worker"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ranking:
-    """``rows`` compete: they have the same clock, number of workers, data, faults and slow workers.
+    """``rows`` can be compared: they have the same clock, data, faults and slow workers.
 
-    They are sorted by the time to the target, then by the headline. ``apart`` has the other series, each group with the
-    reason why it does not compete. ``scaled`` is the first one with each number of workers, if there are several.
+    They are sorted by the time to the target, then by the headline. In a ``sweep``, where a strategy ran with several
+    numbers of workers, they begin with one worker, and each strategy is sorted by its workers. ``apart`` has the other
+    series, each group with the reason why it cannot be compared.
     """
 
     rows: tuple[Row, ...]
     apart: Groups
     circumstances: str = ""
-    scaled: tuple[Row, ...] = ()
+    sweep: bool = False
+
+    @property
+    def rivals(self) -> tuple[Row, ...]:
+        """Those rows that have the most usual number of workers, the best first."""
+        rows = [row for row in self.rows if row.series.workers > 1] or self.rows
+        counts = [row.series.workers for row in rows if row.time] or [row.series.workers for row in rows]
+        workers = _most(counts, max(counts)) if counts else 0
+        return tuple(sorted((row for row in rows if row.series.workers == workers), key=order))
 
 
 def rank(rows: Sequence[Row]) -> Ranking:
@@ -39,29 +50,47 @@ def rank(rows: Sequence[Row]) -> Ranking:
         return Ranking(rows=(), apart=_grouped(rows, _status))
     clock = _most([one.clock for one in rivals], "simulated")
     rivals = [one for one in rivals if one.clock == clock]
-    reached = {row.series for row in rows if row.seconds_to_target}
-    counts = [one.workers for one in rivals if one in reached] or [one.workers for one in rivals]
-    workers = _most(counts, max(counts))
-    rivals = [one for one in rivals if one.workers == workers]
     condition = _most([one.condition for one in rivals], UNDISTURBED)
     usual = next(one for one in rivals if one.condition == condition)
     reasons = {row.series: _reason(row, usual) for row in rows}
-    competing = sorted((row for row in rows if not reasons[row.series]), key=_order)
-    first = competing[0].series
-    scaled = [
-        row
-        for row in rows
-        if (row.series.family, row.series.condition, row.series.clock) == (first.family, condition, clock)
-        and row.series.finished
-        and row.series.workers > 1
-    ]
-    where = ", ".join(filter(None, [numbers.count(workers, "worker"), _conditions(usual.runs[0])]))
+    alike = [row for row in rows if reasons[row.series] in ("", ONE)]
+    sweep = len({row.series.family for row in alike}) < len({(row.series.family, row.series.workers) for row in alike})
+    competing = _in_sweep(alike) if sweep else sorted((row for row in alike if not reasons[row.series]), key=order)
+    others = [row for row in rows if reasons[row.series] and not (sweep and row in alike)]
+    counts = {row.series.workers for row in competing}
+    for row in others:  # without a column for the workers, the reason must name them
+        if len(counts) == 1 and row.series.workers not in (1, *counts) and not _problem(row.series):
+            reasons[row.series] = f"{numbers.count(row.series.workers, 'worker')}, {reasons[row.series]}"
+    others = [replace(row, other_clock=row.series.clock != clock) for row in others]
+    where = [_workers(competing), _conditions(usual.runs[0]), f"{clock} clock", device(competing)]
     return Ranking(
         rows=tuple(competing),
-        apart=_grouped([row for row in rows if reasons[row.series]], lambda row: reasons[row.series]),
-        circumstances=f"{where}, {clock} clock{_link(competing)}{_seeds(first)}",
-        scaled=tuple(sorted(scaled, key=lambda row: row.series.workers)) if len(scaled) > 1 else (),
+        apart=_grouped(others, lambda row: reasons[row.series]),
+        circumstances=f"{', '.join(filter(None, where))}{_link(competing)}{_seeds(competing[0].series)}",
+        sweep=sweep,
     )
+
+
+def _in_sweep(rows: Sequence[Row]) -> list[Row]:
+    """Each strategy by its workers. The baseline comes first, unless a strategy with one worker did just the same."""
+    alone = [row for row in rows if row.series.workers == 1 and not row.series.is_baseline]
+
+    def is_repeated(baseline: Row) -> bool:
+        return any(row.series.baselines == baseline.series.runs and _cells(row) == _cells(baseline) for row in alone)
+
+    families = list(dict.fromkeys(row.series.family for row in rows))
+    shown = [row for row in rows if not (row.series.is_baseline and is_repeated(row))]
+    return sorted(shown, key=lambda row: (families.index(row.series.family), row.series.workers))
+
+
+def _cells(row: Row) -> list[str]:
+    return [numbers.duration(row.seconds), numbers.measured(row.series.headline, row.score)]
+
+
+def _workers(rows: Sequence[Row]) -> str:
+    """``8 workers``, or ``1, 2 and 4 workers``."""
+    *fewer, most = sorted({row.series.workers for row in rows})
+    return numbers.listed([*(f"{count:,}" for count in fewer), numbers.count(most, "worker")])
 
 
 def _rivals(series: Sequence[Series]) -> list[Series]:
@@ -90,15 +119,16 @@ def _most(values: Sequence[T], preferred: T) -> T:
     return preferred if counts[preferred] == most else next(value for value in counts if counts[value] == most)
 
 
-def _order(row: Row) -> tuple[float, float]:
-    return (row.seconds_to_target.mean if row.seconds_to_target else inf, -row.merit)
+def order(row: Row) -> tuple[float, float]:
+    """Less is better: the time to the target, then the headline."""
+    return (row.time.at_most if row.time else inf, -row.merit)
 
 
 def _grouped(rows: Sequence[Row], reason: Callable[[Row], str]) -> Groups:
     groups: dict[str, list[Row]] = {}
     for row in rows:
         groups.setdefault(reason(row), []).append(row)
-    return tuple((name, tuple(sorted(own, key=_order))) for name, own in groups.items())
+    return tuple((name, tuple(sorted(own, key=order))) for name, own in groups.items())
 
 
 def _reason(row: Row, usual: Series) -> str:
@@ -108,7 +138,7 @@ def _reason(row: Row, usual: Series) -> str:
         return problem
     one = series.workers == 1
     differences = {
-        "one worker" if one else numbers.count(series.workers, "worker"): series.workers != usual.workers,
+        ONE: one and usual.workers > 1,
         "own models at the clients" if run.has_own_models else "one model for all clients": run.has_own_models
         != other.has_own_models,
         f"real processes{_cores(run)}" if series.clock == "real" else "simulated": series.clock != usual.clock,

@@ -33,6 +33,7 @@ def _slowed_down(table: Times) -> list[str]:
     for place, name in enumerate(table.conditions):
         if name == table.reference or table.reference is None:
             continue
+        usual = table.conditions.index(table.reference)
         known = [
             (in_text(line.series.subject), cell) for line in table.lines if (cell := line.cells[place]) is not None
         ]
@@ -45,10 +46,16 @@ def _slowed_down(table: Times) -> list[str]:
             said.append(f"Under {name}, all strategies took {numbers.times(low)} as long as under {table.reference}.")
             continue
         missed = [subject for subject, cell in known if cell.text == "not reached"]
+        coarse = [
+            in_text(line.series.subject)
+            for line in table.lines
+            if any(cell and cell.needed and not cell.seconds for cell in (line.cells[place], line.cells[usual]))
+        ]
         said.append(
             f"Under {name}, {least} slowed down least: it took {numbers.times(low)} as long to reach "
             f"{table.aim} as under {table.reference}. {most} slowed down most ({numbers.times(high)})."
             + (f" {', '.join(missed)} did not reach it." if missed else "")
+            + (f" The evaluations of {numbers.listed(coarse)} are too far apart to tell." if coarse else "")
         )
     return said
 

@@ -1,17 +1,17 @@
 """Tables: the summary with one row for each series, written once for the terminal, the page and files."""
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING
 
 from manyhands.measures import ACCURACY, Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series, collect_series, conditions, styled
-from manyhands.report.target import common_target, goal, missed
+from manyhands.report.target import Needed, common_target, goal, missed, speedups, time_needed
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
-from manyhands.runs.statistics import Estimate
+from manyhands.runs.statistics import Estimate, Interval, estimate
 from manyhands.system.terminal import COLUMNS as WIDTH
 from manyhands.system.terminal import wrapped
 
@@ -74,7 +74,10 @@ def _table(
 # ---- the summary
 
 
-_NAMES = ("series", "target")
+_QUANTITIES = (
+    "seconds_to_target", "speedup", "bytes_to_target", "score", "loss", "seconds", "throughput", "efficiency",
+    "bytes_per_worker", "in_communication",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,11 +89,12 @@ class Row:
 
     series: Series
     target: float | None
-    seconds_to_target: Estimate | None
-    speedup: Estimate | None
-    """T₁ / Tₙ, both to the target"""
-    bytes_to_target: Estimate | None
-    """per worker"""
+    time: Needed | None
+    """seconds to the target; None unless all seeds have reached it"""
+    traffic: Needed | None
+    """bytes per worker to the target"""
+    speedups: tuple[float, ...]
+    """T₁ / Tₙ of each seed, both to the target; empty unless all are known"""
     score: Estimate | None
     """the headline at the last evaluation"""
     loss: Estimate | None
@@ -100,11 +104,35 @@ class Row:
     efficiency: Estimate | None
     bytes_per_worker: Estimate | None
     in_communication: Estimate | None
+    other_clock: bool = False
+    """whether it is in a table of times on another clock, where its own times must not stand"""
+
+    @property
+    def seconds_to_target(self) -> Estimate | None:
+        """None also if only an interval is known."""
+        return self.time.value if self.time else None
+
+    @property
+    def bytes_to_target(self) -> Estimate | None:
+        return self.traffic.value if self.traffic else None
+
+    @property
+    def speedup(self) -> Estimate | None:
+        return estimate(self.speedups)
+
+    @property
+    def intervals(self) -> dict[str, Interval | None]:
+        """By name: between which evaluations the target was reached, and the least and most speedup of a seed."""
+        return {
+            "seconds_to_target_between": self.time.between if self.time else None,
+            "bytes_to_target_between": self.traffic.between if self.traffic else None,
+            "speedup_range": Interval(min(self.speedups), max(self.speedups)) if self.speedups else None,
+        }
 
     @property
     def quantities(self) -> dict[str, Estimate | None]:
         """All quantities by name; the score has the name of its metric, such as accuracy."""
-        names = {field.name: field.name for field in fields(self) if field.name not in _NAMES}
+        names = {name: name for name in _QUANTITIES}
         names["score"] = self.series.headline.name
         if self.series.runs[0].acts:
             del names["loss"]
@@ -157,6 +185,12 @@ def columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
     return (STRATEGY, *times, _final(headline), *_ALWAYS)
 
 
+def sweep_columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
+    """The columns of a table with several numbers of workers."""
+    to_target = () if target is None else _to_target(goal(target, headline), headline.name)[:1]
+    return (STRATEGY, WORKERS, _TOTALS[0], *_SCALING, _ALWAYS[1], *to_target, _final(headline))
+
+
 def columns_of(rows: Sequence[Row]) -> tuple[Column, ...]:
     """The columns of a table of all rows, whether they can be compared or not."""
     targets, headlines = {row.target for row in rows}, {row.series.headline for row in rows}
@@ -165,39 +199,83 @@ def columns_of(rows: Sequence[Row]) -> tuple[Column, ...]:
     return Column("Strategy", "strategy", lambda row: row.series.name), CLOCK, WORKERS, *others
 
 
+def time_text(row: Row) -> str:
+    """The time to the target, its interval, or why there is none; without a target, the whole time."""
+    if row.target is None:
+        return numbers.duration(row.seconds)
+    return row.time.text(numbers.duration) if row.time else row.missed
+
+
+def _on_one_clock(text: Callable[[Row], str]) -> Callable[[Row], str]:
+    return lambda row: numbers.NONE if row.other_clock else text(row)
+
+
+def _speedup_text(row: Row) -> str:
+    """``3.02× (2.3–4.1)``"""
+    if not row.speedups:
+        return numbers.NONE
+    low, high = (numbers.plain(pick(row.speedups), 1 if max(row.speedups) >= 1 else 2) for pick in (min, max))
+    return numbers.times(numbers.mean(row.speedup)) + ("" if low == high else f" ({low}–{high})")
+
+
 def _to_target(goal: str, name: str) -> tuple[Column, ...]:
     return (
         Column(
             f"Time to {goal}",
             f"time to\n{goal}",
-            lambda row: numbers.duration(row.seconds_to_target) if row.seconds_to_target else row.missed,
-            f"Time on the cluster’s clock until the test {name} reached {goal}, interpolated; for a run that stops "
-            "there and has validation data, on these. "
+            _on_one_clock(time_text),
+            f"Time on the cluster’s clock until the test {name} first reached {goal}; for a run that stops there and "
+            f"has validation data, on these. {MEASURED} "
             "A simulated clock follows a model of devices and network; a real clock is measured.",
         ),
         Column(
             f"Speedup to {goal}",
             f"speedup\nto {goal}",
-            lambda row: numbers.times(row.speedup),
-            f"How many times as fast as one worker a strategy reached {goal}, on the same clock.",
+            _speedup_text,
+            f"How many times as fast as one worker a strategy reached {goal}, on the same clock: the mean over the "
+            "seeds, and in brackets their range. There is none if one of the two times is only an interval.",
         ),
         Column(
             f"Bytes per worker to {goal}",
-            f"bytes to\n{goal}",
-            lambda row: numbers.size(row.bytes_to_target),
-            f"Mean of the bytes that each worker sent until the test {name} reached {goal}. {_ALGORITHMIC}",
+            f"bytes per\nworker\nto {goal}",
+            lambda row: row.traffic.text(numbers.size) if row.traffic else numbers.NONE,
+            f"Mean of the bytes that each worker sent until it reached {goal}. {_ALGORITHMIC}",
         ),
     )
 
 
+MEASURED = (
+    "A number lies between two evaluations that fix it to about 20\u00a0%. If they are further apart, the table has "
+    "the interval between them."
+)
 _ALGORITHMIC = "These are algorithmic bytes, without protocol headers and retransmission. 1 MB = 10⁶ bytes."
 _TOTALS = (
-    Column("Time", "time", lambda row: numbers.duration(row.seconds), "Time on the cluster’s clock until the end."),
+    Column(
+        "Time",
+        "time",
+        _on_one_clock(lambda row: numbers.duration(row.seconds)),
+        "Time on the cluster’s clock until the end.",
+    ),
     Column(
         "Bytes per worker",
-        "bytes/\nworker",
+        "bytes per\nworker",
         lambda row: numbers.size(row.bytes_per_worker),
         f"Mean of the bytes that each worker sent. {_ALGORITHMIC}",
+    ),
+)
+_SCALING = (
+    Column(
+        "Speedup T₁/Tₙ",
+        "speedup\nT1/Tn",
+        lambda row: numbers.times(row.throughput),
+        "The time of one worker divided by the time of n workers, for the same number of samples and on the same "
+        "clock. It does not say how soon a target is reached: with more workers, most strategies need more samples.",
+    ),
+    Column(
+        "Efficiency",
+        "effi-\nciency",
+        lambda row: numbers.percent(row.efficiency, 0),
+        "T₁ / (n · Tₙ): the speedup divided by the number of workers. 100\u00a0% is ideal.",
     ),
 )
 _ALWAYS = (
@@ -246,19 +324,12 @@ def summary_rows(runs: Sequence[RunView], target: float | None = None) -> list[R
 
 
 def _row(series: Series, target: float | None) -> Row:
-    def to_target(run: RunView) -> float | None:
-        return None if target is None else reading.seconds_to_target(run, target)
-
-    def speedup(run: RunView, baseline: RunView) -> float | None:
-        single, many = to_target(baseline), to_target(run)
-        return single / many if single and many else None
-
     return Row(
         series=series,
         target=target,
-        seconds_to_target=series.estimate(to_target),
-        speedup=series.against_baseline(speedup),
-        bytes_to_target=series.estimate(lambda run: None if target is None else reading.bytes_to_target(run, target)),
+        time=time_needed(series, target),
+        traffic=None if target is None else Needed.of(series, lambda run: reading.bytes_crossing(run, target)),
+        speedups=tuple(speedups(series, target)),
         score=series.estimate(lambda run: reading.final(run, series.headline.key)),
         loss=series.estimate(lambda run: reading.final(run, "test_loss")),
         seconds=series.estimate(reading.seconds),
@@ -276,6 +347,7 @@ def summary_table(rows: Sequence[Row]) -> Table:
     names, chosen = list(dict.fromkeys(name for row in rows for name in row.quantities)), columns_of(rows)
     header = ["strategy", "label", "task", "clock", "workers", "partition", "stragglers", "faults", "target"]
     header += [f"{name}{part}" for name in names for part in ("", "_half", "_n")]
+    header += [f"{name}_{end}" for row in rows[:1] for name in row.intervals for end in ("low", "high")]
     plain: list[list[object]] = []
     for row in rows:
         run = row.series.runs[0]
@@ -283,6 +355,8 @@ def summary_table(rows: Sequence[Row]) -> Table:
         line += [run.partition_text, run.stragglers, run.faults, row.target]
         for value in map(row.quantities.get, names):
             line += [None, None, None] if value is None else [value.mean, value.half, value.n]
+        for interval in row.intervals.values():
+            line += [None, None] if interval is None else [interval.low, interval.high]
         plain.append(line)
     return Table(
         key="performance_comparison",
@@ -298,7 +372,7 @@ def summary_table(rows: Sequence[Row]) -> Table:
 
 
 def terminal_table(
-    rows: Sequence[Row], apart: Sequence[tuple[str, Sequence[Row]]] = (), title: str = ""
+    rows: Sequence[Row], apart: Sequence[tuple[str, Sequence[Row]]] = (), title: str = "", chosen: Sequence[Column] = ()
 ) -> "rich.console.Group":
     """The ranking for ``rich``, for terminals with 80 columns; below it the groups ``apart``, each with its reason."""
     from rich.console import Group, RenderableType
@@ -306,8 +380,8 @@ def terminal_table(
 
     groups = [(title, rows), *((f"Not ranked: {reason}", own) for reason, own in apart)]
     shown = [row for _, own in groups for row in own]
-    chosen = columns(shown[0].target, shown[0].series.headline)
-    cells = {row: [Text(column.text(row).replace(" ±", "\n±")) for column in chosen] for row in shown}
+    chosen = chosen or columns(shown[0].target, shown[0].series.headline)
+    cells = {row: [Text(_in_two_lines(column, row)) for column in chosen] for row in shown}
     for row, (strategy, *_) in cells.items():
         if row.status:
             strategy.append(f" ({row.status})", style="yellow")
@@ -323,6 +397,12 @@ def terminal_table(
         tables += [*_title(name), table]
     notes = [Text(OWN_WORDS)] if any(row.series.runs[0].has_own_models for row in shown) else []
     return Group(*tables, *notes)
+
+
+def _in_two_lines(column: Column, row: Row) -> str:
+    """A number with its interval or range below it."""
+    text = column.text(row)
+    return text if column is STRATEGY else text.replace(" ±", "\n±").replace(" (", "\n(")
 
 
 # ---- conditions: partitions, faults and slow workers

@@ -1,14 +1,20 @@
 """The value of the headline to which a report measures time and bytes: given, or chosen from what runs reached."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict, dataclass
+from statistics import fmean
 
+from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series, conditions, in_text
 from manyhands.runs.files import finite
-from manyhands.runs.reading import RunView, seconds_to_target
+from manyhands.runs.reading import Crossing, RunView, crossing, guessed, is_validated, judged_on, seconds_to_target
+from manyhands.runs.statistics import Estimate, Interval, estimate
 
 _TARGETS = (0.995, 0.99, 0.98, 0.97, 0.95, *(percent / 100 for percent in range(90, 0, -5)))
+FEW = 3
+"""series that a sentence names"""
 
 
 def goal(target: float, headline: Measure) -> str:
@@ -16,9 +22,69 @@ def goal(target: float, headline: Measure) -> str:
     return f"{100 * target:.4g}\u00a0%" if headline.share else f"{target:.4g}"
 
 
-def aim(target: float, headline: Measure) -> str:
-    """A target in a sentence: ``97.5 % accuracy``, or ``a loss of 1.88``."""
-    return f"{goal(target, headline)} {headline.name}" if headline.share else f"a {headline.name} of {target:.4g}"
+def aim(target: float, headline: Measure, data: str = "test") -> str:
+    """A target in a sentence: ``97.5 % accuracy``, or ``a loss of 1.88``. Validation ``data`` are named."""
+    name = headline.name if data == "test" else f"{data} {headline.name}"
+    return f"{goal(target, headline)} {name}" if headline.share else f"a {name} of {target:.4g}"
+
+
+def data_of(series: Iterable[Series]) -> str:
+    """On which data these reach their target: ``test``, ``validation``, or ``test or validation``."""
+    return " or ".join(sorted({judged_on(run) for one in series for run in one.runs})) or "test"
+
+
+@dataclass(frozen=True)
+class Needed:
+    """The time, bytes or rounds that a series needed for a target, which all its seeds have reached."""
+
+    between: Interval
+    """the means at the evaluations before and after"""
+    value: Estimate | None
+    """None if these are too far apart for one of the seeds"""
+
+    @classmethod
+    def of(cls, series: Series, find: Callable[[RunView], Crossing | None]) -> "Needed | None":
+        """None unless all runs have reached the target."""
+        found = [one for one in map(find, series.runs) if one is not None]
+        if len(found) < len(series.runs):
+            return None
+        values = [one.value for one in found]
+        between = Interval(fmean(one.low for one in found), fmean(one.high for one in found))
+        return cls(between, None if None in values else estimate(values))
+
+    @property
+    def at_most(self) -> float:
+        """The mean, or else the end of the interval: for sorting."""
+        return self.value.mean if self.value else self.between.high
+
+    def text(self, write: Callable[[numbers.Number], str]) -> str:
+        """For a table: ``1.20 ± 0.10 s``, or the interval."""
+        return write(self.value) if self.value else numbers.between(self.between, write)
+
+
+def time_needed(series: Series, target: float | None) -> Needed | None:
+    """The seconds to the target."""
+    return None if target is None else Needed.of(series, lambda run: crossing(run, target))
+
+
+def needed_as_json(name: str, needed: Needed | None) -> Json:
+    """``name`` as {"mean", "half", "n"}, null if it is not known; ``name_between`` as {"low", "high"}, null if the
+    target was not reached."""
+    value = needed and needed.value
+    return {name: value and asdict(value), f"{name}_between": needed and asdict(needed.between)}
+
+
+def speedups(series: Series, target: float | None) -> list[float]:
+    """For each seed, the time of one worker to the target divided by that of the series; empty unless all are known."""
+    found = []
+    for run, baseline in zip(series.runs, series.baselines, strict=True):
+        if target is None or baseline is None or judged_on(run) != judged_on(baseline):
+            return []
+        single, many = seconds_to_target(baseline, target), seconds_to_target(run, target)
+        if not single or not many:
+            return []
+        found.append(single / many)
+    return found
 
 
 def missed(series: Series, target: float | None) -> str:
@@ -33,22 +99,21 @@ def missed(series: Series, target: float | None) -> str:
     return f"{count} of {len(series.runs)} seeds" if count else "not reached"
 
 
-def upper_limits(series: Iterable[Series], target: float | None) -> str:
-    """A sentence that names the series whose time to the target is only an upper limit; empty if there are none.
-
-    Their first evaluation came after some training and met the target, so there is nothing to interpolate from.
-    """
-
-    def at_once(run: RunView) -> bool:
-        return target is not None and 0 < (seconds_to_target(run, target) or 0) <= run.history[0]["seconds"]
-
-    early = [in_text(one.label) for one in series if any(map(at_once, one.runs))]
-    return f"{numbers.listed(early)} may need less time: the first evaluation already met the target." if early else ""
+def too_far_apart(series: Iterable[Series], target: float | None) -> str:
+    """A sentence that names the series whose time to the target is only an interval; empty if there are none."""
+    names = [in_text(one.label) for one in series if (time := time_needed(one, target)) and time.value is None]
+    if not names:
+        return ""
+    who = numbers.listed(names) if len(names) <= FEW else f"{len(names)} rows"
+    return (
+        f"The evaluations of {who} are too far apart for more than an interval, which gives no speedup. "
+        "Choose a harder target, or evaluate more often with --evaluate-every."
+    )
 
 
 def seeds_at(series: Series, target: float) -> int:
     """The number of seeds that reached the target."""
-    return len(series.by_seed(lambda run: seconds_to_target(run, target)))
+    return sum(crossing(run, target) is not None for run in series.runs)
 
 
 def common_target(series: Sequence[Series]) -> float | None:
@@ -56,7 +121,7 @@ def common_target(series: Sequence[Series]) -> float | None:
 
     At least two must have reached it. With several conditions it is the best that half of the strategies reached under
     each of them, or else half of all series. A value is no target if the untrained model has it, or a model that always
-    gives the same answer.
+    gives the same answer. If all runs have validation data, these choose the target.
     """
     series = [one for one in series if one.finished]
     ends = {finite(run.specification.get("until")) for one in series for run in one.runs}
@@ -72,28 +137,24 @@ def common_target(series: Sequence[Series]) -> float | None:
 
 def _best(groups: Sequence[Sequence[Series]], least: int) -> float | None:
     """The best round value that half of each group reached, and at least ``least`` of them."""
-
-    def enough(group: Sequence[Series], target: float) -> bool:
-        times = [one.estimate(lambda run: seconds_to_target(run, target)) for one in group]
-        return sum(time is not None and time.mean > 0 for time in times) >= max(least, (len(group) + 1) // 2)
-
     runs = [run for group in groups for one in group for run in one.runs]
     if not runs:
         return None
-    return next((target for target in _round(runs) if all(enough(group, target) for group in groups)), None)
+    data = "validation" if all(map(is_validated, runs)) else ""
+
+    def enough(group: Sequence[Series], target: float) -> bool:
+        times = [Needed.of(one, lambda run: crossing(run, target, data=data)) for one in group]
+        return sum(time is not None and time.at_most > 0 for time in times) >= max(least, (len(group) + 1) // 2)
+
+    return next((target for target in _round(runs, data) if all(enough(group, target) for group in groups)), None)
 
 
-def _round(runs: Sequence[RunView]) -> Iterable[float]:
+def _round(runs: Sequence[RunView], data: str) -> Iterable[float]:
     """Round values of the headline, the best first: percentages of a share, otherwise numbers with two digits."""
     headline = runs[0].headline
     if headline.share and headline.higher_is_better:
-        guessed = max(_guessed(run) for run in runs)
-        return (target for target in _TARGETS if target > guessed)
-    found = {row.get(headline.key) for run in runs for row in run.history} - {None}
+        chance = max(map(guessed, runs))
+        return (target for target in _TARGETS if target > chance)
+    key = headline.validation_key if data else headline.key
+    found = {row.get(key) for run in runs for row in run.history} - {None}
     return sorted({float(f"{value:.2g}") for value in found}, reverse=headline.higher_is_better)
-
-
-def _guessed(run: RunView) -> float:
-    """The test accuracy of a model that always answers with the most frequent class; 0 if the run has no evaluation."""
-    samples = [sum(row) for row in run.evaluation["confusion"]] if run.evaluation else []
-    return max(samples) / sum(samples) if any(samples) else 0.0

@@ -34,13 +34,16 @@ def with_options(runs: Sequence[RunView], rows_of: Callable[[RunView], Iterable[
 def results(run: RunView, rows: Sequence[Row]) -> Json:
     """The results of a run, which is in one of the ``rows``, with the last value of everything that it has logged."""
     target = next((row.target for row in rows if any(one.folder == run.folder for one in row.series.runs)), None)
+    time = None if target is None else reading.crossing(run, target)
     return {
         run.headline.name: reading.final(run, run.headline.key),
         **({} if run.acts else {"loss": reading.final(run, "test_loss")}),
         "seconds": reading.seconds(run),
         "bytes_per_worker": reading.bytes_per_worker(run),
         "target": target,
-        "seconds_to_target": None if target is None else reading.seconds_to_target(run, target),
+        "seconds_to_target": time and time.value,
+        "seconds_to_target_low": time and time.low,
+        "seconds_to_target_high": time and time.high,
         "status": run.status,
         "folder": str(run.folder),
         **{name: value for row in run.history for name, value in noted(row, "logged").items()},

@@ -8,9 +8,9 @@ from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import UNDISTURBED, Series, conditions
-from manyhands.report.tables import Row, Table, for_terminal
-from manyhands.report.target import aim, goal, missed
-from manyhands.runs.reading import at_target, seconds_to_target
+from manyhands.report.tables import MEASURED, Row, Table, for_terminal
+from manyhands.report.target import Needed, aim, data_of, goal, missed, needed_as_json, time_needed
+from manyhands.runs.reading import crossing, seconds_to_target
 from manyhands.runs.statistics import Estimate, estimate
 
 if TYPE_CHECKING:
@@ -32,8 +32,13 @@ class TargetTime:
     """When a strategy reached the target under one condition."""
 
     text: str  # the time, or why there is none
-    seconds: Estimate | None
+    needed: Needed | None
     factor: Estimate | None  # the time divided by the time under the reference
+
+    @property
+    def seconds(self) -> Estimate | None:
+        """None also if only an interval is known."""
+        return self.needed.value if self.needed else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,15 +76,18 @@ class Times:
 
     @property
     def aim(self) -> str:
-        return aim(self.target, self.headline)
+        return aim(self.target, self.headline, self.data)
+
+    @property
+    def data(self) -> str:
+        """On which the target is reached."""
+        return data_of(line.series for line in self.lines)
 
     @property
     def words(self) -> str:
         """What the numbers mean."""
-        said = [
-            f"Time on the {self.clock} clock until the test {self.headline.name} reached {self.goal}, interpolated."
-        ]
-        said.append(_RULE)
+        until = f"until the {self.data} {self.headline.name} reached {self.goal}"
+        said = [f"Time on the {self.clock} clock {until}.", MEASURED, _RULE]
         if self.reference is not None:
             said.append(f"Below each time: the time relative to {self.reference}, seed by seed.")
         if self.baseline is not None:
@@ -119,7 +127,7 @@ class Times:
         return for_terminal(header, rows, f"Time to {self.goal}, {self.clock} clock{factors}")
 
     def to_json(self) -> Json:
-        """For programs: seconds and factors as {"mean", "half", "n"}, or null if the target was not reached."""
+        """For programs: seconds, see `needed_as_json`, and factors as {"mean", "half", "n"} or null."""
         return {
             "task": self.task,
             "clock": self.clock,
@@ -129,7 +137,7 @@ class Times:
                 {
                     "strategy": line.series.subject,
                     "condition": condition if self.crossed else line.series.condition,
-                    "seconds": cell.seconds and asdict(cell.seconds),
+                    **needed_as_json("seconds", cell.needed),
                     "factor": cell.factor and asdict(cell.factor),
                 }
                 for line in self.lines
@@ -180,13 +188,14 @@ def _time(series: Series | None, reference: Series | None, target: float) -> Tar
     if series is None:
         return None
     seconds = series.by_seed(lambda run: seconds_to_target(run, target))
-    mean = estimate(seconds.values()) if series.finished and len(seconds) == len(series.runs) else None
+    needed = time_needed(series, target) if series.finished else None
     factor = None
-    if mean is not None and reference is not None and reference is not series and reference.finished:
+    if needed and needed.value and reference is not None and reference is not series and reference.finished:
         usual = reference.by_seed(lambda run: seconds_to_target(run, target))
         if all(value and usual.get(seed) for seed, value in seconds.items()):
             factor = estimate([value / usual[seed] for seed, value in seconds.items()])
-    return TargetTime(text=numbers.duration(mean) if mean else missed(series, target), seconds=mean, factor=factor)
+    text = needed.text(numbers.duration) if needed else missed(series, target)
+    return TargetTime(text=text, needed=needed, factor=factor)
 
 
 # ---- rounds, time and bytes
@@ -197,18 +206,19 @@ class Reach:
     """What one series needed: means over its seeds, or None unless all of them reached the target."""
 
     series: Series
-    rounds: Estimate | None
-    seconds: Estimate | None
-    bytes: Estimate | None
+    rounds: Needed | None
+    seconds: Needed | None
+    bytes: Needed | None
     why: str  # the text if there are no rounds
 
     @property
     def texts(self) -> tuple[str, ...]:
         """Strategy, rounds, time and bytes."""
-        said = numbers.general(self.rounds) if self.rounds else self.why
-        if self.rounds and self.rounds.half:
-            said += f" ±\u00a0{self.rounds.half:,.3g}"
-        return self.series.label, said, numbers.duration(self.seconds), numbers.size(self.bytes)
+        said = self.rounds.text(numbers.general) if self.rounds else self.why
+        if self.rounds and self.rounds.value and self.rounds.value.half:
+            said += f" ±\u00a0{self.rounds.value.half:,.3g}"
+        time = self.seconds.text(numbers.duration) if self.seconds else numbers.NONE
+        return self.series.label, said, time, self.bytes.text(numbers.size) if self.bytes else numbers.NONE
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -227,9 +237,10 @@ class RoundsTable:
             key=key,
             title=f"Rounds to {goal(self.target, self.headline)}, {self.task}, {self.clock} clock",
             words=f"Rounds, time on the {self.clock} clock, and bytes that all nodes sent, including servers, until "
-            f"the test {self.headline.name} reached {goal(self.target, self.headline)}, interpolated between "
-            "evaluations. With several seeds: mean ± 95 % interval, if all of them reached the target.",
-            header=("Strategy", "Rounds", "Time", "Bytes sent"),
+            f"the {data_of(line.series for line in self.lines)} {self.headline.name} reached "
+            f"{goal(self.target, self.headline)}. {MEASURED} "
+            "With several seeds: mean ± 95 % interval, if all of them reached the target.",
+            header=("Strategy", "Rounds", "Time", "Bytes of all nodes"),
             rows=[line.texts for line in self.lines],
         )
 
@@ -239,7 +250,7 @@ class RoundsTable:
         return for_terminal([name.lower() for name in table.header], table.rows, table.title)
 
     def to_json(self) -> dict[str, Any]:
-        """For programs: each quantity as {"mean", "half", "n"}, or null if the target was not reached."""
+        """For programs: each quantity as in `needed_as_json`; bytes are those of all nodes."""
         return {
             "task": self.task,
             "clock": self.clock,
@@ -248,9 +259,9 @@ class RoundsTable:
                 {
                     "series": line.series.label,
                     "strategy": line.series.strategy,
-                    "rounds": line.rounds and asdict(line.rounds),
-                    "seconds": line.seconds and asdict(line.seconds),
-                    "bytes": line.bytes and asdict(line.bytes),
+                    **needed_as_json("rounds", line.rounds),
+                    **needed_as_json("seconds", line.seconds),
+                    **needed_as_json("bytes", line.bytes),
                 }
                 for line in self.lines
             ],
@@ -271,8 +282,8 @@ def rounds_tables(rows: Sequence[Row]) -> list[RoundsTable]:
 
 
 def _reach(series: Series, target: float) -> Reach:
-    def mean(quantity: str) -> Estimate | None:
-        return series.estimate(lambda run: at_target(run, target, quantity)) if series.finished else None
+    def mean(quantity: str) -> Needed | None:
+        return Needed.of(series, lambda run: crossing(run, target, quantity)) if series.finished else None
 
     rounds, seconds, size = mean("completed"), mean("seconds"), mean("bytes")
     return Reach(series=series, rounds=rounds, seconds=seconds, bytes=size, why=missed(series, target))

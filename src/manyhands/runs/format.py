@@ -103,6 +103,8 @@ class ElsewhereRecord(TypedDict):
     name: str
     bandwidth: str
     seconds: list[NotNegative]
+    early: NotRequired[list[NotNegative]]
+    """the same for the evaluations within epochs"""
 
 
 class RunRecord(Formatted):

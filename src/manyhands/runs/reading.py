@@ -4,16 +4,18 @@ A run may still be going on, or may have stopped or been damaged. Everything rea
 names the rest. Only an unusable ``run.json`` raises UserError.
 """
 
+import math
 import re
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import merge
 from pathlib import Path, PurePosixPath
+from typing import Literal
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
-from manyhands.measures import Measure, headline_of
+from manyhands.measures import ACCURACY, Measure, headline_of
 from manyhands.nodes import trace
 from manyhands.runs.files import (
     check_episode,
@@ -35,6 +37,10 @@ from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
 """the fact ``tested`` of runs in which each client has a model of its own, tested on its own samples"""
+TOLERANCE = 0.2
+"""how far a time to a target may be from the true one, as a share of that"""
+WIDEST = 1.55
+"""the largest ratio of the times of two evaluations that allows this: 1.2 / 0.8, and a little for uneven epochs"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -310,41 +316,103 @@ def seconds_at_epoch(run: RunView, epoch: float) -> float | None:
     return None
 
 
-def seconds_to_target(run: RunView, target: float) -> float | None:
-    """Seconds on the cluster's clock until the headline reached ``target``, see `at_target`."""
-    return at_target(run, target, "seconds")
+@dataclass(frozen=True)
+class Crossing:
+    """How large a growing quantity, such as seconds or bytes, was when a run reached a target."""
+
+    low: float
+    """at the last evaluation that missed the target"""
+    high: float
+    """at the first evaluation that met it"""
+    value: float | None
+    """within about `TOLERANCE` of every number between these; None if they are too far apart for that"""
+
+    def times(self, factor: float) -> "Crossing":
+        return Crossing(factor * self.low, factor * self.high, None if self.value is None else factor * self.value)
 
 
-def at_target(run: RunView, target: float, quantity: str) -> float | None:
-    """The value of a growing quantity, such as seconds or bytes, when the run's headline first reached ``target``.
+def judged_on(run: RunView) -> Literal["validation", "test"]:
+    """The data on which a run reaches a target: if it stops at one and has validation data, these."""
+    return "validation" if run.specification.get("until") is not None and is_validated(run) else "test"
 
-    Interpolated between the first evaluation that reached it and the one before, on the curve of the best value so
-    far, as in McMahan et al. (2017, https://arxiv.org/abs/1602.05629). None if no evaluation reached it. A run that
-    stops at a target on validation data is judged on them.
+
+def crossing(run: RunView, target: float, quantity: str = "seconds", *, data: str = "") -> Crossing | None:
+    """When the run's headline first reached ``target``; None if no evaluation did. ``data``: default `judged_on`.
+
+    Between two consecutive steps or rounds the model does not change, so such a crossing is exact. Between other
+    evaluations that are close enough, it is interpolated on the curve of the best value so far (McMahan et al. 2017,
+    https://arxiv.org/abs/1602.05629), but never so far that the truth could be more than `TOLERANCE` away.
     """
-    before, best, headline = 0.0, None, run.headline
+    headline = run.headline
+    key = headline.validation_key if (data or judged_on(run)) == "validation" else headline.key
     better = max if headline.higher_is_better else min
-    stops = run.specification.get("until") is not None
-    key = headline.validation_key if stops and is_validated(run) else headline.key
-    for row in run.history:
-        found, value = row.get(key), row.get(quantity)
-        if found is None or value is None:
+    before: Json = {quantity: 0.0, "step": 0, "round": 0}
+    best = None
+    for row in run.evaluations:
+        found = row.get(key)
+        if found is None or row.get(quantity) is None:
             continue
-        if headline.is_reached(found, target):
-            return float(value) if best is None else before + (value - before) * (target - best) / (found - best)
-        before, best = float(value), found if best is None else better(found, best)
+        if not headline.is_reached(found, target):
+            before, best = row, found if best is None else better(found, best)
+            continue
+        low, high = float(before[quantity]), float(row[quantity])
+        if low >= high or _are_consecutive(run, before, row):
+            return Crossing(high, high, high)
+        if best is None or high > WIDEST * low:
+            return Crossing(low, high, None)
+        line = low + (high - low) * (target - best) / (found - best)
+        return Crossing(low, high, min(max(line, (1 - TOLERANCE) * high), (1 + TOLERANCE) * low))
     return None
 
 
-def bytes_to_target(run: RunView, target: float) -> float | None:
-    """Mean of the bytes that a worker sent until the headline reached ``target``, see `at_target`.
+def _are_consecutive(run: RunView, before: Json, row: Json) -> bool:
+    """Whether the model has changed only once between two evaluations. Stale updates also arrive within rounds."""
+    first, second = (finite(one.get("step" if row.get("round") is None else "round")) for one in (before, row))
+    return first is not None and second == first + 1 and not (row.get("round") and staleness(run))
+
+
+def seconds_to_target(run: RunView, target: float) -> float | None:
+    """Seconds on the cluster's clock until ``target``; None unless it was reached at a known time, see `crossing`."""
+    found = crossing(run, target)
+    return None if found is None else found.value
+
+
+def bytes_crossing(run: RunView, target: float) -> Crossing | None:
+    """Mean of the bytes that a worker sent until the headline reached ``target``, see `crossing`.
 
     The history has the bytes of all nodes, servers included. The workers' share of them hardly changes during a run.
     """
-    whole, every, part = bytes_per_worker(run), final(run, "bytes"), at_target(run, target, "bytes")
+    whole, every, part = bytes_per_worker(run), final(run, "bytes"), crossing(run, target, "bytes")
     if whole is None or part is None:
         return None
-    return whole * part / every if every else 0.0
+    return part.times(whole / every if every else 0.0)
+
+
+def bytes_to_target(run: RunView, target: float) -> float | None:
+    """The value of `bytes_crossing`, if it is known."""
+    found = bytes_crossing(run, target)
+    return None if found is None else found.value
+
+
+def guessed(run: RunView) -> float:
+    """The test accuracy of a model that always answers with the most frequent class; 0 if the run has no classes."""
+    samples = [sum(row) for row in run.evaluation["confusion"]] if run.evaluation else []
+    return max(samples) / sum(samples) if any(samples) else 0.0
+
+
+def has_learned_nothing(run: RunView) -> bool:
+    """Whether the final model is no better than guessing or, without classes, than the untrained one.
+
+    An accuracy must exceed `guessed` by two standard errors; any other metric must have improved by 1 %.
+    """
+    headline, score = run.headline, final(run, run.headline.key)
+    if score is None or not run.finished:
+        return False
+    if headline == ACCURACY and run.evaluation and 0 < (chance := guessed(run)) < 1:
+        tested = sum(map(sum, run.evaluation["confusion"]))
+        return score < min(1.0, chance + 2 * math.sqrt(chance * (1 - chance) / tested))
+    start = run.history[0].get(headline.key) if run.history[0]["seconds"] == 0 and len(run.history) > 1 else None
+    return start is not None and (score - start if headline.higher_is_better else start - score) < 0.01 * abs(start)
 
 
 def bytes_per_worker(run: RunView) -> float | None:

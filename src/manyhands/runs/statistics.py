@@ -34,6 +34,21 @@ def estimate(values: Iterable[float | None]) -> Estimate | None:
 
 
 @dataclass(frozen=True)
+class Interval:
+    """Two numbers between which something lies."""
+
+    low: float
+    high: float
+
+
+def differs_from_one(ratios: Sequence[float]) -> bool:
+    """Whether the 95 % interval of positive ratios excludes 1. It is that of their logarithms, so that 2 and ½ are
+    equally far from 1."""
+    found = estimate(map(math.log, ratios))
+    return found is not None and found.half is not None and abs(found.mean) > found.half
+
+
+@dataclass(frozen=True)
 class Difference:
     """The difference of two means. Its ``n`` is the smaller number of seeds; ``method`` says how the interval is
     computed."""

@@ -176,7 +176,8 @@ def _outcome(trial: RunView) -> tuple[float | None, float | None]:
         return None, None
     until = trial.specification["until"]
     key = trial.headline.validation_key if reading.is_validated(trial) else trial.headline.key
-    return None if until is None else reading.seconds_to_target(trial, until), reading.final(trial, key)
+    time = None if until is None else reading.crossing(trial, until)
+    return time and (time.value or time.high), reading.final(trial, key)
 
 
 def _cost(trial: RunView) -> tuple[float, float, float]:

@@ -26,6 +26,7 @@ from manyhands.report.charts.learning import asked_curves, learning_figures
 from manyhands.report.charts.networks import network_figures
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.charts.per_worker import worker_figures
+from manyhands.report.charts.speedup_by_target import speedup_by_target
 from manyhands.report.charts.time import (
     memory_figures,
     speedup_figures,
@@ -55,7 +56,9 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
         for (condition, own), prefix in zip(conditions.items(), prefixes(list(conditions)), strict=True):
             series = [row.series for row in own]
             groups["Learning", condition] = _named(learning_figures(series, own[0].target), prefix)
-            groups["Time", condition] = _named([*time_figures(series), *speedup_figures(own)], prefix)
+            groups["Time", condition] = _named(
+                [*time_figures(series), *speedup_figures(own), *speedup_by_target(own)], prefix
+            )
             groups["Clients", condition] = _named(client_figures(series), prefix)
         series = [row.series for row in of_task]
         groups["Memory", ""] = memory_figures(series)

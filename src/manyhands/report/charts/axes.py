@@ -30,6 +30,7 @@ class Axis:
     write: Callable[[Number], str] = numbers.general
     about: str = ""  # a sentence for captions
     whole: bool = False  # whether it counts, and so has ticks only at whole numbers
+    zero: bool = True  # whether a linear axis includes zero
 
 
 def _in_units(*units: tuple[float, str]) -> str:
@@ -59,6 +60,8 @@ def reach(values: Iterable[float], metric: Axis, room: float = 1.0) -> tuple[flo
     low, high = min(known), max(known)
     if metric.scale != "linear":
         return low / max(room, 1.05), high * max(room, 1.05)
+    if not metric.zero and low < high:
+        return low, high
     top = 1.0 if metric.unit == "share" and 0.9 <= high <= 1 else room * high
     return min(0.0, room * low), max(0.0, top) or (0.0 if low < 0 else 1.0)
 

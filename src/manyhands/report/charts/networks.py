@@ -2,9 +2,8 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import groupby
-from statistics import fmean
 
 from manyhands.config.json_files import Json
 from manyhands.config.units import bytes_per_second
@@ -15,9 +14,9 @@ from manyhands.report.charts.learning import TIME, curves, tested
 from manyhands.report.ranking import rank
 from manyhands.report.series import Series, in_text, prefixes
 from manyhands.report.tables import Row, Table
-from manyhands.report.target import aim, goal, missed, upper_limits
+from manyhands.report.target import Needed, aim, data_of, goal, missed, time_needed, too_far_apart
 from manyhands.runs.reading import RunView, seconds_to_target
-from manyhands.runs.statistics import Estimate, difference, estimate
+from manyhands.runs.statistics import Estimate, difference
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)
 ON_NETWORK = "learning_on_network"
@@ -39,7 +38,7 @@ class ByNetwork:
         """For the rows of one task; None unless several have times on the same networks and one reaches the target."""
         if not any(_networks(row.series) for row in rows) or (target := rows[0].target) is None:
             return None
-        ranked = [row.series for row in rank(rows).rows if not row.series.is_baseline]
+        ranked = [row.series for row in rank(rows).rivals if not row.series.is_baseline]
         names = next(filter(None, map(_networks, ranked)), None)
         rivals = [one for one in ranked if _networks(one) == names]
         if len(rivals) < 2 or all(missed(one, target) for one in rivals):
@@ -55,29 +54,34 @@ class ByNetwork:
         }
 
     @cached_property
-    def times(self) -> Mapping[str, Mapping[Series, Mapping[int, float]]]:
-        """Seconds to the target by network, series and seed; slow networks first. Series that missed it are absent."""
-        reached = [one for one in self.series if not missed(one, self.target)]
+    def times(self) -> Mapping[str, Mapping[Series, Needed]]:
+        """Seconds to the target by network and series; slow networks first. Series that missed it are absent."""
         found = {
-            name: {one: _on(one, name).by_seed(lambda run: seconds_to_target(run, self.target)) for one in reached}
+            name: {one: time for one in self.series if (time := time_needed(_on(one, name), self.target))}
             for name in self.rates
         }
-        order = sorted(found, key=lambda name: (self.rates[name], -fmean(found[name][reached[0]].values())))
+        order = sorted(found, key=lambda name: (self.rates[name], -next(iter(found[name].values())).at_most))
         return {name: found[name] for name in order}
 
     def time(self, network: str, series: Series) -> Estimate | None:
-        return estimate(list(self.times[network].get(series, {}).values()))
+        """None also if only an interval is known."""
+        needed = self.times[network].get(series)
+        return needed.value if needed else None
+
+    def text(self, network: str, series: Series) -> str:
+        return missed(series, self.target) or self.times[network][series].text(numbers.duration)
 
     def fastest(self, network: str) -> Series:
         """Among those with several workers."""
         times = self.times[network]
-        return min((one for one in times if not one.is_baseline), key=lambda one: fmean(times[one].values()))
+        return min((one for one in times if not one.is_baseline), key=lambda one: times[one].at_most)
 
     def factor(self, network: str, among: Iterable[Series]) -> float | None:
-        """How many times as long as the fastest the best of these takes; None if none of them reaches the target."""
-        means = {one: fmean(own.values()) for one, own in self.times[network].items()}
-        best = means[self.fastest(network)]
-        return min((means[one] / best for one in among if one in means and best), default=None)
+        """How many times as long as the fastest the best of these takes; None unless both times are known."""
+        times = self.times[network]
+        own = min((times[one] for one in among if one in times), key=lambda time: time.at_most, default=None)
+        best = self.time(network, self.fastest(network))
+        return own.value.mean / best.mean if own and own.value and best and best.mean else None
 
     @property
     def all_reduce(self) -> list[Series]:
@@ -95,6 +99,10 @@ class ByNetwork:
     def sentence(self) -> str:
         """From which network on all-reduce is enough, and what to use on slower ones."""
         names = list(self.times)
+        if any(time.value is None for own in self.times.values() for time in own.values()):
+            return "The evaluations are too far apart to say which strategy is the fastest on which network."
+        if self.only_all_reduce:
+            return self._against_one_worker()
         slow = [place for place, name in enumerate(names) if not self._is_enough(name)]
         if not slow:
             return "For this model, all-reduce is good enough on all of these networks."
@@ -105,6 +113,27 @@ class ByNetwork:
         ]
         enough = f"all-reduce is good enough at {faster[0]} and above. Below that, " if faster else ""
         return f"For this model, {enough}the fastest is {'; '.join(winners)}."
+
+    @property
+    def only_all_reduce(self) -> bool:
+        """Whether there is no other strategy with which all-reduce could be compared."""
+        return len(self.all_reduce) + len(self.baselines) == len(self.series)
+
+    def _against_one_worker(self) -> str:
+        """On which networks all-reduce is faster than one worker."""
+        many = f"{numbers.count(self.series[0].workers, 'worker')} with all-reduce"
+        factors = {name: self.factor(name, self.baselines) for name in self.times}
+        if None in factors.values():
+            times = [f"{self.text(name, self.fastest(name))} on {name}" for name in self.times]
+            return f"For this model, {many} need {numbers.listed(times)}."
+        faster = [name for name, factor in factors.items() if factor and factor > 1]
+        if len(faster) in (0, len(factors)):
+            return f"For this model, {many} are {'faster' if faster else 'slower'} than one on all of these networks."
+        slower = [name for name in factors if name not in faster]
+        return (
+            f"For this model, {many} are faster than one on {numbers.listed(faster)}, "
+            f"but slower on {numbers.listed(slower)}."
+        )
 
     def _is_enough(self, network: str) -> bool:
         """Whether all-reduce is nearly as fast as the best, which may be one worker."""
@@ -121,8 +150,10 @@ class ByNetwork:
 
     def _as_fast(self, network: str) -> list[str]:
         """The others whose difference to the fastest could be due to chance."""
-        times, best = self.times[network], self.fastest(network)
-        gaps = {one: difference(own, times[best]) for one, own in times.items() if one not in (best, *self.baselines)}
+        best, seconds = self.fastest(network), partial(seconds_to_target, target=self.target)
+        times = {one: _on(one, network).by_seed(seconds) for one in self.series if self.time(network, one)}
+        others = [one for one in times if best in times and one not in (best, *self.baselines)]
+        gaps = {one: difference(times[one], times[best]) for one in others}
         return [in_text(one.variant) for one, gap in gaps.items() if gap and gap.value.half and not gap.settled]
 
     def to_json(self) -> Json:
@@ -135,16 +166,17 @@ class ByNetwork:
     @property
     def table(self) -> Table:
         """The fastest strategy on each network."""
-        compared = {name: own for name, own in (("All-reduce", self.all_reduce), ("One worker", self.baselines)) if own}
-        words = ["× is the time relative to the fastest."] if compared else []
-        if self.all_reduce:
+        usual = [] if self.only_all_reduce else self.all_reduce
+        compared = {name: own for name, own in (("All-reduce", usual), ("One worker", self.baselines)) if own}
+        words = ["× is how many times as long they take."] if compared else []
+        if usual:
             words.append("Good enough means at most 10\u00a0% longer.")
         if all(len(one.runs) == 1 for one in self.series):
             words.append("One seed: other seeds may change the order.")
         for others, where in groupby(self.times, key=self._as_fast):
             if others:
                 words.append(f"On {numbers.listed(list(where))}, {numbers.listed(others)} may be as fast.")
-        if early := upper_limits(self.series, self.target):
+        if early := too_far_apart(self.series, self.target):
             words.append(early)
         if self.left_out:
             names = numbers.listed([in_text(one.variant) for one in self.left_out])
@@ -152,14 +184,14 @@ class ByNetwork:
         first = self.series[0]
         return Table(
             key="fastest_by_network",
-            title=f"Time to {aim(self.target, first.headline)} by network",
+            title=f"Time to {aim(self.target, first.headline, data_of(self.series))} by network",
             words=" ".join(words),
             header=("Network", f"Fastest with {numbers.count(first.workers, 'worker')}", "Time", *compared),
             rows=[
                 [
                     name,
                     self.fastest(name).variant,
-                    numbers.duration(self.time(name, self.fastest(name))),
+                    self.text(name, self.fastest(name)),
                     *(_ratio(self.factor(name, own)) for own in compared.values()),
                 ]
                 for name in self.times
@@ -180,10 +212,7 @@ class ByNetwork:
             for one in self.series
             if not missed(one, self.target)
         ]
-        rows = [
-            [one.variant, *(missed(one, self.target) or numbers.duration(self.time(name, one)) for name in self.times)]
-            for one in self.series
-        ]
+        rows = [[one.variant, *(self.text(name, one) for name in self.times)] for one in self.series]
         caption = f"The same trainings, timed on {numbers.listed(list(shown.values()))}."
         if failed := [in_text(one.variant) for one in self.series if missed(one, self.target)]:
             caption += f" {numbers.listed(failed)} missed the target with at least one seed."
@@ -209,7 +238,9 @@ def network_figures(rows: Sequence[Row]) -> list[Figure]:
 
 
 def _ratio(value: float | None) -> str:
-    """``3.42×``, and ``61×`` if it is large."""
+    """``3.42×``, ``61×`` if it is large, and ``3.4× faster`` if it is below 1."""
+    if value and value < 1:
+        return f"{numbers.factor(1 / value)}× faster"
     return f"{value:,.0f}×" if value and value >= 10 else numbers.times(value)
 
 
@@ -226,7 +257,9 @@ def _on(series: Series, network: str) -> Series:
     """The same series with the times of another network."""
 
     def retimed(run: RunView) -> RunView:
-        seconds = next(one["seconds"] for one in run.record["networks"] if one["name"] == network)
-        return replace(run, history=[row | {"seconds": own} for row, own in zip(run.history, seconds, strict=True)])
+        times = next(one for one in run.record["networks"] if one["name"] == network)
+        history = [row | {"seconds": own} for row, own in zip(run.history, times["seconds"], strict=True)]
+        early = [row | {"seconds": own} for row, own in zip(run.early, times.get("early", ()), strict=False)]
+        return replace(run, history=history, early=early)
 
     return replace(series, runs=tuple(map(retimed, series.runs)))

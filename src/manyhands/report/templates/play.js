@@ -119,7 +119,8 @@
       const count = own ? one.workers : workers;
       const { ends, epoch } = one === run ? result : played(one, count, one.workers === 1 ? one : conditions);
       for (const [completed, score, told] of one.scores) {
-        const seconds = (ends ? ends[completed] : completed * epoch) / 1e9;
+        const [before, after] = ends ? [ends[Math.floor(completed)], ends[Math.ceil(completed)]] : [];
+        const seconds = (ends ? before + (completed % 1) * (after - before) : completed * epoch) / 1e9;
         rows.push({
           name: one.name, dash: one.dash, width: one === run ? 3 : 1.5, seconds, score,
           text: `${told} after ${time(seconds * 1e9)}`,

@@ -74,6 +74,15 @@
     )
   }
   #for note in answer.notes { text(size: 8.5pt, fill: grey, note) }
+  #if answer.commands.len() > 0 {
+    set text(size: 8.5pt)
+    set par(justify: false)
+    par[*Commands that repeat the rows*. #answer.repeating]
+    table(
+      columns: (1fr, 5fr), inset: (x: 0pt, y: 2.5pt), column-gutter: 3mm,
+      ..answer.commands.map(((name, command)) => (text(fill: grey, name.replace(",", ",\u{200b}")), text(size: 8pt, raw(command)))).flatten(),
+    )
+  }
 ]
 
 #for sentence in report.sentences [- #sentence]

@@ -161,7 +161,7 @@ export function run(main, query) {
     const own = runs.find((one) => one.id === id);
     if (!own || !content?.run || own.problem !== undefined) return;
     content.run = own;
-    const told = { [`Test ${own.metric}`]: own.score, "Test loss": own.loss, Clock: own.seconds, Sent: own.bytes };
+    const told = { [`Test ${own.metric}`]: own.score, "Test loss": own.loss, Clock: own.seconds, "Sent in all": own.bytes };
     content.tiles = content.tiles.map(([name, value, what]) => [name, told[name]?.[1] ?? value, what]);
     renderHead();
     renderTiles();

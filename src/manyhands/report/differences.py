@@ -1,0 +1,68 @@
+"""How series differ from the first, seed by seed, and whether their seeds can tell them apart."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from manyhands.measures import Measure
+from manyhands.report import numbers
+from manyhands.report.series import Series
+from manyhands.report.tables import Row
+from manyhands.report.target import goal
+from manyhands.runs import reading
+from manyhands.runs.reading import RunView
+from manyhands.runs.statistics import Difference, difference
+
+
+class Quantity(NamedTuple):
+    """Something in which runs are compared."""
+
+    name: str
+    of: Callable[[RunView], float | None]
+    write: Callable[[numbers.Number], str]
+
+
+def final_score(headline: Measure) -> Quantity:
+    """The headline at the end."""
+    name = f"Final test {headline.name}"
+    return Quantity(name, partial(reading.final, quantity=headline.key), partial(numbers.measured, headline))
+
+
+def quantities(target: float | None, headline: Measure) -> list[Quantity]:
+    """What is compared; the first decides the order."""
+    if target is None:
+        return [
+            final_score(headline),
+            Quantity("Time", reading.seconds, numbers.duration),
+            Quantity("Bytes per worker", reading.bytes_per_worker, numbers.size),
+        ]
+    to = f"to {goal(target, headline)}"
+    return [
+        Quantity(f"Time {to}", partial(reading.seconds_to_target, target=target), numbers.duration),
+        Quantity(f"Bytes per worker {to}", partial(reading.bytes_to_target, target=target), numbers.size),
+        final_score(headline),
+    ]
+
+
+def gap(series: Series, first: Series, quantity: Quantity) -> Difference | None:
+    """The quantity of a series less that of the first; None unless both have it for every seed."""
+    values = series.by_seed(quantity.of), first.by_seed(quantity.of)
+    known = all(len(own) == len(one.runs) for own, one in zip(values, (series, first), strict=True))
+    return difference(*values) if known else None
+
+
+def may_be_chance(row: Row, first: Row, quantity: Quantity) -> bool:
+    """Whether both have several seeds, and the 95 % interval of their difference includes zero."""
+    found = gap(row.series, first.series, quantity)
+    return found is not None and found.value.half is not None and not found.settled
+
+
+def may_be_as_fast(row: Row, first: Row) -> bool:
+    """Whether a row may reach the target as soon as the first: by chance, or because the evaluations do not tell."""
+    if row.time is None or first.time is None:
+        return False
+    time = quantities(first.target, first.series.headline)[0]
+    found = gap(row.series, first.series, time)
+    if found is not None and found.value.half is not None:
+        return not found.settled
+    return row.time.between.low < first.time.between.high or row.time.between == first.time.between
