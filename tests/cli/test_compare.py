@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Iterator
-from dataclasses import fields, replace
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -12,8 +12,8 @@ from pypdf import PdfReader
 from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.flags import parse
 from manyhands.cli.main import main
-from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.specification import Specification, Training
+from manyhands.report.numbers import duration
 from manyhands.strategies import STRATEGIES
 
 TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--cluster", "simulated"]
@@ -88,6 +88,7 @@ def test_conditions_have_a_table_of_their_own(capsys: pytest.CaptureFixture[str]
     assert json.loads(Path("study/study.json").read_text())["factors"][-2:] == ["seed", "stragglers"]
 
 
+@pytest.mark.usefixtures("early")
 def test_json_tells_the_times_under_each_condition(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*CROSSED, "--json"]) == 0
     study = json.loads(capsys.readouterr().out)
@@ -363,24 +364,25 @@ def planned(*argv: str) -> list[Specification]:
 
 
 def test_without_options_all_have_the_same_workers_data_and_target() -> None:
-    single, *others, real = planned()
-    assert single.strategy.name == "single"
-    assert {(one.size, str(one.partition), one.until, one.task) for one in others} == {
-        (8, "iid", 0.95, "mnist-mini/lenet5")
+    runs = planned()
+    assert {(one.until, one.validation, str(one.partition), one.task) for one in runs} == {
+        (0.95, 0.1, "iid", "mnist-mini/lenet5")
     }
-    assert isinstance(real.cluster, Processes)
-    assert replace(real, cluster=Simulated()) in others
+    assert {one.size for one in runs if one.strategy.name != "single"} == {8}
+    assert [one.seed for one in runs] == [0] * 4 + [1] * 4 + [2] * 4
+    assert planned("--seed", "0") == runs[:4]
+    assert set(planned("--strategy", "all-reduce")) < set(runs)  # so a later command finds these runs
 
 
 @pytest.mark.parametrize(
     ("argv", "until", "rates"),
     [
-        (["--strategy", "all-reduce", "--workers", "4"], 0.95, [0.05, 0.13]),
-        (["--strategy", "all-reduce", "scaffold"], 0.95, [0.05, 0.2, 0.2]),
+        (["--strategy", "all-reduce", "--workers", "4"], 0.95, [0.1, 0.16]),
+        (["--strategy", "all-reduce", "scaffold"], 0.95, [0.1, 0.2, 0.2]),
         (["--strategy", "all-reduce", "--lr", "0.1"], 0.95, [0.1, 0.1]),
         (["--strategy", "all-reduce", "--lr-scaling", "linear"], 0.95, [None, None]),
-        (["--strategy", "all-reduce", "--epochs", "3"], None, [0.05, 0.2]),
-        (["--strategy", "all-reduce", "--until", "0.9", "--epochs", "3"], 0.9, [0.05, 0.2]),
+        (["--strategy", "all-reduce", "--epochs", "3"], None, [0.1, 0.2]),
+        (["--strategy", "all-reduce", "--until", "0.9", "--epochs", "3"], 0.9, [0.1, 0.2]),
         (["--strategy", "all-reduce", "--task", "mnist/mlp"], None, [None, None]),
     ],
 )
@@ -398,10 +400,11 @@ def test_a_study_takes_all_options_of_a_training() -> None:
     assert {part.name for part in fields(Training)} <= {part.name for part in fields(Compare)}
 
 
+@pytest.mark.usefixtures("early")
 def test_the_answer_comes_first_and_its_numbers_are_those_of_the_history(capsys: pytest.CaptureFixture[str]) -> None:
     """The first steps are evaluated one by one, so the time to the target is that of one of them."""
     assert main([*TINY, "--strategy", "gossip", "--target", "0.3", "--out", "study"]) == 0
-    first = capsys.readouterr().out.splitlines()[0].replace("\u00a0", " ")
+    first, *table = capsys.readouterr().out.replace("\u00a0", " ").splitlines()
 
     def seconds(name: str) -> float:
         (path,) = Path("study").glob(f"{name}*/early.jsonl")
@@ -411,8 +414,7 @@ def test_the_answer_comes_first_and_its_numbers_are_those_of_the_history(capsys:
             ]
         )
 
-    gain = seconds("single") / seconds("gossip")
-    assert gain > 1
-    assert first.startswith(
-        f"With gossip, 8 workers reach 30 % accuracy {gain:.{1 if gain >= 1.95 else 2}f} times as fast as one"
-    )
+    assert seconds("single") / seconds("gossip") == pytest.approx(1, abs=0.05)  # both need equally many steps
+    assert first == "With gossip, 8 workers reach 30 % accuracy about as fast as one."
+    for name in ("gossip", "single"):
+        assert any(line.split()[:3] == [name, *duration(seconds(name)).split()] for line in table)

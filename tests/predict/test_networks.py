@@ -24,6 +24,7 @@ def specify(strategy: str, seed: int = 0, **cluster: str) -> Specification:
     )
 
 
+@pytest.mark.usefixtures("early")
 def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
     strategies = ("all-reduce", "gossip", "elastic-averaging")
     runs = [specify(strategy, seed) for seed in (0, 1) for strategy in strategies]
@@ -48,7 +49,7 @@ def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
     assert [one.title for one in curves] == ["Test accuracy by time on home-dsl", "Test accuracy by time on 10G"]
     assert figure.chart.header == ("Strategy", "home-dsl", "10G")
     assert sorted(row[0] for row in figure.chart.rows) == ["all-reduce", "gossip"]
-    assert all("±" in row[1] for row in figure.chart.rows)
+    assert all(row[1].endswith("s") and not {"≤", "–"} & set(row[1]) for row in figure.chart.rows)
     page = study.report.read_text()
     assert page.count("<h1") == 1
     assert f'<h1 class="sentence">{study.contents.networks.sentence}</h1>' in page

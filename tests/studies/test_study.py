@@ -48,7 +48,6 @@ from manyhands.studies.grid import (
     label,
     resolve_stragglers,
     resolve_strategies,
-    with_a_real_run,
     with_known_rates,
 )
 from manyhands.studies.study import run_study
@@ -76,26 +75,17 @@ def test_by_default_all_strategies_have_the_same_workers_and_data() -> None:
     assert {(run.size, run.partition, run.cluster, run.until) for run in others} == {(8, Iid(), Simulated(), 0.95)}
 
 
-def test_fedavg_also_runs_on_real_processes_with_the_same_specification() -> None:
-    runs = Grid(base=FIRST, strategies=(Gossip(), FedAvg()), seeds=(0, 1)).specifications()
-    *before, real = with_a_real_run(runs)
-    assert before == runs
-    assert isinstance(real.cluster, Processes)
-    assert replace(real, cluster=Simulated()) in runs
-    assert with_a_real_run(runs[:1]) == runs[:1]
-
-
 def test_each_strategy_has_the_rate_that_the_search_chose() -> None:
     runs = with_known_rates(Grid(base=FIRST, strategies=default_strategies()).specifications())
     assert [run.lr for run in runs] == [RATES[str(run.strategy)] for run in runs]
     fewer = Grid(base=FIRST, strategies=(AllReduce(), Scaffold(), FedAsync()), workers=(1, 2, 8, 64)).specifications()
-    assert [run.lr for run in with_known_rates(fewer)] == [0.05, *(0.05, 0.079, 0.2, 0.2) * 2, 0.05, 0.04, 0.025, 0.025]
+    assert [run.lr for run in with_known_rates(fewer)] == [0.1, *(0.1, 0.13, 0.2, 0.2) * 2, 0.1, 0.063, 0.025, 0.025]
 
 
 def test_with_skewed_data_strategies_outside_the_search_keep_all_at_their_defaults() -> None:
     skewed = {"base": FIRST, "partitions": (Dirichlet(0.3),)}
     searched, other = (Grid(strategies=one, **skewed).specifications() for one in ((FedAvg(),), (FedAvg(), Scaffold())))
-    assert [run.lr for run in with_known_rates(searched)] == [0.05, 0.1]  # half of the rate for iid data
+    assert [run.lr for run in with_known_rates(searched)] == [0.1, 0.05]  # half of the rate for iid data
     assert [run.lr for run in with_known_rates(other)] == [None] * 3
     assert about_known_rates(with_known_rates(other)) == ""
 

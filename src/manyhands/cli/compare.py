@@ -22,13 +22,15 @@ from manyhands.nodes.faults import Crash
 from manyhands.strategies import STRATEGIES, Single
 from manyhands.studies.grid import (
     FIRST,
+    FIRST_SEEDS,
+    FIRST_STRATEGIES,
     StudyPlan,
     about_known_rates,
     cluster_named,
     distinct,
     load_study,
     title,
-    with_a_real_run,
+    until_first_target,
     with_known_rates,
     with_rounds,
     with_seeds,
@@ -49,8 +51,8 @@ C = TypeVar("C", bound=Component)
 
 DESCRIPTION = """Train with several strategies and compare them in a table and a report.
 
-Without options: six very different strategies train LeNet-5 on mnist-mini until they reach 95 % test accuracy, each
-with eight simulated workers. fedavg also runs on eight real processes. The baseline is single, one worker.
+Without options: three very different strategies train LeNet-5 on mnist-mini until they reach 95 % validation accuracy,
+each with eight simulated workers and three seeds. The baseline is single, one worker.
 
 Every option of a run takes several values, which give all combinations: --workers 4 8 --lr 0.01 0.1 --seed 0 1 2. An
 option such as --strategy.period 2 8 is for the strategies that have it. To see what skewed data and a slow worker do to
@@ -104,8 +106,9 @@ class Compared:
     one_at_a_time: bool = False
     """vary --partition and --slow one at a time instead of in all combinations; the other keeps its first value"""
     batch_size: BatchSizes = (FIRST.batch_size,)
-    seed: tuple[Whole, ...] = (0,)
-    """seeds of all random numbers; several give means with 95 % intervals"""
+    seed: tuple[Whole, ...] = ()
+    """seeds of all random numbers; several give means with 95 % intervals; default: 0, or 0 1 2 if you leave task,
+    strategies and length of the training as they are"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,8 +121,8 @@ class Compare(Training, Compared):
     )
 
     until: Finite | None = None
-    """stop each run at the first evaluation with this test accuracy; default: 0.95 on mnist-mini/lenet5, unless you
-    give --epochs or --rounds"""
+    """stop each run at the first evaluation with this accuracy, on the validation data or else on the test set;
+    default: 0.95 with --validation 0.1 on mnist-mini/lenet5, unless you give --epochs or --rounds"""
     lr: Positive | None = None
     """learning rate for a worker's batch; default on mnist-mini/lenet5: chosen for each strategy by a search;
     otherwise the optimizer's default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
@@ -343,7 +346,14 @@ def _check_flags(argv: Sequence[str]) -> set[str]:
 def _specifications(options: Compare) -> list[Specification]:
     from manyhands.studies.grid import Grid, resolve_stragglers, resolve_strategies
 
-    simulated_only = _simulated_only(options) or options.lists or options.tune
+    crashes = any(isinstance(fault, Crash) for fault in options.faults)  # runs of the same length show what they cost
+    is_open = (options.until, options.epochs, options.rounds) == (None, None, None)
+    stops = options.task == FIRST.task and is_open and not crashes
+    is_first = stops and not options.strategy
+    if is_first:
+        options = replace(options, strategy=FIRST_STRATEGIES, seed=options.seed or FIRST_SEEDS)
+    if stops and options.target is None and options.evaluate_every == 1 and options.evaluate_early:
+        options = replace(options, evaluate_every=FIRST.evaluate_every)
     grid = Grid(
         base=Specification(
             task=options.task,
@@ -359,18 +369,13 @@ def _specifications(options: Compare) -> list[Specification]:
         stragglers=tuple(dict.fromkeys(map(resolve_stragglers, options.slow))),
         one_at_a_time=options.one_at_a_time,
         batch_sizes=options.batch_size,
-        seeds=options.seed,
+        seeds=options.seed or (0,),
         faults=options.faults,
     )
     runs = grid.specifications()
-    if options.task != FIRST.task:
-        return runs
-    crashes = any(isinstance(fault, Crash) for fault in options.faults)  # runs of the same length show what they cost
-    if (options.until, options.epochs, options.rounds) == (None, None, None) and not crashes:
-        runs = [replace(run, until=FIRST.until) for run in runs]
-    if has_known_rates(options):
-        runs = with_known_rates(runs)
-    return runs if options.strategy or options.cluster or simulated_only else with_a_real_run(runs)
+    if stops:
+        runs = list(map(until_first_target, runs))
+    return with_known_rates(runs) if has_known_rates(options) else runs
 
 
 def has_known_rates(options: Compare) -> bool:

@@ -22,8 +22,14 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
 from manyhands.training.mesh import Mesh
 
-FIRST = Specification(workers=8, batch_size=16, until=0.95)
-"""what the runs of ``manyhands compare`` without options have in common"""
+FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.1, evaluate_every=0.25)
+"""What the runs of ``manyhands compare`` without options have in common.
+
+They need more than an epoch for their target, so dense evaluations of their first steps would only double their cost.
+"""
+FIRST_STRATEGIES = ("all-reduce", "local-sgd:period=8", "fedavg")
+FIRST_SEEDS = (0, 1, 2)
+"""One seed can give twice the speedup of another. There is time for three with this part of the `TEACHING_SET`."""
 
 TEACHING_SET = (
     "all-reduce",  # the usual way: synchronous, without a server
@@ -33,22 +39,22 @@ TEACHING_SET = (
     "local-sgd:period=8",  # communicate rarely
     "fedavg",  # a server averages models that clients have trained for an epoch
 )
-"""The strategies of ``manyhands compare`` without options: one for each idea, without variants.
+"""The strategies of ``manyhands compare`` for another task or length of training: one for each idea, without variants.
 
 ``data-parallel`` and ``peer-gradients`` make the same steps as all-reduce with other traffic, ``push-sum`` and
 ``ad-psgd`` are gossip over one-way edges and without waiting, and ``post-local-sgd``, ``slow-momentum``, ``diloco`` and
 ``elastic-averaging`` refine local SGD.
 """
 RATES = {
-    "single": 0.05,
+    "single": 0.1,
     "all-reduce": 0.2,
     "parameter-server": 0.2,
     "parameter-server:consistency=async": 0.025,
     "gossip": 0.2,
-    "ad-psgd": 0.2,
+    "ad-psgd": 0.1,
     "local-sgd:period=8": 0.2,
     "diloco": 0.004,
-    "fedavg": 0.2,
+    "fedavg": 0.1,
 }
 """learning rates for `FIRST`, which ``benchmarks/learning_rates.py`` has chosen"""
 
@@ -177,19 +183,14 @@ def about_known_rates(runs: Sequence[Specification]) -> str:
     )
     where = "" if searched else "with 8 workers, batches of 16 and iid data, "
     return (
-        f"Learning rates: {'' if searched else 'derived '}from a search {where}for the fastest way to 95\u00a0% test "
-        "accuracy, with other seeds (benchmarks/learning_rates.py)."
+        f"Learning rates: {'' if searched else 'derived '}from a search {where}for the fastest way to 95\u00a0% "
+        "validation accuracy, with other seeds (benchmarks/learning_rates.py)."
     )
 
 
-def with_a_real_run(runs: Sequence[Specification]) -> list[Specification]:
-    """Add the first run of federated averaging again, on real processes. Both end with the same weights.
-
-    Its server adds up the replies in a fixed order. The order in an all-reduce depends on the backend, and with high
-    learning rates the different rounding errors grow.
-    """
-    first = next((run for run in runs if run.strategy.name == "fedavg"), None)
-    return [*runs, replace(first, cluster=Processes(threads=1))] if first else list(runs)
+def until_first_target(run: Specification) -> Specification:
+    """The run with the stop of `FIRST`, which looks at validation data."""
+    return replace(run, until=FIRST.until, validation=run.validation or FIRST.validation)
 
 
 def _check_stragglers(cluster: Simulated, workers: int) -> None:
