@@ -56,6 +56,15 @@ def test_a_rate_that_follows_the_workers_is_named_and_not_swept(fake: ModuleType
     assert any("The learning rate changes too." in one.caption for one in part.figures)
 
 
+def test_baselines_that_match_different_strategies_are_no_sweep(fake: ModuleType, tmp_path: Path) -> None:
+    for batch in (16, 64):
+        fake.write_run(tmp_path / f"single-{batch}", "single", batch_size=batch)
+    assert Contents.read([tmp_path]).sweeps
+    fake.write_run(tmp_path / "gossip", "gossip", batch_size=16)
+    fake.write_run(tmp_path / "fedavg", "fedavg", batch_size=64)
+    assert not Contents.read([tmp_path]).sweeps
+
+
 def test_a_comparison_of_strategies_is_no_sweep(study: Path) -> None:
     contents = Contents.read([study])
     assert contents.sweeps == []

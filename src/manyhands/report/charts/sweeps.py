@@ -185,7 +185,9 @@ def _lines(series: Sequence[Series], key: str) -> Lines:
             break
     else:
         return []
-    if all(len(line) < 2 for line in found):
+    swept = [one for line in found if len(line) > 1 for one in line.values()]
+    # Baselines also differ if each was made to match another strategy.
+    if not swept or (all(one.is_baseline for one in swept) and not all(one.is_baseline for one in series)):
         return []
     return [_from_one_worker(line, series) for line in found] if key == "workers" else found
 
