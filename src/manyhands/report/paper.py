@@ -71,7 +71,7 @@ _LONG = 18
 """characters of the name of a bar that leave room for one column in the legend of a narrow figure"""
 _PATTERNS = ([1, 0], [6, 3], [1.5, 3], [8, 3, 1.5, 3], [12, 3], [4, 2, 1.5, 2, 1.5, 2], [3, 2], [12, 3, 4, 3])
 _DARK = "#174f8a"
-"""for parts of bars in place of the page's blue, which is as light as its red when printed in grey"""
+"""for parts of bars and timelines in place of the page's blue, which is as light as its red when printed in grey"""
 _FEW = 8
 """characters of the longest name of a line that leave a narrow chart enough room beside it"""
 _LETTER, _SAMPLE, _MARGIN, _ROW = 5.6, 30, 40, 14
@@ -232,8 +232,9 @@ def convert(svg: str, format_: str) -> bytes:
 def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
     """The specification of a chart that is so many pixels wide, with titles at both axes."""
     chart = figure.chart
-    in_parts = any(row["part"] for name in ("bars", "bins") for row in chart.spec["datasets"].get(name, []))
-    spec: Json = json.loads(json.dumps(chart.spec).replace(COLOURS[0], _DARK if in_parts else COLOURS[0]))
+    data = chart.spec["datasets"]
+    of_series = "lines" in data or any(not row["part"] for row in data.get("bars", []))
+    spec: Json = json.loads(json.dumps(chart.spec).replace(COLOURS[0], COLOURS[0] if of_series else _DARK))
     lines, names, bars, cells = (spec["datasets"].get(name, []) for name in ("lines", "names", "bars", "cells"))
     longest = max((len(str(row["name"])) for row in bars), default=0)
     _settle(spec, chart.measure, columns=4 if width > _NARROW else 2 if longest <= _LONG else 1)
