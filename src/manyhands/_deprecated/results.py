@@ -15,14 +15,12 @@ OldMembers("report.charts.figure.Figure").renamed(
 @after_import("ui.index")
 def _add_accuracy_to_runs(module: ModuleType) -> None:
     """``runs[].accuracy`` in ``/api/runs`` and ``/api/compare`` is ``score`` now, which can be any metric."""
-    from manyhands.report.numbers import percent
-
     progress = module._progress
 
     @wraps(progress)
-    def with_accuracy(path: Any, *args: Any) -> Any:
-        row = module.last_row(path) or {}
-        return progress(path, *args) | {"accuracy": module._told(row, "test_accuracy", percent)}
+    def with_accuracy(*args: Any) -> Any:
+        found = progress(*args)
+        return found | {"accuracy": found["score"] if found["metric"] == "accuracy" else (None, "–")}
 
     vars(module)["_progress"] = with_accuracy
 
