@@ -38,7 +38,9 @@ def test_json_ranks_all_and_shows_why(capsys: pytest.CaptureFixture[str]) -> Non
     captured = capsys.readouterr()
     assert captured.err == ""
     content = json.loads(captured.out)
-    assert json.loads(Path("out/advice.json").read_text()).items() <= content.items()
+    stored = json.loads(Path("out/advice.json").read_text())
+    del stored["format"]
+    assert stored.items() <= content.items()
     options = content["options"]
     assert {(one["name"], one["workers"]) for one in options} == {("single", 1), ("all-reduce", 4), ("gossip", 4)}
     times = [one["seconds"]["value"] for one in options]
