@@ -49,6 +49,7 @@ def test_help_of_each_states_what_it_measures(kind: str, capsys: pytest.CaptureF
     assert max(map(len, lines[start:])) <= 80
 
 
+@pytest.mark.fast_cases("scaling", "batch-size")
 @pytest.mark.parametrize(
     ("argv", "tables", "pictures"),
     [
@@ -57,6 +58,7 @@ def test_help_of_each_states_what_it_measures(kind: str, capsys: pytest.CaptureF
         (LARGE, {"large_batch"}, {"accuracy_by_batch", "loss_by_batch"}),
         (COMMUNICATION, {"summary", "communication"}, {"bus_bandwidth", "time_by_size"}),
     ],
+    ids=["scaling", "batch-size", "large-batch", "communication"],
 )
 def test_each_leaves_tables_pictures_and_a_page(
     argv: list[str], tables: set[str], pictures: set[str], capsys: pytest.CaptureFixture[str]

@@ -25,6 +25,7 @@ def write_profile(**changes: object) -> str:
     return "mine.json"
 
 
+@pytest.mark.slow
 def test_all_strategies_in_80_columns_and_pictures(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*TINY, "--strategy", "all", "--workers", "2", "4", "--network", "1G", "wan"]) == 0
     captured = capsys.readouterr()

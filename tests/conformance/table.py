@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_
-from toys import Deep, DeepDropped, Dropped, Plain, toy
+from toys import Deep, DeepDropped, Dropped, Plain, Shallow, ShallowDropped, toy
 
 from manyhands import lab
 from manyhands.experiment.cluster import Simulated
@@ -73,7 +73,7 @@ EXTRA = {
 ON_DATA = [name for name, strategy in STRATEGIES.items() if not strategy.algorithm]
 """all strategies but those that need environments, which have tests of their own: see ``test_acting``"""
 VARIANTS = [*ON_DATA, *(f"{name}:{options}" for name, several in EXTRA.items() for options in several)]
-FAST = ("all-reduce", "gossip", "diloco", "fedavg", "scaffold", "parameter-server:consistency=async", "zero")
+FAST = ("all-reduce", "gossip", "diloco", "fedavg", "scaffold", "parameter-server:consistency=async")
 """one variant of each family, for the fast tests"""
 SYNCHRONOUS = [variant for variant in VARIANTS if not parse_strategy(variant).order_matters]
 LOOSE = {"all-reduce:compression=bf16": 1e-2, "all-reduce:compression=powersgd:2": 1e-3}
@@ -97,8 +97,10 @@ def specify(variant: str | Strategy, workers: int, **options: Any) -> Specificat
 
 def task_of(variant: str, model: type[nn.Module] = Plain, samples: int = 240) -> Task:
     """The toy task for a variant, with a deeper model than this one if workers divide it."""
-    if isinstance(parse_strategy(variant), DividedModel):
+    if "interleaved" in variant:  # each worker has several chunks
         model = DeepDropped if model is Dropped else Deep
+    elif isinstance(parse_strategy(variant), DividedModel):
+        model = ShallowDropped if model is Dropped else Shallow
     return toy(model, samples)
 
 

@@ -41,6 +41,7 @@ def test_another_batch_size_ends_elsewhere(tmp_path: Path) -> None:
     assert distance(nine.weights, eight.weights) > 1e-3
 
 
+@pytest.mark.slow
 def test_processes_accumulate_as_the_simulation_does(pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     """With batch norm, whose statistics are those of micro-batches in both, and norms of whole layers."""
     options = {"optimizer": LARS(trust=0.1), "batch_size": 3, "accumulate": 3}

@@ -231,6 +231,7 @@ def test_resumed_asynchronous_processes_start_their_work_anew(
         assert sum(server["staleness"].values()) == 6 * (3 if specification.strategy.unit == "round" else 30)
 
 
+@pytest.mark.slow
 def test_parameters_without_a_part_in_the_loss_are_left_alone(tmp_path: Path) -> None:
     specification = specify("all-reduce", workers=2, optimizer=SGD(momentum=0.9))
     simulated = train(specification, toy(Spared), tmp_path / "simulated")

@@ -98,6 +98,7 @@ def test_an_asynchronous_run_is_replayed_with_its_crashes(name: str, pool: GetPo
     assert [change["step"] for change in changes(replayed)] == [change["step"] for change in changes(real)]
 
 
+@pytest.mark.slow
 def test_crashes_at_a_time_are_replayed_where_they_happened(pool: GetPool, tmp_path: Path) -> None:
     specification = crashing("all-reduce", "crash:1@time:1ms")
     real = pool(3).train(specification, task_of("all-reduce"), tmp_path / "real")

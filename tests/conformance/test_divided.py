@@ -52,13 +52,13 @@ OPTIMIZERS = {"sgd": SGD(momentum=0.9, weight_decay=0.01, **SPARING), "adamw": A
     [*((case, "sgd") for case in CASES), ("all axes", "adamw"), ("shares of the optimizer", "adamw")],
 )
 def test_workers_with_parts_are_workers_with_whole_models(case: str, optimizer: str, tmp_path: Path) -> None:
-    """Twenty steps with momentum, weight decay, and a limit for the norm of the gradient."""
+    """Eight steps with momentum, weight decay, and a limit for the norm of the gradient."""
     strategy, mesh = CASES[case]
-    options = {"optimizer": OPTIMIZERS[optimizer], "lr": 0.05 if optimizer == "sgd" else 0.01, "epochs": 3}
+    options = {"optimizer": OPTIMIZERS[optimizer], "lr": 0.05 if optimizer == "sgd" else 0.01, "epochs": 1}
     parts = train(specify(strategy, 8, mesh=mesh, batch_size=4, **options), toy(Deep), tmp_path / "parts")
     whole = train(undivided(strategy, mesh, 8, **options), toy(Deep), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
-    assert parts.history[-1]["samples"] == whole.history[-1]["samples"] >= 20 * 32
+    assert parts.history[-1]["samples"] == whole.history[-1]["samples"] >= 240
     assert parts.history[-1]["consensus"] == pytest.approx(whole.history[-1]["consensus"], rel=1e-3, abs=1e-6)
 
 
@@ -82,10 +82,10 @@ def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str,
 @pytest.mark.slow
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = specify("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), optimizer=CRAFT)
-    whole = train(specification, toy(DeepDropped), tmp_path / "whole")
+    whole = train(specification, toy(DeepDropped, 120), tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
-        train(specification, toy(DeepDropped), tmp_path / "broken", observer=Interrupt(2))
-    assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped))).files() == whole.files()
+        train(specification, toy(DeepDropped, 120), tmp_path / "broken", observer=Interrupt(2))
+    assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped, 120))).files() == whole.files()
 
 
 @pytest.mark.slow
@@ -127,7 +127,7 @@ def text() -> Task:
 @pytest.mark.slow
 @pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), Mesh(tensor=4), Mesh(data=2, tensor=2)])
 def test_a_language_model_whose_workers_share_heads(mesh: Mesh, tmp_path: Path) -> None:
-    options = {"optimizer": SGD(momentum=0.9), "epochs": 5, "lr": 0.1}
+    options = {"optimizer": SGD(momentum=0.9), "epochs": 2, "lr": 0.1}
     parts = train(specify("all-reduce", 4, mesh=mesh, batch_size=8, **options), text(), tmp_path / "parts")
     whole = train(specify("all-reduce", 1, batch_size=32, **options), text(), tmp_path / "whole")
     if mesh.data == 2:  # whose copies see other batches

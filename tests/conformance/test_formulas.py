@@ -23,7 +23,7 @@ WHOLE = [
 ]
 """variants whose messages are not compressed, and whose periods end when epochs do"""
 EXCHANGED = {"pipeline": 3, "pipeline:schedule=gpipe,micro_batches=3": 3, "pipeline:schedule=interleaved": 7}
-EXCHANGED |= {"pipeline:schedule=zero-bubble": 3, "tensor-parallel": 3}
+EXCHANGED |= {"pipeline:schedule=zero-bubble": 3, "tensor-parallel": 1}
 """at how many places of the model, where it has eight numbers for a sample, workers exchange activations"""
 
 

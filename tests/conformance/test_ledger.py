@@ -65,7 +65,7 @@ EXPECTED: dict[str, Callable[["Case", int], float]] = {
         case.averagings * ((WORKERS - 1) * case.blocks_sent(0.02, bits=2) + case.ring(case.rest))
     ),
     "streaming-diloco": lambda case, rank: case.fragments(rank),
-    "tensor-parallel": lambda case, rank: case.steps * 3 * 2 * case.ring(case.activations),
+    "tensor-parallel": lambda case, rank: case.steps * 2 * case.ring(case.activations),
     "zero": lambda case, rank: case.steps * case.blocks(rank),
 }
 """for each strategy the bytes that a node sends in the run; servers have the ranks from WORKERS on"""

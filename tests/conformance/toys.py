@@ -58,9 +58,9 @@ class Spared(Plain):
 class Deep(nn.Sequential):
     """For strategies that divide the model: eleven blocks with weights, and three pairs of dense layers to share."""
 
-    def __init__(self, dropout: float = 0.0) -> None:
+    def __init__(self, dropout: float = 0.0, pairs: int = 3) -> None:
         super().__init__(nn.Linear(FEATURES, 8))
-        for _ in range(3):
+        for _ in range(pairs):
             self.extend([nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8), nn.LayerNorm(8), nn.Dropout(dropout)])
         self.append(nn.Linear(8, CLASSES))
 
@@ -70,6 +70,20 @@ class DeepDropped(Deep):
 
     def __init__(self) -> None:
         super().__init__(0.2)
+
+
+class Shallow(Deep):
+    """With five blocks that have weights. That is enough for most tests, and each block costs messages."""
+
+    def __init__(self) -> None:
+        super().__init__(pairs=1)
+
+
+class ShallowDropped(Deep):
+    """With dropout."""
+
+    def __init__(self) -> None:
+        super().__init__(0.2, pairs=1)
 
 
 def toy(model: type[nn.Module] = Plain, samples: int = 240) -> Task:

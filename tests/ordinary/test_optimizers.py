@@ -37,6 +37,7 @@ CASES = {
 }
 
 
+@pytest.mark.fast_cases(*(f"{case}-all-reduce" for case in CASES))
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("case", CASES)
 def test_as_in_a_plain_loop_also_after_a_stop(case, way, tmp_path):
@@ -56,6 +57,7 @@ def normed():
     return nn.Sequential(nn.Linear(6, 8), nn.LayerNorm(8), nn.Linear(8, 3))
 
 
+@pytest.mark.fast_cases("all-reduce", "parameter-server", "diloco", "fedopt", "zero")
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
 def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tmp_path):
     task = Task(model=normed, optimizer=lambda model: optim.SGD(model.parameters(), 0.03, momentum=0.5), **DATA)

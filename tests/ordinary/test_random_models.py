@@ -149,7 +149,8 @@ def compare(parts, way, number, folder, **options):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 16))])
+@pytest.mark.fast_cases("0", "1")
+@pytest.mark.parametrize("seed", range(16))
 def test_a_random_model(seed, way, tmp_path):
     chance = random.Random(seed)
     compare(chance.sample(PARTS, 4), way, seed % len(OPTIMIZERS), tmp_path / "run")

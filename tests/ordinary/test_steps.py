@@ -105,6 +105,9 @@ CASES = {
 }
 
 
+@pytest.mark.fast_cases(
+    "class weights-all-reduce", "padded tokens-fedavg", "the model's loss-single", "gradients of inputs-single"
+)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("case", CASES)
 def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, way, tmp_path, monkeypatch):

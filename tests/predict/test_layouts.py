@@ -24,6 +24,7 @@ def predictor(task: str, workers: int, memory: float = 1e12, **options: object) 
     return LayoutPredictor(outline_task(task), specification, memory)
 
 
+@pytest.mark.slow
 def test_the_table_of_zero() -> None:
     """Rajbhandari et al. 2020, figure 1: 7.5 billion parameters on 64 devices, without activations.
 

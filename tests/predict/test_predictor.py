@@ -66,6 +66,7 @@ PERIODIC = [
 ]
 
 
+@pytest.mark.fast_cases(*(f"4-61-{strategy}" for strategy in PERIODIC))
 @pytest.mark.parametrize("strategy", PERIODIC)
 @pytest.mark.parametrize(("workers", "steps"), [(4, 61), (5, 48)])
 def test_a_few_steps_stand_for_an_epoch_exactly(strategy: str, workers: int, steps: int) -> None:

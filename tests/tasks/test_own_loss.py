@@ -63,6 +63,7 @@ def test_one_worker_minimises_the_loss_as_a_plain_loop_does(tmp_path: Path) -> N
     assert row["test_accuracy"] is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Gossip(), FedAvg()], ids=["gossip", "fedavg"])
 def test_both_clusters_agree(strategy: Strategy, tmp_path: Path) -> None:
     simulated, real = (

@@ -50,6 +50,7 @@ def train(task: Task, kernels: str, steps: int = 8, micro_batch: int | None = No
     return weights.cpu(), losses
 
 
+@pytest.mark.fast_cases("batch norm-6", "augmented-None")
 @pytest.mark.parametrize("micro_batch", [None, 6])
 @pytest.mark.parametrize(
     "task",

@@ -73,6 +73,7 @@ def server(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
+@pytest.mark.slow
 def test_it_says_where_it_is_and_ctrl_c_stops_what_it_started(server: subprocess.Popen[str], tmp_path: Path) -> None:
     assert server.stdout is not None
     passed = server.stdout.readline()

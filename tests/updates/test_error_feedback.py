@@ -23,6 +23,7 @@ def test_messages_and_residual_add_up_to_the_vectors(text: str, seed: int, steps
     assert distance(decoded + workers.residual(), total) <= 1e-6
 
 
+@pytest.mark.fast_cases("int8", "sign", "top-k:0.2", "random-k:3", "powersgd:1")
 @pytest.mark.parametrize("text", SUMMED_EXACTLY)
 @everywhere_the_same
 @given(seed=st.integers(0, 10**6), steps=st.integers(1, 8), count=st.integers(1, 5))

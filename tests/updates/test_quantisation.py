@@ -63,6 +63,7 @@ def test_the_error_of_qsgd_is_below_a_level_and_signs_are_right(seed: int, size:
     assert (decoded * sent >= 0).all()
 
 
+@pytest.mark.fast_cases("int8", "qsgd:7")
 @pytest.mark.parametrize("text", ["int8", "int8:50", "qsgd:1", "qsgd:7", "qsgd:300,64"])
 def test_random_rounding_is_unbiased(text: str) -> None:
     """The mean of many messages is within five standard errors of the vector, in each coordinate.
@@ -86,6 +87,7 @@ def test_random_rounding_is_unbiased(text: str) -> None:
     assert torch.allclose(draws.var(0).sum(), (step**2 * p * (1 - p)).sum(), rtol=0.1)
 
 
+@pytest.mark.fast_cases("qsgd:7,16")
 @pytest.mark.parametrize("text", ["qsgd:1", "qsgd:7", "qsgd:7,16", "qsgd:127", "qsgd:40,1000"])
 def test_the_variance_of_qsgd_is_below_the_papers_bound(text: str) -> None:
     """E‖Q(v) - v‖² ≤ ω ‖v‖² without feedback; with feedback, the error is smaller than the vector."""

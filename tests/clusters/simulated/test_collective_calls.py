@@ -31,6 +31,7 @@ def run(collective: Collective, workers: int, numbers: int, mode: Any, folder: P
     return ledger, torch.stack([mean for _, mean in sorted(Meeting.seen, key=lambda pair: pair[0])])
 
 
+@pytest.mark.fast_cases(*(f"{collective}-{workers}" for collective in OWN for workers in (1, 2, 5)))
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 6, 7, 8])
 @pytest.mark.parametrize("collective", OWN, ids=str)
 def test_a_collective_as_a_whole_is_the_same_as_in_messages(
