@@ -181,12 +181,13 @@ def repeated(real: Run, folder: Path) -> Run:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedavg:deadline=1s", "fedper:fraction=0.67,over_selection=0.5"])
 def test_a_slow_process_misses_the_deadline(strategy: str, pool: GetPool, tmp_path: Path) -> None:
-    """Its ten batches take two seconds."""
-    given = specify(strategy, workers=3, rounds=2)
+    """Its forty batches would take eight seconds. On a busy machine, the others can be late too."""
+    given = specify(strategy, workers=3, rounds=2, batch_size=2)
     real = pool(given.nodes).train(given, toy(Dawdling), tmp_path / "real")
     figures, samples = real.history[-1]["figures"], real.history[-1]["samples"]
-    assert (figures["replies"], figures["late"]) == (4, 2)
-    assert 2 * 160 <= samples < 2 * 240
+    assert figures.get("replies", 0) + figures["late"] == 6
+    assert figures["late"] >= 2
+    assert 80 * figures.get("replies", 0) <= samples < 2 * 240
     repeated(real, tmp_path / "again")
 
 

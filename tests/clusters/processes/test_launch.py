@@ -7,8 +7,10 @@ import signal
 import socket
 import threading
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import jobs
@@ -18,6 +20,7 @@ from safetensors.torch import load
 
 from manyhands import lab
 from manyhands.clusters.processes.backend import TorchrunBackend
+from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
@@ -102,26 +105,31 @@ def test_after_a_node_was_killed_all_go_on_from_the_last_checkpoint(
 
 
 @pytest.mark.slow
-def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path) -> None:
+def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker has crashed as planned; then another one is killed."""
-    crash = specify(parse_strategy("zero"), epochs=4, faults=(FAULTS.parse("crash:0@epoch:2,rejoin@time:3s"),))
+    victims: list[str] = []
+
+    def sleep(seconds: float) -> None:
+        """The launcher does not wait for the worker, but kills the victims at that moment."""
+        if seconds < 1:
+            time.sleep(seconds)
+            return
+        for child in multiprocessing.active_children():
+            if child.name in victims:
+                child.kill()
+                child.join()
+
+    monkeypatch.setattr(
+        "manyhands.clusters.processes.pool.time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic)
+    )
+    faults = (FAULTS.parse("crash:0@epoch:2,rejoin@time:1000s"),)
+    crash = specify(parse_strategy("zero"), epochs=4, samples=640, faults=faults)
     whole = lab.train(crash, out=tmp_path / "whole")
-    run = RunFolder(tmp_path / "run")
-
-    def kill() -> None:
-        while len(run.read_history() if run.path.exists() else []) < 3:
-            time.sleep(0.01)
-        time.sleep(1)
-        (node,) = [child for child in multiprocessing.active_children() if child.name == "manyhands-node-1"]
-        node.kill()
-
-    thread = threading.Thread(target=kill)
-    thread.start()
-    lab.train(crash, out=run.path)
-    thread.join()
+    victims.append("manyhands-node-1")
+    run = RunFolder(lab.train(crash, out=tmp_path / "run"))
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
     assert "killed by SIGKILL" in run.read_run()["warnings"][-1]
-    assert [change["step"] for change in run.read_run()["changes"]] == [2 * 94]
+    assert [change["step"] for change in run.read_run()["changes"]] == [2 * 10]
 
 
 @pytest.mark.parametrize("name", ["parameter-server:consistency=async", "ad-psgd"])
@@ -156,11 +164,19 @@ def test_a_node_that_is_killed_again_and_again_ends_the_run_and_is_named(tmp_pat
     assert RunFolder(tmp_path / "run").read_run()["status"] == "failed"
 
 
+@pytest.fixture
+def started() -> Iterator[ProcessPool]:
+    """Two processes that have met before, so that a short timeout does not count for their start."""
+    with ProcessPool(2, Processes(threads=1)) as pool:
+        pool.call(jobs.total, 1)
+        yield pool
+
+
 @pytest.mark.slow
-def test_a_node_that_hangs_is_given_up_after_the_timeout(tmp_path: Path) -> None:
+def test_a_node_that_hangs_is_given_up_after_the_timeout(started: ProcessPool, tmp_path: Path) -> None:
     """A worker stands still; the server notices after the time it was given."""
     saboteur = Saboteur(rank=0, number=signal.SIGSTOP)
-    cluster = Processes(threads=1, timeout=3)
+    cluster = Processes(threads=1, timeout=5)
     with pytest.raises(
         RunError,
         match=r"^node 0 is lost: node 1 waits for .* at parameter_server.py:\d+: .*(?i:timed out|timeout)",
@@ -169,17 +185,18 @@ def test_a_node_that_hangs_is_given_up_after_the_timeout(tmp_path: Path) -> None
             specify(ParameterServer(), workers=1, epochs=10_000, cluster=cluster),
             out=tmp_path / "run",
             observer=saboteur,
+            pool=started,
         )
-    assert time.monotonic() - saboteur.when >= 3
+    assert time.monotonic() - saboteur.when >= 5
     saboteur.assert_nothing_is_left()
 
 
 @pytest.mark.slow
-def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(tmp_path: Path) -> None:
+def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(started: ProcessPool, tmp_path: Path) -> None:
     (line,) = [n for n, text in enumerate(Path(jobs.__file__).read_text().splitlines(), 1) if text.endswith("  # here")]
     waits = "; ".join(rf"node {rank} waits for node {1 - rank} at jobs.py:{line}: .+" for rank in range(2))
     with pytest.raises(RunError) as raised:
-        lab.train(specify(jobs.Deadlock(), cluster=Processes(threads=1, timeout=5)), out=tmp_path / "run")
+        lab.train(specify(jobs.Deadlock(), cluster=Processes(threads=1, timeout=5)), out=tmp_path / "run", pool=started)
     assert re.match(waits, "; ".join(sorted(str(raised.value).split("; "))))
 
 
