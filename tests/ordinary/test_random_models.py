@@ -148,8 +148,8 @@ def compare(parts, way, number, folder, **options):
     assert reported == pytest.approx(F.cross_entropy(saved(X[48:]), Y[48:]).item(), rel=1e-5)
 
 
+@pytest.mark.fast_cases("0-single", "1-all-reduce", "2-fedavg")
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.fast_cases("0", "1")
 @pytest.mark.parametrize("seed", range(16))
 def test_a_random_model(seed, way, tmp_path):
     chance = random.Random(seed)

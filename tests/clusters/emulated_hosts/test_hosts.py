@@ -18,12 +18,12 @@ from proc import TWO_WORKERS, alive, descendants
 
 from manyhands import lab
 from manyhands.clusters.emulated_hosts.cgroups import PREFIX
-from manyhands.clusters.emulated_hosts.hosts import RATES, Hosts, bucket, check_machine, check_rate
+from manyhands.clusters.emulated_hosts.hosts import Hosts, bucket, check_machine
 from manyhands.clusters.processes.backend import TorchrunBackend
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
+from manyhands.experiment.cluster import RATES, Processes, check_rate
 from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
