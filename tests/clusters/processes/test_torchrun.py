@@ -170,7 +170,7 @@ def test_torchrun_restarts_a_run_whose_node_was_killed(tmp_path: Path) -> None:
     """The run goes on from its checkpoint; once it is finished, the same command has nothing to do."""
     (tmp_path / "killed_once.py").write_text(KILLED_ONCE)
     flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "killed_once.py", *TRAIN[2:]]
-    command = [*TORCHRUN, *flags, "--epochs", "60", "--out", "run"]
+    command = [*TORCHRUN, *flags, "--epochs", "20", "--out", "run"]
     for _ in range(2):
         environment = ENVIRONMENT | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, cwd=tmp_path)

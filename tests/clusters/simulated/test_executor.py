@@ -215,7 +215,7 @@ def test_no_process_outlives_the_simulation(tmp_path: Path) -> None:
     """Even if the simulation is killed."""
     script = tmp_path / "script.py"
     script.write_text(
-        f"import sys, time; sys.path.insert(0, {str(Path(__file__).parent)!r})\n"
+        f"import sys, time; sys.path[:] = {[str(Path(__file__).parent), *sys.path]!r}\n"
         "from test_executor import *\n"
         "executor = Executor(Runtime(lab.prepare(specify(), images())), threads=2, kind='processes')\n"
         "print(*[helper._process.pid for helper in executor._helpers], flush=True)\n"
