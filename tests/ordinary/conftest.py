@@ -20,4 +20,4 @@ def test_modules_are_sent_whole(request):
 @pytest.fixture(autouse=True)
 def items_are_read_here(monkeypatch):
     """Whether another process reads them depends on how long that takes."""
-    monkeypatch.setattr("manyhands.experiment.experiment.SLOW_RUN", float("inf"))
+    monkeypatch.setattr("manyhands.experiment.runtime.SLOW_RUN", float("inf"))

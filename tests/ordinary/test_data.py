@@ -19,7 +19,7 @@ from torch.utils import data as loading
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.clusters.shipment import Shipment
 from manyhands.errors import UserError
-from manyhands.experiment import experiment
+from manyhands.experiment import runtime
 from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
@@ -137,9 +137,9 @@ def test_augmentation_is_the_same_with_other_processes_and_after_a_stop(way, tmp
     state = random.getstate()
     whole = trained(specify(way, epochs=3, accumulate=2, batch_size=4), AUGMENTED, tmp_path / "whole")
     assert random.getstate() == state
-    monkeypatch.setattr(experiment, "SLOW_BATCH", 0)
-    monkeypatch.setattr(experiment, "SLOW_RUN", 0)
-    monkeypatch.setattr(experiment, "available_cores", lambda: 4)
+    monkeypatch.setattr(runtime, "SLOW_BATCH", 0)
+    monkeypatch.setattr(runtime, "SLOW_RUN", 0)
+    monkeypatch.setattr(runtime, "available_cores", lambda: 4)
     specification = specify(way, epochs=3, accumulate=2, batch_size=4, cluster=Simulated(threads=3))
     AUGMENTED.train.dataset.reads.clear()
     with pytest.raises(KeyboardInterrupt):
@@ -179,8 +179,8 @@ class Reopening(InFile):
 
 @pytest.mark.parametrize(("kind", "notes"), [(InFile, 1), (Reopening, 0)])
 def test_an_open_file_is_never_shared(kind, notes, tmp_path, monkeypatch):
-    monkeypatch.setattr(experiment, "SLOW_BATCH", 0)
-    monkeypatch.setattr(experiment, "SLOW_RUN", 0)
+    monkeypatch.setattr(runtime, "SLOW_BATCH", 0)
+    monkeypatch.setattr(runtime, "SLOW_RUN", 0)
     task = Task(model=mlp, train=kind(tmp_path / "rows"), test=DATA["test"])
     assert not Runtime(lab.prepare(specify(), task)).reads_ahead
     sent = Shipment.of(lab.prepare(specify("fedavg", cluster=Processes()), task).task).open()

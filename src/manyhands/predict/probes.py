@@ -19,10 +19,10 @@ from torch import Tensor
 
 from manyhands.clusters.processes.wire import Kind, Wire
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import BackendCosts
 from manyhands.config.json_files import Json
 from manyhands.config.units import format_rate
+from manyhands.experiment.cluster import PERIOD_NS
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
