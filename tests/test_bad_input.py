@@ -532,7 +532,10 @@ def test_the_last_good_checkpoint_is_kept(refused: Refused, monkeypatch: pytest.
 
     with monkeypatch.context() as patch:
         patch.setattr(Learner, "gradient", broken)
-        refused(["train", *TINY, "--epochs", "2", "--workers", "1"], "loss is inf at step 70 of worker 0")
+        refused(
+            ["train", *TINY, "--epochs", "2", "--workers", "1", "--kernels", "torch"],
+            "loss is inf at step 70 of worker 0",
+        )
     run = RunFolder(Path("out"))
     assert [path.name for path in run.checkpoints()] == ["000000", "000001"]
     assert run.read_history()[-1]["completed"] == 1
