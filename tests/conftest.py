@@ -17,6 +17,9 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from manyhands.experiment.cluster import CLUSTERS
+from manyhands.optim.optimizers import OPTIMIZERS
+from manyhands.strategies import STRATEGIES
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.training import rehearsal
 
@@ -92,6 +95,16 @@ def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pyt
     """
     if "operations" not in request.fixturenames:
         monkeypatch.setattr("manyhands.clusters.simulated.simulation.write_operations", lambda *_: None)
+
+
+@pytest.fixture(autouse=True)
+def own_classes_are_forgotten() -> Iterator[None]:
+    """A class that a test trains with becomes known by its name. Later tests must find only the built-in ones."""
+    known = [(family, dict(family)) for family in (STRATEGIES, OPTIMIZERS, CLUSTERS)]
+    yield
+    for family, members in known:
+        family.clear()
+        family.update(members)
 
 
 @pytest.fixture(autouse=True)

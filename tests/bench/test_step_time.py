@@ -9,6 +9,7 @@ from manyhands.bench.step_time import Overlap, Steps, time_alone, time_overlap
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 
 
@@ -44,7 +45,7 @@ def test_times_of_two_processes_for_real() -> None:
 
 
 def test_steps_train_a_little_and_return() -> None:
-    steps = Steps(_experiment(1))
+    steps = Steps(Runtime(_experiment(1)))
     before = steps.learner.initial_weights.clone()
     steps.take(3)
     moved = (steps._node.weights - before).norm()

@@ -22,9 +22,7 @@ OWN = f"{Path(__file__).parents[2] / 'examples' / 'own_cluster.py'}:Asyncio"
 
 
 @pytest.fixture
-def own(monkeypatch):
-    monkeypatch.setitem(CLUSTERS, "asyncio", None)
-    del CLUSTERS["asyncio"]  # and after the test, too
+def own():
     return CLUSTERS.find(OWN)
 
 

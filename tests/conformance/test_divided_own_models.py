@@ -19,7 +19,7 @@ from torch.utils.checkpoint import checkpoint
 
 from manyhands import Specification, StartingPoint, Task, lab
 from manyhands.errors import RunError, UserError
-from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.placement import Architecture
 from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.training import trial
@@ -161,7 +161,7 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
     """Version 0.1.0 did so. Each worker's share was as long as it is today, but of other weights."""
     task, specification = points(built(lambda: Stack(dense(), dense()))), setting("zero")
     with monkeypatch.context() as earlier:
-        earlier.setattr(Experiment, "no_chain", "")
+        earlier.setattr(Architecture, "no_chain", "")
         earlier.setitem(REVISIONS, IN_BLOCKS, replace(REVISIONS[IN_BLOCKS], concerns=lambda *_: False))
         whole = train(specification, task, tmp_path / "whole")
         with pytest.raises(KeyboardInterrupt):

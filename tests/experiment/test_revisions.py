@@ -10,11 +10,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from manyhands import RunView, Specification, Task, lab
+from manyhands import Specification, Task, lab
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.revisions import REVISIONS, Revision, revised
 from manyhands.experiment.source import source_of, updated
+from manyhands.report.contents import read_run
 from manyhands.report.series import collect_series
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Gossip
@@ -147,7 +148,7 @@ def test_seeds_share_a_row_of_a_report_unless_a_revision_lies_between_them(
     as_of_a_release(RunFolder(runs[0]))
     monkeypatch.setitem(REVISIONS, 1000, FIX)
     runs.append(lab.train(replace(GOSSIP, seed=2), out=tmp_path / "2"))
-    assert [len(series.runs) for series in collect_series([RunView.read(run) for run in runs])] == [2, 1]
+    assert [len(series.runs) for series in collect_series([read_run(run) for run in runs])] == [2, 1]
 
 
 def test_a_run_of_a_later_version() -> None:

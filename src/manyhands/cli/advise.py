@@ -68,6 +68,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.numbers import measured
     from manyhands.report.prediction import terminal_advice
     from manyhands.runs.folder import RunFolder, new_run_path
+    from manyhands.runs.migrations import stamped
     from manyhands.strategies import Single
     from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
@@ -112,7 +113,7 @@ def run(argv: Sequence[str]) -> int:
     content = Advice(target=target, reference=reference, options=options_, predictions=predictions).to_json()
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "advise"), {"advice.json": content})
     if output.json:
-        print(json.dumps({"folder": str(folder.path)} | content))
+        print(json.dumps({"folder": str(folder.path)} | stamped(content)))
         return 0
     if not output.quiet:
         terminal_advice(content)

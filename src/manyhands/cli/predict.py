@@ -82,6 +82,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.paper import write_charts
     from manyhands.report.prediction import terminal_prediction, write_prediction
     from manyhands.runs.folder import RunFolder, new_run_path
+    from manyhands.runs.migrations import stamped
 
     profile = DeviceProfile.load(options.profile)
     predictor = Predictor(task_to_time(options.task, options.partition, options.output.data_dir), profile)
@@ -98,7 +99,7 @@ def run(argv: Sequence[str]) -> int:
         pictures = write_charts(write_prediction(content, page), folder.path)
     if output.json:
         files = {"folder": str(folder.path), "report": str(page), "pictures": list(map(str, pictures))}
-        print(json.dumps(files | content))
+        print(json.dumps(files | stamped(content)))
         return 0
     if not output.quiet:
         terminal_prediction(content)

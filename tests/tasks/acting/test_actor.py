@@ -1,6 +1,7 @@
 """How a worker acts, and the batches that it makes of its experience."""
 
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Simulated, Specification, lab
+from manyhands.experiment.hardware import PLAIN_CPU
 from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
@@ -177,8 +179,8 @@ def test_clients_that_were_stopped_take_whole_batches_in_the_next_round(
 
 
 def test_probabilities_are_the_same_when_a_worker_acts_and_learns() -> None:
-    learner = Runtime(lab.prepare(Specification(batch_size=16, workers=2), acting_task(CartPole()))).make_learner()
-    learner.precision = Precision(name="bf16", why="a test")
+    experiment = lab.prepare(Specification(batch_size=16, workers=2), acting_task(CartPole()))
+    learner = Runtime(experiment, replace(PLAIN_CPU, precision=Precision(name="bf16", why="a test"))).make_learner()
     learner.bind(learner.initial_weights + 0.1 * torch.randn(len(learner.initial_weights)))
     inputs, targets = learner.loader.inputs(following(make_worker()), 0)
     with learner.precision.autocast(CPU):
