@@ -52,7 +52,9 @@ class Room:
             for task in done:
                 task.result()
 
-    def end_round(self) -> None:
+    async def end_round(self) -> None:
+        while any(node.inbox and node.has_mail.is_set() for node in self.nodes):  # a checkpoint has no messages
+            await asyncio.sleep(0)
         now = self.now()
         for node in self.nodes:
             node.account.ledger.fill(now)  # a node that does not compute is waiting
@@ -107,7 +109,7 @@ class AsyncioNode(Node):
     async def _end_round(self) -> None:
         if self.evaluates_after(self.completed):
             if await self.room.barrier.wait() == 0:
-                self.room.end_round()
+                await self.room.end_round()
             await self.room.barrier.wait()
 
     async def now(self) -> float:

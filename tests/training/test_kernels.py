@@ -11,8 +11,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.utils.parametrizations import weight_norm
 
+from manyhands import Specification, lab
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import LARS, SGD, AdamW, Optimizer, decay_mask
+from manyhands.strategies import STRATEGIES
 from manyhands.tasks.models import build
 from manyhands.tasks.models.simple import Dropout, MaxPool2x2
 from manyhands.tasks.sampler import Batch
@@ -406,3 +408,23 @@ def without_library(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("without_library")
 def test_pytorch_computes_if_the_kernels_are_not_compiled() -> None:
     assert choice(odd) == kernels.Kernels(name="torch", why="auto: they are missing")
+
+
+@pytest.mark.parametrize("strategy", ["single", "data-parallel", "fedavg"])
+def test_a_smaller_sample_never_reaches_the_kernels(strategy, tmp_path):
+    class Points(torch.utils.data.Dataset):
+        def __len__(self):
+            return 200
+
+        def __getitem__(self, place):
+            return torch.full((4 if place == 137 else 16,), place / 200), place % 2
+
+    tests = torch.zeros(4, 16), torch.arange(4) % 2
+    task = Task(
+        model=lambda: nn.Sequential(nn.Flatten(), nn.Linear(16, 2)), train=Points(), test=tests, classes=("a", "b")
+    )
+    specification = Specification(
+        strategy=STRATEGIES.parse(strategy), workers=1, batch_size=1, epochs=1, kernels="native"
+    )
+    with pytest.raises(UserError, match=r"^training sample 137 has another shape"):
+        lab.train(specification, task=task, out=tmp_path / "run")

@@ -44,6 +44,16 @@ def _order_matters(self: Any) -> bool:
     return not self.synchronous
 
 
+@strategy.attribute("polls", use='"poll" in needs')
+def _polls(self: Any) -> bool:
+    return "poll" in inherited(self, "polls").needs
+
+
+@strategy.bridged_attribute("needs", "polls")
+def _needs(self: Any) -> frozenset[str]:
+    return frozenset(inherited(self, "polls").needs | ({"poll"} if self.polls else set()))
+
+
 @strategy.method("fit", use="check_model(layout)")
 def _fit(self: Any, parameters: int) -> None:
     self.compression.check(parameters)

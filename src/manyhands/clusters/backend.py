@@ -45,7 +45,7 @@ class Backend(ABC):
         """Tell those programs that the run has finished already."""
 
     def choose_hardware(self, experiment: Experiment) -> Hardware:
-        """Where and how this process computes."""
+        """For the `Runtime` of this process. If only other processes train, each of them makes its own."""
         return choose_hardware(experiment)
 
     def describe(self, runtime: Runtime) -> Json:

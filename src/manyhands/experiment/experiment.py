@@ -101,8 +101,6 @@ class Experiment:
         """The optional calls of `Node` that this run makes, each with what makes it."""
         strategy = self.specification.strategy
         needs = dict.fromkeys(sorted(strategy.needs), strategy.name)
-        if strategy.polls:
-            needs["poll"] = strategy.name
         if self.placement.divided:
             needs.setdefault("forward", "--mesh")
         if self.task.acting:

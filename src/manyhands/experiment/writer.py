@@ -200,7 +200,7 @@ class RunWriter:
     ) -> None:
         """Collect the reports of all nodes for `end_round`, and tell the coordinators whether the training is over.
 
-        The coordinators wait at the end of an epoch or round, and no node computes. ``compute`` shares out the
+        The coordinators wait at the end of an epoch or round, and all messages are read. ``compute`` shares out the
         evaluations; by default the tester makes them one by one.
         """
         reports, evaluator = self.reports_of(nodes, now), self.evaluator

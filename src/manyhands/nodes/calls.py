@@ -8,13 +8,14 @@ from typing import Literal
 
 from manyhands.errors import RunError
 
-Call = Literal["poll", "halt", "next_number", "forward", "act", "crash"]
+Call = Literal["poll", "halt", "next_number", "forward", "outputs", "act", "crash"]
 
 CALLS: dict[Call, str] = {
     "poll": "look for a message without waiting, or wait only until a deadline",
     "halt": "halt the local steps of a worker",
     "next_number": "let workers share the steps of an epoch",
     "forward": "compute a part of a model",
+    "outputs": "compute the outputs of a model without a gradient",
     "act": "let workers act in environments",
     "crash": "let workers crash and return",
 }

@@ -834,7 +834,7 @@ class Node:
 
     async def _outputs(self, inputs: Tensor, weights: Tensor) -> Tensor:
         """See `outputs`."""
-        raise missing("act")
+        raise missing("outputs")
 
     async def _stop_for_change(self) -> None:
         """Wait until all coordinators are here. Then workers crash or return, and the strategy starts again."""

@@ -43,7 +43,7 @@ def averages_gradients(strategy: Strategy) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Option:
+class Candidate:
     """One way to train, with the values that it is ranked by. `FORMULAS` explains them."""
 
     prediction: Prediction
@@ -68,12 +68,12 @@ class Option:
         }
 
 
-def rank(predictions: Sequence[Prediction], reference: Reference) -> list[Option]:
+def rank(predictions: Sequence[Prediction], reference: Reference) -> list[Candidate]:
     """Best first: the highest goodput, which also means the shortest time to the target."""
     return sorted((_option(prediction, reference) for prediction in predictions), key=lambda one: -one.goodput.value)
 
 
-def _option(prediction: Prediction, reference: Reference) -> Option:
+def _option(prediction: Prediction, reference: Reference) -> Candidate:
     configuration = prediction.configuration
     total = configuration.workers * configuration.batch_size * configuration.base.accumulate
     epoch = prediction.epoch_seconds
@@ -93,7 +93,7 @@ def _option(prediction: Prediction, reference: Reference) -> Option:
     gain = total / reference.batch_size
     if not math.isinf(scale):
         gain *= (scale + reference.batch_size) / (scale + total)
-    return Option(
+    return Candidate(
         prediction=prediction,
         total_batch=total,
         throughput=throughput,
@@ -111,7 +111,7 @@ class Advice:
 
     target: float
     reference: Reference
-    options: Sequence[Option]
+    options: Sequence[Candidate]
     predictions: Predictions
 
     def to_json(self) -> dict[str, Any]:

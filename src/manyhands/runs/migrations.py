@@ -1,7 +1,7 @@
 """Turns what earlier versions have stored into what this version would have stored.
 
-Every reader calls `migrated`, so no other code knows an old format. That changes only the content in memory, never the
-file. CONTRIBUTING.md says how to add a step.
+Every reader calls `migrated`, so other code only has defaults for fields that are missing. That changes only the
+content in memory, never the file. CONTRIBUTING.md says how to add a step.
 
 Format 1 has two forms, which only their fields tell apart. In the *first form*, a run has no ``source`` and its
 specification no ``kernels``, and a checkpoint has no checksum. The later form differs from format 2 only by lacking

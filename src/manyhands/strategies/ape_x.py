@@ -37,6 +37,7 @@ class ApeX(Impala):
     paper = "Horgan et al. 2018, Distributed Prioritized Experience Replay"
     url = "https://arxiv.org/abs/1803.00933"
     algorithm = "dqn"
+    needs = frozenset({"outputs"})
 
     async def learn(self, node: "Node", experience: "Tensors", version: int) -> None:
         samples = experience[1].shape[:2]  # each has several steps

@@ -71,8 +71,6 @@ class Strategy(Component):
     """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""
     needs: ClassVar[frozenset[Call]] = frozenset()
     """which of the calls it makes that a cluster may lack (`manyhands.nodes.calls`); such a cluster refuses the run"""
-    polls: ClassVar[bool] = False
-    """whether nodes look for messages without waiting, or wait only until a given time; the same as needing ``poll``"""
     symmetric: ClassVar[bool] = False
     """whether all workers do the same, and meet only in collective operations; dry runs then simulate one for all"""
     supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})

@@ -39,8 +39,7 @@ class DecoupledDiLoCo(OuterNesterov):
     evaluates_while_training = True
     order_matters = True
     joint_steps = False
-    needs = frozenset({"next_number"})
-    polls = True
+    needs = frozenset({"next_number", "poll"})
     workers_keep_weights = True
     divisible = False
     symmetric = False

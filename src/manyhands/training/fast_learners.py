@@ -2,23 +2,16 @@
 
 from collections.abc import Iterable
 from math import isfinite, prod
-from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from manyhands.errors import UserError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
 from manyhands.training.cuda_graph import CudaGraph
 from manyhands.training.kernels import NativeGradient
-from manyhands.training.loss import PLAIN, Contrast, Objective
-
-if TYPE_CHECKING:
-    pass
-
-
 from manyhands.training.learner import Learner, total_loss
+from manyhands.training.loss import PLAIN, Contrast, Objective
 
 FETCHED = 2**20
 """the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
@@ -29,6 +22,7 @@ class NativeLearner(Learner):
 
     def _prepare(self) -> None:
         self._native = NativeGradient(self.module, self.task, self.loss)
+        self.loader.input_shape = self._native.input_shape
 
     @property
     def overlaps(self) -> bool:
@@ -48,7 +42,6 @@ class NativeLearner(Learner):
         self.loader.read_ahead(parts, rank)
         for part in parts:
             inputs, targets = self.loader.inputs(part, rank)
-            self._check_shape(inputs, part)
             self._seed_dropouts(part, rank)
             losses.append(self._native.add(gradient, weights[: self.parameters], inputs, targets, len(batch)))
         return total_loss(losses)
@@ -72,18 +65,12 @@ class NativeLearner(Learner):
         most = max(1, FETCHED // max(1, len(batches[0]) * prod(self.task.input_shape))) if batches else 1
         for start in range(0, len(batches), most):
             some = batches[start : start + most]
-            inputs, targets = self.loader.joined(some, rank, self._check_shape)
+            inputs, targets = self.loader.joined(some, rank)
             sizes = [len(batch) for batch in some]
             losses += self._native.train(parameters, inputs, targets, sizes, optimizer, state, lr, objective)
             if not isfinite(losses[-1]):
                 break
         return losses
-
-    def _check_shape(self, inputs: Tensor, batch: Batch) -> None:
-        if self._reads and batch.tensors is None and inputs.shape[1:] != self._native.input_shape:
-            raise UserError(
-                f"training sample {batch.indices[0]} has another shape than the first ones: use --kernels torch"
-            )
 
 
 class GraphLearner(Learner):

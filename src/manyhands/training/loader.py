@@ -1,8 +1,8 @@
 """From a batch, which names samples, to their data as the model takes them."""
 
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,16 +13,9 @@ from manyhands.system.tensors import to_device
 from manyhands.tasks.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.sampler import Batch, micro_sizes
 from manyhands.tasks.sources import Samples
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Task, Traits
 from manyhands.training.precision import Precision
 from manyhands.training.reader import Reader
-
-if TYPE_CHECKING:
-    pass
-
-from dataclasses import dataclass
-
-from manyhands.tasks.task import Traits
 
 
 @dataclass(eq=False, kw_only=True)
@@ -42,6 +35,8 @@ class BatchLoader:
     """all training inputs as the model takes them; None prepares each batch when it is needed"""
     reader: Reader | None = None
     """reads batches ahead; None reads each when it is needed"""
+    input_shape: tuple[int, ...] | None = None
+    """that every sample must have, because native kernels would read beyond a smaller one; None: any"""
 
     def __post_init__(self) -> None:
         self._on_gpu = self.device.type != "cpu"
@@ -76,6 +71,10 @@ class BatchLoader:
         data = self.task.unpack(data, generator)
         if self.task.classes and self.task.loss is None and not self.traits.own_loss:
             check_classes(targets_of(data), len(self.task.classes), "training", batch.indices)
+        if self.input_shape is not None and data[0].shape[1:] != self.input_shape:
+            raise UserError(
+                f"training sample {batch.indices[0]} has another shape than the first ones: use --kernels torch"
+            )
         if self._on_gpu:
             data = on_device(data, self.device)
         return (*map(self.precision.layout, data[:-1]), data[-1]) if self.traits.direct else data
@@ -131,19 +130,15 @@ class BatchLoader:
         with self.precision.autocast(self.device):  # as in training, so that the probabilities are the same
             return replace(batch, tensors=batch.actor.data(self.module, batch))
 
-    def joined(
-        self, batches: Sequence[Batch], rank: int, check: Callable[[Tensor, Batch], None]
-    ) -> tuple[Tensor, Tensor]:
-        """The inputs and targets of several batches, one after another. ``check`` sees the inputs of each before."""
+    def joined(self, batches: Sequence[Batch], rank: int) -> tuple[Tensor, Tensor]:
+        """The inputs and targets of several batches, one after another."""
         in_memory = isinstance(self.task.train, Samples)
         if self.task.augmentation or not in_memory or any(batch.tensors is not None for batch in batches):
             parts = []
             for batch in batches:
                 own = self.micro_batches(batch)
                 self.read_ahead(own, rank)
-                for part in own:
-                    parts.append(self.inputs(part, rank))
-                    check(parts[-1][0], part)
+                parts += [self.inputs(part, rank) for part in own]
             inputs, targets = (torch.cat(tensors) for tensors in zip(*parts, strict=True))
         else:
             inputs, targets = self.fetch(torch.from_numpy(np.concatenate([batch.indices for batch in batches])))

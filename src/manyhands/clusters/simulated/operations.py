@@ -218,7 +218,7 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
 def _unplayable(specification: Specification) -> str:
     """Why the operations alone do not give the time of a run; empty if they do."""
     cluster, strategy = specification.cluster.require(Simulated), specification.strategy
-    if strategy.order_matters or strategy.polls or "poll" in strategy.needs:
+    if strategy.order_matters or "poll" in strategy.needs:
         return "the speed of each node changes what the model learns"
     if not type(strategy).__module__.startswith("manyhands."):  # it may print, or count how often it is called
         return "your own code runs only to train"
