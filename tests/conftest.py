@@ -17,6 +17,9 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from manyhands.experiment.cluster import CLUSTERS
+from manyhands.optim.optimizers import OPTIMIZERS
+from manyhands.strategies import STRATEGIES
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.training import rehearsal
 
@@ -104,6 +107,16 @@ def early_evaluations_are_left_out(request: pytest.FixtureRequest, monkeypatch: 
 @pytest.fixture(scope="session")
 def early() -> None:
     """For tests of ``early.jsonl``."""
+
+
+@pytest.fixture(autouse=True)
+def own_classes_are_forgotten() -> Iterator[None]:
+    """A class that a test trains with becomes known by its name. Later tests must find only the built-in ones."""
+    known = [(family, dict(family)) for family in (STRATEGIES, OPTIMIZERS, CLUSTERS)]
+    yield
+    for family, members in known:
+        family.clear()
+        family.update(members)
 
 
 @pytest.fixture(autouse=True)

@@ -148,8 +148,9 @@ def compare(parts, way, number, folder, **options):
     assert reported == pytest.approx(F.cross_entropy(saved(X[48:]), Y[48:]).item(), rel=1e-5)
 
 
+@pytest.mark.fast_cases("0-single", "1-all-reduce", "2-fedavg")
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 16))])
+@pytest.mark.parametrize("seed", range(16))
 def test_a_random_model(seed, way, tmp_path):
     chance = random.Random(seed)
     compare(chance.sample(PARTS, 4), way, seed % len(OPTIMIZERS), tmp_path / "run")
