@@ -24,6 +24,7 @@ from manyhands.report.prediction import read_prediction
 from manyhands.report.series import collect_series
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import FORMAT
+from manyhands.runs.migrations import migrated_specification
 from manyhands.runs.reading import StudyView
 from manyhands.strategies import FedAsync, Gossip, parse_strategy
 
@@ -171,6 +172,12 @@ def test_every_run_opens_whole_and_its_specification_loads_alone(release: str, u
 )
 def test_a_strategy_of_the_first_release_means_what_it_meant(case: str, meant: str, unpacked: Path) -> None:
     assert read_specification(RunFolder(unpacked / FIRST / case / "whole")).strategy == parse_strategy(meant)
+
+
+def test_a_subclass_of_the_first_release_means_what_it_meant_too(unpacked: Path) -> None:
+    stored = json.loads((unpacked / FIRST / "gossip" / "whole" / "run.json").read_text())["specification"]
+    stored["strategy"]["name"] = "my-gossip"
+    assert migrated_specification(stored)["strategy"]["order"] == "adapt-then-combine"
 
 
 def test_a_specification_written_by_hand_has_the_defaults_of_today() -> None:

@@ -170,6 +170,15 @@ def _deadline_seconds(self: Any, deadline_seconds: Function) -> Any:
     return self.patience()
 
 
+@federated.bridge("check", "patience")
+def _check_patience(self: Any, check: Function, workers: int) -> None:
+    check(workers)
+    if not self.deadline and self.patience() is not None:
+        raise UserError(
+            f"{type(self).__name__}.patience only counts with a deadline: give the strategy any, such as deadline='1s'"
+        )
+
+
 @federated.method("opened", use="received")
 def _opened(self: Any, node: "Node", message: "Message") -> tuple["Tensors", Any]:
     from manyhands.updates.privacy import SecureAggregation

@@ -198,7 +198,8 @@ def check_same(folder: Path, experiment: Experiment) -> None:
     before, now = (flatten(json.loads(json.dumps(each))) for each in (saved, wanted))
     if different := [name for name in now | before if before.get(name) != now.get(name)]:
         names = ", ".join(f"--{name.replace('_', '-')}" for name in different[:3])
-        raise UserError(f"{folder} has a run with other options ({names}): choose another --out")
+        go_on = "" if RunFolder(folder).is_finished() else f", or continue that run with --resume {folder}"
+        raise UserError(f"{folder} has a run with other options ({names}): choose another --out{go_on}")
     check_source(folder, experiment)
 
 

@@ -221,6 +221,8 @@ class RunFolder:
         try:
             return load_file(path)
         except FileNotFoundError:
+            if self.is_finished():
+                raise UserError(f"{path} is missing: train the run again with --from {self.path}") from None
             raise UserError(f"{path} is missing: the run has not finished; use --resume {self.path}") from None
         except (OSError, SafetensorError) as error:
             raise UserError(f"{path} is damaged ({error}): run again") from None

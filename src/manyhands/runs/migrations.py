@@ -101,13 +101,19 @@ def _stream_fragments(specification: Json) -> Json:
     return specification | {"strategy": strategy}
 
 
-_FORMER_DEFAULTS: dict[str, Json] = {"gossip": {"order": "adapt-then-combine"}, "fedasync": {"rho": 0.0}}
-
-
 def _keep_methods(specification: Json) -> Json:
-    """These strategies have got an option whose default is another algorithm."""
-    strategy = specification["strategy"]
-    return specification | {"strategy": _FORMER_DEFAULTS.get(strategy["name"], {}) | strategy}
+    """Gossip and FedAsync have got an option whose default is another algorithm, and DiLoCo has lost one.
+
+    They are known by their fields, because your own subclasses have other names.
+    """
+    strategy = dict(specification["strategy"])
+    if strategy.keys() >= {"topology", "consensus_step"}:
+        strategy.setdefault("order", "adapt-then-combine")
+    if strategy.keys() >= {"alpha", "staleness", "cohort"}:
+        strategy.setdefault("rho", 0.0)
+    if strategy.keys() >= {"outer_lr", "outer_momentum"} and strategy.get("fragments") == 1:
+        del strategy["fragments"]
+    return specification | {"strategy": strategy}
 
 
 _STILL_SCALED = ("single", "all-reduce", "data-parallel", "peer-gradients", "gossip", "push-sum", "parameter-server")
@@ -214,13 +220,14 @@ def had_no_checksum(state: Json) -> bool:
     nodes = state.get("nodes")
     if state.keys() != {"completed", "rows", "cluster", "nodes"} or not isinstance(nodes, dict):
         return False
-    return all(isinstance(numbers, dict) and "over" not in numbers for numbers in nodes.values())
+    return bool(nodes) and all(isinstance(numbers, dict) and "over" not in numbers for numbers in nodes.values())
 
 
 def _rename_only_fragment(checkpoint: Json) -> Json:
     """DiLoCo kept what its compression remembers, such as the error, by fragment, even if there was only one."""
     tensors = checkpoint["tensors"]
-    if any("/state/fragment-1/" in name for name in tensors) or "over" in next(iter(checkpoint["nodes"].values())):
+    is_later = any("over" in numbers for numbers in checkpoint["nodes"].values())
+    if is_later or any("/state/fragment-1/" in name for name in tensors):
         return checkpoint
     renamed = {name.replace("/state/fragment-0/", "/state/update/"): tensor for name, tensor in tensors.items()}
     return checkpoint | {"tensors": renamed}
