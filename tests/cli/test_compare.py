@@ -366,7 +366,7 @@ def planned(*argv: str) -> list[Specification]:
 def test_without_options_all_have_the_same_workers_data_and_target() -> None:
     runs = planned()
     assert {(one.until, one.validation, str(one.partition), one.task) for one in runs} == {
-        (0.95, 0.1, "iid", "mnist-mini/lenet5")
+        (0.95, 0.104, "iid", "mnist-mini/lenet5")
     }
     assert {one.size for one in runs if one.strategy.name != "single"} == {8}
     assert [one.seed for one in runs] == [0] * 4 + [1] * 4 + [2] * 4

@@ -122,7 +122,7 @@ class Compare(Training, Compared):
 
     until: Finite | None = None
     """stop each run at the first evaluation with this accuracy, on the validation data or else on the test set;
-    default: 0.95 with --validation 0.1 on mnist-mini/lenet5, unless you give --epochs or --rounds"""
+    default: 0.95 on mnist-mini/lenet5, with validation data, unless you give --epochs or --rounds"""
     lr: Positive | None = None
     """learning rate for a worker's batch; default on mnist-mini/lenet5: chosen for each strategy by a search;
     otherwise the optimizer's default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;

@@ -26,6 +26,7 @@ from manyhands.report.run_section import ledger_tables
 from manyhands.report.series import Bands, prefixes
 from manyhands.report.sheets import Sheet, kept_apart
 from manyhands.report.tables import Row, Table, by_condition, summary_rows, summary_table
+from manyhands.report.target import data_of
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs.reading import RunView, StudyView, find_runs
 
@@ -182,7 +183,10 @@ class Contents:
             for row in alike[0]
             if row.series.clock == first.clock and (row.series.is_baseline or row.series.condition == first.condition)
         ]
-        accuracy = [replace(one, key=key) for one in curves(shown, tested(shown)[0], TIME, answers.target)]
+        score = tested(shown)[0]
+        if data_of(shown) == "validation":  # on which the table measures the time
+            score = replace(score, key=first.headline.validation_key, title=f"Validation {first.headline.name}")
+        accuracy = [replace(one, key=key) for one in curves(shown, score, TIME, answers.target)]
         drawn = {run.folder: figures for run, figures in zip(self.runs, self.of_runs, strict=True)}
         timelines = [
             (row.series.label, figure)

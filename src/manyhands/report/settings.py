@@ -40,7 +40,7 @@ def settings(series: Series) -> list[str]:
     """The learning rate, and how long workers train between two exchanges: ``["lr 0.2", "period 8"]``."""
     specification = series.runs[0].specification
     strategy = specification["strategy"]
-    period = [key for key in _PERIODS if strategy.get(key) is not None][:1]
+    period = [key for key in _PERIODS if strategy.get(key)][:1]
     found = {"lr": specification.get("lr"), **{key.replace("_", " "): strategy[key] for key in period}}
     return [f"{name} {write(value)}" for name, value in found.items() if value is not None]
 

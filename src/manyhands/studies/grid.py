@@ -22,10 +22,12 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.training.lora import Lora
 from manyhands.training.mesh import Mesh
 
-FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.1, evaluate_every=0.25)
+FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.104, evaluate_every=0.25)
 """What the runs of ``manyhands compare`` without options have in common.
 
-They need more than an epoch for their target, so dense evaluations of their first steps would only double their cost.
+5,376 training samples are left, which fill 42 steps: a last step with few samples would make the accuracy drop just
+where a run can stop. The runs need about an epoch or more for their target, so dense evaluations of their first steps
+would only double their cost.
 """
 FIRST_STRATEGIES = ("all-reduce", "local-sgd:period=8", "fedavg")
 FIRST_SEEDS = (0, 1, 2)

@@ -177,7 +177,7 @@ def _outcome(trial: RunView) -> tuple[float | None, float | None]:
     until = trial.specification["until"]
     key = trial.headline.validation_key if reading.is_validated(trial) else trial.headline.key
     time = None if until is None else reading.crossing(trial, until)
-    return time and (time.value or time.high), reading.final(trial, key)
+    return None if time is None else time.value or time.high, reading.final(trial, key)
 
 
 def _cost(trial: RunView) -> tuple[float, float, float]:

@@ -209,7 +209,7 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
         chart, note = lines(whole, x, y), ""
         end = _end(whole) if x is TIME else None
         shown = [_cut(line, end) for line in whole] if end else whole
-        if target is not None and y.key == (headline := series[0].headline).key:
+        if target is not None and y.key in ((headline := series[0].headline).key, headline.validation_key):
             shown.append(_level(target, shown))
             note = f" Thin horizontal line: {goal(target, headline)}."
         if end:
