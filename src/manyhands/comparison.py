@@ -65,7 +65,7 @@ class Study:
             return make_frame(tidy.with_options(self.runs, lambda run: map(tidy.flat, run.history)))
         return make_frame(tidy.with_options(self.runs, lambda run: [tidy.results(run, self.contents.rows)]))
 
-    def figure(self, name: str, out: Path | str, width: str = WIDTH, *, bands: Bands = "interval") -> Path:
+    def figure(self, name: str, out: Path | str, width: str = WIDTH, *, bands: Bands = "range") -> Path:
         """Write one figure of the report into a PDF, SVG or PNG; see `manyhands.write_figure`."""
         return write_figure(self.contents, name, out, width, bands=bands)
 

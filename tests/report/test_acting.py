@@ -61,7 +61,7 @@ def test_returns_are_drawn_by_environment_steps_first(
         "episode_length_by_environment_steps",
     ]
     assert [row[1:] for row in figures[0].chart.rows] == [["0", "9.50"], ["20", "120"], ["40", "475"]]
-    assert "95 %" in figures[0].caption
+    assert "Mean of 2 seeds" in figures[0].caption
     for figure in figures:
         draw(figure)
 

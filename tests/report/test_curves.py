@@ -113,6 +113,29 @@ def test_curves_have_the_evaluations_within_epochs(fake: ModuleType, tmp_path: P
     assert line_of(contents, "train_loss_by_epoch")["x"] == [1, 2, 3, 4]
 
 
+def test_seeds_of_different_lengths_share_the_training_loss_of_their_first_epoch(
+    fake: ModuleType, tmp_path: Path
+) -> None:
+    for seed in (0, 1):
+        folder = fake.write_run(tmp_path / str(seed), "single", seed=seed, epochs=3)
+        rows = [row | {"completed": number} for number, row in enumerate(rows_in(folder))]
+        write_rows(folder / "history.jsonl", rows[: 2 + seed])
+        write_rows(folder / "early.jsonl", [{"completed": 0.5, "epoch": 0.5, "train_loss": 1.0 + seed}])
+    line = line_of(Contents.read([tmp_path]), "train_loss_by_epoch")
+    assert (line["x"], line["y"]) == ([0.5], [1.5])
+
+
+def test_the_first_chart_shows_the_data_on_which_runs_stop(fake: ModuleType, tmp_path: Path) -> None:
+    folder = fake.write_run(tmp_path / "run", "gossip", until=0.5)
+    validated = {"validation_loss": 1.0, "validation_accuracy": 0.6}
+    write_rows(folder / "history.jsonl", [row | validated for row in rows_in(folder)])
+    contents = Contents.read([folder])
+    first = contents.openings[0].accuracy
+    assert first is not None
+    assert first.title.startswith("Validation accuracy by time")
+    assert "the target on validation data" in one_figure(contents, "accuracy_by_time").caption
+
+
 def test_dense_early_evaluations_do_not_displace_the_later_ones(fake: ModuleType, tmp_path: Path) -> None:
     folder = logging_run(fake, tmp_path / "run")
     early = [{"completed": step / 999, "epoch": step / 999, "test_accuracy": 0.2} for step in range(1, 999)]
@@ -122,12 +145,18 @@ def test_dense_early_evaluations_do_not_displace_the_later_ones(fake: ModuleType
     assert len(places) < 200
 
 
-@pytest.mark.parametrize(("bands", "words"), [("std", "standard deviation"), ("range", "lowest to highest")])
+@pytest.mark.parametrize(
+    ("bands", "words"), [("std", "standard deviation"), ("range", "lowest to"), ("interval", "95 %")]
+)
 def test_bands(fake: ModuleType, tmp_path: Path, bands: Bands, words: str) -> None:
     folders = [fake.write_run(tmp_path / str(seed), "gossip", seed=seed, epochs=3) for seed in range(3)]
     values = np.array([[row["test_accuracy"] for row in rows_in(folder)] for folder in folders])
     mean, deviation = values.mean(axis=0), values.std(axis=0, ddof=1)
-    low, high = (mean - deviation, mean + deviation) if bands == "std" else (values.min(axis=0), values.max(axis=0))
+    low, high = {
+        "std": (mean - deviation, mean + deviation),
+        "range": (values.min(axis=0), values.max(axis=0)),
+        "interval": (mean - 4.30265 * deviation / 3**0.5, mean + 4.30265 * deviation / 3**0.5),
+    }[bands]
     contents = replace(Contents.read(folders), bands=bands)
     line = line_of(contents, "accuracy_by_epoch")
     assert [*line["y"], *line["low"], *line["high"]] == pytest.approx([*mean, *low, *high], rel=1e-4)

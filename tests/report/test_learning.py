@@ -65,7 +65,7 @@ def test_each_clock_has_its_chart_and_silent_series_no_bytes(series: list[Series
     ]
     assert {row[0] for row in figures["loss_by_real_time"].chart.rows} == {"single · real", "all-reduce"}
     assert not any(row[0].startswith("single") for row in figures["accuracy_by_bytes"].chart.rows)
-    assert "95 % interval" in figures["accuracy_by_epoch"].caption
+    assert "lowest to highest" in figures["accuracy_by_epoch"].caption
     assert "fedavg 89.95" in figures["accuracy_by_epoch"].chart.alt
 
 

@@ -47,7 +47,7 @@ class Report:
     """file formats of the figures"""
     width: str = "3.3in"
     """width of the figures on paper, such as 7in or 8cm; text is always 8 points high"""
-    bands: Literal["interval", "std", "range", "none"] = "interval"
+    bands: Literal["interval", "std", "range", "none"] = "range"
     """what curves show of several seeds: the 95 % interval of their mean, their standard deviation, or their range"""
     pdf: bool = False
     """also write one PDF next to the page, with the figures of --figures"""

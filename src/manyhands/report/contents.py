@@ -16,7 +16,7 @@ from manyhands.report.bench import RESULT, bench_sheet, is_bench
 from manyhands.report.charts import asked_figures, divided, placed, run_figures, study_figures, times_figures
 from manyhands.report.charts.coursework import coursework_figures
 from manyhands.report.charts.figure import Figure
-from manyhands.report.charts.learning import TIME, curves, tested
+from manyhands.report.charts.learning import TIME, curves, judged
 from manyhands.report.charts.networks import ByNetwork
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.crashes import crash_tables
@@ -26,7 +26,6 @@ from manyhands.report.run_section import ledger_tables
 from manyhands.report.series import Bands, prefixes
 from manyhands.report.sheets import Sheet, kept_apart
 from manyhands.report.tables import Row, Table, by_condition, summary_rows, summary_table
-from manyhands.report.target import data_of
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs.reading import RunView, StudyView, find_runs
 
@@ -109,7 +108,7 @@ class Contents:
     sheets: tuple[Sheet, ...] = ()
     own_title: str = ""
     author: str = ""
-    bands: Bands = "interval"
+    bands: Bands = "range"
 
     def __post_init__(self) -> None:
         if self.bands not in get_args(Bands):
@@ -183,10 +182,7 @@ class Contents:
             for row in alike[0]
             if row.series.clock == first.clock and (row.series.is_baseline or row.series.condition == first.condition)
         ]
-        score = tested(shown)[0]
-        if data_of(shown) == "validation":  # on which the table measures the time
-            score = replace(score, key=first.headline.validation_key, title=f"Validation {first.headline.name}")
-        accuracy = [replace(one, key=key) for one in curves(shown, score, TIME, answers.target)]
+        accuracy = [replace(one, key=key) for one in curves(shown, judged(shown), TIME, answers.target)]
         drawn = {run.folder: figures for run, figures in zip(self.runs, self.of_runs, strict=True)}
         timelines = [
             (row.series.label, figure)

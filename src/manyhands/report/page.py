@@ -37,7 +37,7 @@ def write_report(
     *,
     title: str = "",
     author: str = "",
-    bands: Bands = "interval",
+    bands: Bands = "range",
 ) -> Path:
     """Write one report on the runs, studies and benchmarks at the paths, or in folders below, into the file ``out``.
 

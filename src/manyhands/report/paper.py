@@ -87,7 +87,7 @@ _CONFIG: Json = THEME | {
 
 
 def write_figure(
-    runs: Path | str | Contents, name: str, out: Path | str, width: str = WIDTH, *, bands: Bands = "interval"
+    runs: Path | str | Contents, name: str, out: Path | str, width: str = WIDTH, *, bands: Bands = "range"
 ) -> Path:
     """Write one figure of a study or a run into the file ``out``, as PDF, SVG or PNG; returns the file.
 
@@ -275,7 +275,7 @@ def _names_above(spec: Json, width: float) -> None:
         row |= {"left": left - _MARGIN, "pixel": line}
         left += needed + _GAP / 2
     for row in names:
-        row["pixel"] = _ROW * (row["pixel"] - line - 1)
+        row["pixel"] = _ROW * (row["pixel"] - line - 1.2)
     at = {"field": "left", "type": "quantitative", "scale": None, "axis": None}
     piece, text = (one for one in spec["layer"] if one.get("data", {}).get("name") == "names")
     piece["encoding"] |= {"x": at, "x2": {"field": "left"}}

@@ -72,7 +72,7 @@ class Series:
     baselines: tuple[RunView | None, ...]
     colour: str = INK
     dash: int = 0  # its place among the series of the same colour
-    bands: Bands = "interval"
+    bands: Bands = "range"
 
     @property
     def strategy(self) -> str:

@@ -16,7 +16,7 @@ from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, Point, lines
 from manyhands.report.clients import GAIN_WORDS, TESTED
 from manyhands.report.series import INK, Bands, Series, in_text, prefixes
-from manyhands.report.target import goal
+from manyhands.report.target import data_of, goal
 from manyhands.runs.quantities import noted, quantities
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
@@ -104,6 +104,13 @@ def tested(series: Sequence[Series]) -> list[Axis]:
         write=partial(numbers.measured, headline),
     )
     return [first] if headline == measures.LOSS else [first, LOSS]
+
+
+def judged(series: Sequence[Series]) -> Axis:
+    """The headline on the data on which these series reach their target."""
+    test = tested(series)[0]
+    on_validation = data_of(series) == "validation"
+    return _axis(series[0].headline.validation_key, {test.key: test}, "") if on_validation else test
 
 
 def recorded(series: Sequence[Series]) -> dict[str, Axis]:
@@ -211,7 +218,9 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
         shown = [_cut(line, end) for line in whole] if end else whole
         if target is not None and y.key in ((headline := series[0].headline).key, headline.validation_key):
             shown.append(_level(target, shown))
-            note = f" Thin horizontal line: {goal(target, headline)}."
+            data = data_of(series)
+            other = "" if y.key.startswith(f"{data}_") else f", the target on {data} data"
+            note = f" Thin horizontal line: {goal(target, headline)}{other}."
         if end:
             longer = [f"{line.name} (until {x.write(last)})" for line in whole if (last := line.points[-1].x) > end]
             note += f" Not shown to the end: {', '.join(longer)}."
@@ -245,9 +254,10 @@ def over_seeds(x: float, values: Sequence[float], bands: Bands) -> Point:
     mean = fmean(values)
     if len(values) < 2 or bands == "interval":
         return Point(x, estimate(values))
-    if bands == "range":
-        return Point(x, mean, min(values), max(values))
-    return Point(x, mean, mean - stdev(values), mean + stdev(values)) if bands == "std" else Point(x, mean)
+    if bands == "none":
+        return Point(x, mean)
+    low, high = (min(values), max(values)) if bands == "range" else (mean - stdev(values), mean + stdev(values))
+    return Point(x, estimate(values), low, high)
 
 
 def _has(series: Series, y: Axis) -> bool:
@@ -298,7 +308,8 @@ def _curve(series: Series, y: Axis, x: Axis, most: int) -> Line:
 
     Their epochs can differ slightly: clients chosen by other seeds have other numbers of samples.
     """
-    first, *others = by_seed = [_values(run, y, x) for run in series.runs]
+    epochs = min(sum(row["train_loss"] is not None for row in run.history) for run in series.runs)
+    first, *others = by_seed = [_values(run, y, x, whole=x is EPOCH and epochs > 1) for run in series.runs]
     points: list[Point] = []
     for turn in [turn for turn in first if all(turn in other for other in others)]:
         place = fmean(own[turn][0] for own in by_seed)
@@ -320,14 +331,14 @@ def _spaced(points: Sequence[Point], x: Axis, most: int) -> list[Point]:
     return [points[0], *last.values()]
 
 
-def _values(run: RunView, y: Axis, x: Axis) -> dict[tuple[int, int], tuple[float, float | None]]:
+def _values(run: RunView, y: Axis, x: Axis, *, whole: bool) -> dict[tuple[int, int], tuple[float, float | None]]:
     """Place and value of the evaluations, by the number of history rows so far and of evaluations since the last.
 
     None is a gap in the line: the value was not a number. Evaluations that do not measure the quantity are left out.
     """
     found: dict[tuple[int, int], tuple[float, float | None]] = {}
     in_history, rows, since = {id(row) for row in run.history}, 0, 0
-    left_out = _overlapping(run, x) if y.key == TRAIN_LOSS.key else set()
+    left_out = _overlapping(run, whole=whole) if y.key == TRAIN_LOSS.key else set()
     for row in run.evaluations:
         rows, since = (rows + 1, 0) if id(row) in in_history else (rows, since + 1)
         known = row if y.key in row else quantities(row)
@@ -337,13 +348,13 @@ def _values(run: RunView, y: Axis, x: Axis) -> dict[tuple[int, int], tuple[float
     return found
 
 
-def _overlapping(run: RunView, x: Axis) -> set[int]:
+def _overlapping(run: RunView, *, whole: bool) -> set[int]:
     """The identities of the rows that a curve of the training loss leaves out, because others cover the same samples.
 
     A row of the history has the mean over a whole epoch. After the means over parts of that epoch, it would look like
-    a jump. So curves by epoch show whole epochs if there are several, and all other curves show the parts.
+    a jump. So a curve shows either the ``whole`` epochs, or the parts where there are some.
     """
     parts = {id(row) for row in run.early if row["train_loss"] is not None}
-    if x is EPOCH and sum(row["train_loss"] is not None for row in run.history) > 1:
+    if whole:
         return parts
     return {id(row) for before, row in pairwise(run.evaluations) if id(before) in parts and id(row) not in parts}

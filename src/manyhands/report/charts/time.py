@@ -22,7 +22,7 @@ from manyhands.report.charts.figure import (
 from manyhands.report.charts.learning import TIME
 from manyhands.report.series import COLOURS, INK, Series, styles
 from manyhands.report.tables import Row
-from manyhands.report.target import goal
+from manyhands.report.target import data_of, goal
 from manyhands.report.time_to_accuracy import Times
 from manyhands.runs.reading import RunView, staleness, time_shares
 from manyhands.runs.statistics import Estimate
@@ -82,12 +82,12 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
 
 def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
     """What more workers gain, as bars; if a strategy ran with several numbers of workers, as lines."""
-    headline = rows[0].series.headline
+    headline, data = rows[0].series.headline, data_of(row.series for row in rows)
     target = goal(rows[0].target or 0.0, headline)
     words = {
         "speedup": (
             f"Speedup to {target}",
-            f"How many times as fast as one worker a strategy reached a test {headline.name} of {target}.",
+            f"How many times as fast as one worker a strategy reached a {data} {headline.name} of {target}.",
         ),
         "throughput": (
             "Throughput",
@@ -100,7 +100,10 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
     for key, (title, caption) in words.items():
         known = {row: getattr(row, key) for row in rows if row.series.finished and not row.series.is_baseline}
         if chart := _gain({row: value for row, value in known.items() if value}, key, title):
-            figures.append(Figure(key=key, title=title, caption=caption, chart=chart))
+            seeds = (
+                " Thin lines: 95 % interval over the seeds." if any(one and one.half for one in known.values()) else ""
+            )
+            figures.append(Figure(key=key, title=title, caption=caption + seeds, chart=chart))
     return figures
 
 
@@ -156,7 +159,8 @@ def target_figures(table: Times) -> list[Figure]:
         header=("Strategy", "Condition", "Seconds", "Factor"),
         rows=[[series.subject, name, cell.text, numbers.times(cell.factor)] for _, series, name, cell in known],
     )
-    caption = f"Time until the test {table.headline.name} reached {table.goal} under each condition. Shorter is better."
+    what = f"{data_of(line.series for line in table.lines)} {table.headline.name}"
+    caption = f"Time until the {what} reached {table.goal} under each condition. Shorter is better."
     title = f"Time to {table.goal}, {table.clock} clock"
     return [Figure(key="time_to_accuracy", title=title, caption=caption, chart=chart)]
 
