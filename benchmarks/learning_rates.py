@@ -19,7 +19,7 @@ from manyhands.errors import RunError
 from manyhands.experiment.specification import Specification
 from manyhands.runs.reading import RunView, crossing
 from manyhands.strategies import parse_strategy
-from manyhands.studies.grid import FIRST, RATES
+from manyhands.studies.grid import FIRST, RATES, until_first_target
 
 FACTORS = (4, 2, 1, 8, 0.5)
 SEEDS = (100, 101)
@@ -48,7 +48,7 @@ def seconds(specification: Specification, limit: float) -> float:
 def search(name: str) -> dict[float, float]:
     """Seconds to the target by learning rate, added up over the seeds."""
     base = replace(FIRST, strategy=parse_strategy(name), workers=1 if name == "single" else FIRST.workers, lr=None)
-    base = replace(base, evaluate_every=0.5)
+    base = until_first_target(base, evenly=True)
     found: dict[float, float] = {}
     for factor in FACTORS:
         tried, total = replace(base, lr=factor * base.chosen_lr), 0.0

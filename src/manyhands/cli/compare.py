@@ -352,8 +352,6 @@ def _specifications(options: Compare) -> list[Specification]:
     is_first = stops and not options.strategy
     if is_first:
         options = replace(options, strategy=FIRST_STRATEGIES, seed=options.seed or FIRST_SEEDS)
-    if stops and options.target is None and options.evaluate_every == 1 and options.evaluate_early:
-        options = replace(options, evaluate_every=FIRST.evaluate_every)
     grid = Grid(
         base=Specification(
             task=options.task,
@@ -374,7 +372,8 @@ def _specifications(options: Compare) -> list[Specification]:
     )
     runs = grid.specifications()
     if stops:
-        runs = list(map(until_first_target, runs))
+        evenly = options.target is None and options.evaluate_every == 1 and options.evaluate_early
+        runs = [until_first_target(run, evenly=evenly) for run in runs]
     return with_known_rates(runs) if has_known_rates(options) else runs
 
 

@@ -190,9 +190,17 @@ def about_known_rates(runs: Sequence[Specification]) -> str:
     )
 
 
-def until_first_target(run: Specification) -> Specification:
-    """The run with the stop of `FIRST`, which looks at validation data."""
-    return replace(run, until=FIRST.until, validation=run.validation or FIRST.validation)
+def until_first_target(run: Specification, *, evenly: bool) -> Specification:
+    """The run with the stop of `FIRST`, which looks at validation data, and if ``evenly`` with its evaluations.
+
+    One worker needs a quarter of the epochs of eight, and every speedup rests on its time: it is evaluated more often.
+    """
+    run = replace(run, until=FIRST.until, validation=run.validation or FIRST.validation)
+    return (
+        replace(run, evaluate_every=0.05 if isinstance(run.strategy, Single) else FIRST.evaluate_every)
+        if evenly
+        else run
+    )
 
 
 def _check_stragglers(cluster: Simulated, workers: int) -> None:
