@@ -29,8 +29,11 @@ PUBLISHED = replace(
     "(https://arxiv.org/abs/2006.09365), the stored output of exp1.py; three seeds, with standard deviations of 0.10, "
     "0.89, 0.58 and 0.84",
     numbers={name: accuracy for name, (_, _, accuracy) in CASES.items()},
-    takes="16 min",
-    note="",
+    takes="17 min",
+    note="Buckets help both medians here too, which have 80.4 % without them, but not Krum. We train LeNet-5 instead "
+    "of their network, which learns faster: after one epoch, theirs has 80 % and ours 51 %. We have not shown that "
+    "this explains the misses. Their Krum also adds up fourth powers of distances, and their geometric median starts "
+    "at zero.",
 )
 STRATEGIES = {
     name: parse_strategy(f"parameter-server:bucket={bucket},aggregation={aggregation}")
