@@ -45,7 +45,7 @@ def test_help_of_each_states_what_it_measures(kind: str, capsys: pytest.CaptureF
     assert f"usage: manyhands bench {kind}" in text
     assert "--out PATH" in text
     lines = text.splitlines()
-    start = next(number for number, line in enumerate(lines) if line.strip("╭─ ╮").startswith("options"))
+    start = next(number for number, line in enumerate(lines) if line.strip("╭─ ╮").endswith(("options", "options:")))
     assert max(map(len, lines[start:])) <= 80
 
 

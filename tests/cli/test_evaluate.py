@@ -46,7 +46,7 @@ def test_a_model_of_another_task_is_refused(copy: Path, capsys: pytest.CaptureFi
 def test_a_run_without_a_model_is_refused(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (copy / "model.safetensors").unlink()
     assert main(["evaluate", str(copy)]) == 2
-    assert f"use --resume {copy}" in capsys.readouterr().err
+    assert f"train the run again with --from {copy}" in capsys.readouterr().err
 
 
 def test_a_damaged_model_is_refused(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:

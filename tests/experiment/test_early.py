@@ -11,8 +11,10 @@ import torch.nn.functional as F
 from manyhands import Processes, RunView, Simulated, Specification, StartingPoint, lab, load_task, train
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.early import marked_steps
+from manyhands.nodes.faults import FAULTS
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.retime import retime
+from manyhands.runs.reading import seconds_to_target
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.registry import outline_task
 
@@ -81,10 +83,27 @@ def test_they_change_no_weight_and_no_time(strategy, tmp_path):
     for name in ("model.safetensors", "history.jsonl", "ledger.json", "trace.json"):
         assert (dense / name).read_bytes() == (plain / name).read_bytes(), name
     run = RunView.read(dense)
-    assert run.early or strategy == "decoupled-diloco"  # whose server has had no update yet
+    assert run.early or strategy == "decoupled-diloco" or hasattr(specification.strategy, "ends_period")
     assert not RunView.read(plain).early
-    for key in ("seconds", "step"):
+    for key in ("seconds", "step", "samples", "bytes"):
         assert all(before[key] <= after[key] for before, after in pairwise(run.evaluations)), key
+
+
+@pytest.mark.parametrize("strategy", ["local-sgd:period=5", "local-sgd", "post-local-sgd:period=3,switch=0.25"])
+def test_workers_reach_a_target_only_with_a_mean_that_they_have_paid_for(strategy, tmp_path):
+    run = RunView.read(train(specify(strategy), out=tmp_path / "run"))
+    exchanges = [row for row in run.evaluations if "exchange" in row]
+    assert all("exchange" in row for row in run.early)
+    assert [row["bytes"] for row in exchanges] == pytest.approx(
+        [4 * 31_400 * row["exchange"] for row in exchanges], rel=1e-4
+    )
+    assert seconds_to_target(run, exchanges[1]["test_accuracy"]) == exchanges[1]["seconds"]
+
+
+def test_a_worker_that_has_crashed_still_counts(tmp_path):
+    run = RunView.read(train(specify(faults=(FAULTS.parse("crash:1@step:3"),)), out=tmp_path / "run"))
+    for key in ("samples", "bytes"):
+        assert all(before[key] < after[key] for before, after in pairwise(run.evaluations)), key
 
 
 def test_a_resumed_run_has_the_same_rows(tmp_path):

@@ -32,7 +32,7 @@ FirstSamples = Annotated[Count | None, "train on the first N samples of the data
 DataDir = Annotated[Path | None, "folder of the datasets; default: MANYHANDS_DATA, then the user's cache"]
 StrategyTexts = Annotated[
     tuple[str, ...],
-    "training strategies, with options as in gossip:topology=complete, or all; default: six very different ones",
+    "training strategies, with options as in gossip:topology=complete, or all; default: a few very different ones",
 ]
 BatchSizes = Annotated[tuple[Count, ...], "batch sizes of each worker"]
 Strict = Annotated[bool, "fail, instead of warning, if the profile is from another task or machine"]

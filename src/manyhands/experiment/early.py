@@ -5,6 +5,7 @@ all coordinators have given theirs, the mean is evaluated, and gets the time of 
 change no weight and no simulated time. They have no checkpoint, and cannot end the training.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
@@ -14,6 +15,7 @@ from torch import Tensor
 
 from manyhands.config.json_files import Json
 from manyhands.experiment.experiment import Experiment
+from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
 
 GROWTH = 1.15
@@ -34,6 +36,22 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
     By default they are dense at first, and as dense as is affordable. ``held``: whether nodes keep their snapshots
     until the epoch ends, and then wait while one of them evaluates all.
     """
+    steps, exchanges = _wanted_steps(experiment, held), experiment.specification.strategy.exchanges(experiment.plan)
+    if exchanges is None:
+        return steps
+    places = {bisect_left(exchanges, step) for step in steps} - {len(exchanges)}
+    return [exchanges[place] for place in sorted(places)]
+
+
+def position(experiment: Experiment, step: int) -> Json:
+    """The entries of a row that say after which step it was made, and after which exchange if one has just ended."""
+    exchanges = experiment.specification.strategy.exchanges(experiment.plan)
+    if exchanges is None or (step and step not in exchanges):
+        return {"step": step}
+    return {"step": step, "exchange": bisect_right(exchanges, step)}
+
+
+def _wanted_steps(experiment: Experiment, held: bool) -> Sequence[int]:
     specification, task, plan = experiment.specification, experiment.task, experiment.plan
     per_epoch, last = plan.steps_per_epoch, plan.steps_per_epoch * plan.total
     if specification.strategy.unit == "round":
@@ -76,7 +94,7 @@ class Snapshot(NamedTuple):
     """ns"""
     samples: int
     bytes: int
-    """that it has sent; a server also counts what it has received, which its workers have sent"""
+    """that it has sent"""
     loss_sum: float
     """since the epoch began"""
     loss_samples: int
@@ -84,9 +102,13 @@ class Snapshot(NamedTuple):
     @classmethod
     def of(cls, node: Node, step: int, now: int) -> Self:
         node.read_losses()
-        account, ledger = node.account, node.account.ledger
-        traffic = ledger.bytes_sent + (ledger.bytes_received if node.role == "server" else 0)
-        return cls(step, now, account.samples, traffic, account.loss_sum, account.loss_samples)
+        account = node.account
+        return cls(step, now, account.samples, account.ledger.bytes_sent, account.loss_sum, account.loss_samples)
+
+    def including(self, others: Sequence[NodeAccount]) -> Self:
+        """With the samples and bytes of nodes that give no snapshot: a server's workers, or those that are away."""
+        samples, sent = sum(one.samples for one in others), sum(one.ledger.bytes_sent for one in others)
+        return self._replace(samples=self.samples + samples, bytes=self.bytes + sent)
 
 
 @dataclass
@@ -136,7 +158,7 @@ class EarlyRows:
             "epoch": completed if experiment.task.acting else samples / experiment.task.epoch_length,
             "round": None,
             "completed": completed,
-            "step": step,
+            **position(experiment, step),
             "samples": samples,
             "train_loss": loss_sum / loss_samples if loss_samples > 0 else None,
             "bytes": sum(one.bytes for one in snapshots),

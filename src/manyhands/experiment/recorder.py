@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import numpy as np
 from torch import Tensor
 
+from manyhands.config.json_files import Json
 from manyhands.errors import RunError
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.specification import Specification
@@ -178,13 +179,13 @@ class Recorder:
         seconds: float,
         consensus: float,
         clients: Clients | None = None,
-        step: int | None = None,
+        position: Json | None = None,
     ) -> bool:
         """Append a row to the history, and return whether the training is over.
 
         If the training has diverged, raise RunError and write nothing.
 
-        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``step`` the steps of a worker so
+        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``position`` the steps so
         far. ``clients`` adds a row to ``clients.jsonl``. Without it, the training losses of several
         workers go to ``workers.jsonl``. Also writes ``trace.json`` when it is due.
         """
@@ -205,7 +206,7 @@ class Recorder:
             "epoch": (steps or samples) / self.epoch_length,
             "round": completed if unit == "round" else None,
             "completed": completed,
-            **({} if step is None else {"step": step}),
+            **(position or {}),
             "samples": samples,
             **({"environment_steps": steps} if evaluation.loss is None else {}),
             "train_loss": _mean(sum(node.loss_sum for node in nodes), sum(node.loss_samples for node in nodes)),

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from manyhands.config.json_files import Json
 from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.early import EarlyRows, Snapshot
+from manyhands.experiment.early import EarlyRows, Snapshot, position
 from manyhands.experiment.evaluator import AtClient, Evaluator
 from manyhands.experiment.recorder import Observer, Recorder
 from manyhands.experiment.runtime import Runtime
@@ -141,9 +141,12 @@ class RunWriter:
 
     def _evaluate_held(self, reports: Sequence[NodeReport]) -> None:
         """The snapshots that nodes have kept until now. They leave the reports: checkpoints do not have them."""
-        for report in reports:
-            for snapshot in report.snapshots:
-                self.add_snapshot(snapshot, report.tensors.pop(f"snapshot/{snapshot.step}").to(self._runtime.device))
+        away = [] if self._strategy.servers else [reports[rank].account for rank in self.experiment.members.away]
+        for rank in self.experiment.coordinators:
+            for snapshot in reports[rank].snapshots:
+                weights = reports[rank].tensors.pop(f"snapshot/{snapshot.step}").to(self._runtime.device)
+                self.add_snapshot(snapshot.including(away), weights)
+            away = []  # they count once
         self.early.begin_anew()
 
     # ---- from reports
@@ -162,6 +165,7 @@ class RunWriter:
             parts or self._one_by_one(self.evaluator.on_test_set(weights)),
             {rank: report.client for rank, report in enumerate(reports) if report.client},
         )
+        step = completed * self.experiment.plan.steps_per_epoch
         over = self.recorder.record(
             completed,
             evaluation,
@@ -170,7 +174,7 @@ class RunWriter:
             seconds=now / 1e9,
             consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
             clients=clients,
-            step=completed * self.experiment.plan.steps_per_epoch if self._strategy.unit == "epoch" else None,
+            position=position(self.experiment, step) if self._strategy.unit == "epoch" else None,
         )
         self.experiment.observe(self.scores)
         if over:  # before the last checkpoint, after which nothing is left to resume

@@ -339,14 +339,14 @@ def judged_on(run: RunView) -> Literal["validation", "test"]:
 def crossing(run: RunView, target: float, quantity: str = "seconds", *, data: str = "") -> Crossing | None:
     """When the run's headline first reached ``target``; None if no evaluation did. ``data``: default `judged_on`.
 
-    Between two consecutive steps or rounds the model does not change, so such a crossing is exact. Between other
-    evaluations that are close enough, it is interpolated on the curve of the best value so far (McMahan et al. 2017,
-    https://arxiv.org/abs/1602.05629), but never so far that the truth could be more than `TOLERANCE` away.
+    Between two consecutive steps, exchanges or rounds the model does not change, so such a crossing is exact. Between
+    other evaluations that are close enough, it is interpolated on the curve of the best value so far (McMahan et al.
+    2017, https://arxiv.org/abs/1602.05629), but never so far that the truth could be more than `TOLERANCE` away.
     """
     headline = run.headline
     key = headline.validation_key if (data or judged_on(run)) == "validation" else headline.key
     better = max if headline.higher_is_better else min
-    before: Json = {quantity: 0.0, "step": 0, "round": 0}
+    before: Json = {quantity: 0.0, "step": 0, "exchange": 0, "round": 0}
     best = None
     for row in run.evaluations:
         found = row.get(key)
@@ -366,9 +366,10 @@ def crossing(run: RunView, target: float, quantity: str = "seconds", *, data: st
 
 
 def _are_consecutive(run: RunView, before: Json, row: Json) -> bool:
-    """Whether the model has changed only once between two evaluations. Stale updates also arrive within rounds."""
-    first, second = (finite(one.get("step" if row.get("round") is None else "round")) for one in (before, row))
-    return first is not None and second == first + 1 and not (row.get("round") and staleness(run))
+    """Whether the shared model has changed only once between two evaluations. Stale updates arrive one by one."""
+    key = "round" if row.get("round") is not None else "exchange" if "exchange" in row else "step"
+    first, second = finite(before.get(key)), finite(row.get(key))
+    return first is not None and second == first + 1 and not staleness(run)
 
 
 def seconds_to_target(run: RunView, target: float) -> float | None:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
+    from manyhands.optim.schedule import Plan
     from manyhands.tasks.sampler import Batch
     from manyhands.tasks.task import Task
 
@@ -183,6 +184,13 @@ class Strategy(Component):
     def epochs_per_round(self) -> float:
         """The expected number of passes over all training data in one unit of the strategy."""
         return 1.0
+
+    def exchanges(self, plan: "Plan") -> Sequence[int] | None:
+        """The steps after which the workers communicate, counted from the start of the run; None: all of them.
+
+        Within an epoch, a run is evaluated only then: in between, the mean of the workers would cost them nothing.
+        """
+        return None
 
     def cycle(self, workers: int) -> int:
         """The number of steps after which the nodes repeat what they do, apart from what they do once per epoch."""

@@ -1,3 +1,4 @@
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
@@ -11,6 +12,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
+    from manyhands.optim.schedule import Plan
     from manyhands.tasks.sampler import Batch
 
 
@@ -70,6 +72,10 @@ class Periodic(Strategy):
     @from_options
     def joint_steps(self) -> bool:
         return self.period == 1
+
+    def exchanges(self, plan: "Plan") -> Sequence[int] | None:
+        period = plan.steps_per_epoch if self.period == "epoch" else self.period
+        return range(period, plan.steps + 1, period)
 
     def cycle(self, workers: int) -> int:
         return 1 if self.period == "epoch" else self.period

@@ -1,3 +1,4 @@
+from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import TYPE_CHECKING
@@ -9,6 +10,7 @@ from manyhands.strategies.local_sgd import Periodic
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
+    from manyhands.optim.schedule import Plan
 
 
 @register("post-local-sgd")
@@ -38,6 +40,16 @@ class PostLocalSGD(Periodic):
                 if self.ends_period(node, batch, switch):
                     # Compression must not add the errors of gradients to changes of the weights.
                     self.adopt(node, await self.average(node, stream="weights"))
+
+    def exchanges(self, plan: "Plan") -> Sequence[int] | None:
+        switch = round(self.switch * plan.steps)
+        if self.period == "epoch":
+            later = range(
+                (switch // plan.steps_per_epoch + 1) * plan.steps_per_epoch, plan.steps + 1, plan.steps_per_epoch
+            )
+        else:
+            later = range(switch + self.period, plan.steps + 1, self.period)
+        return [*range(1, switch + 1), *later]
 
     def cycle(self, workers: int) -> int:
         """Each further step in an epoch moves the switch by ``switch`` steps.
