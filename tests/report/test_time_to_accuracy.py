@@ -269,3 +269,12 @@ def test_a_study_brings_its_target(fake: ModuleType, tmp_path: Path) -> None:
     fake.write_json(folder / "study.json", record | {"target": 0.8})
     assert "Rounds to 80\u00a0%" in write_report([folder], tmp_path / "with.html").read_text()
     assert "Rounds to 70\u00a0%" in write_report([folder], tmp_path / "asked.html", 0.7).read_text()
+
+
+def test_the_target_is_chosen_on_the_data_that_judge_it(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
+    for name in ("gossip", "local-sgd"):
+        file = fake.write_run(tmp_path / name, name) / "history.jsonl"
+        rows = [json.loads(line) for line in file.read_text().splitlines()]
+        validated = [row | {"validation_loss": 1.0, "validation_accuracy": row["epoch"] / 10} for row in rows]
+        file.write_text("".join(json.dumps(row) + "\n" for row in validated))
+    assert [(row.target, bool(row.time)) for row in rows_of(tmp_path)] == [(0.9, True)] * 2

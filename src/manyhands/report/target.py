@@ -9,7 +9,7 @@ from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series, conditions, in_text
 from manyhands.runs.files import finite
-from manyhands.runs.reading import Crossing, RunView, crossing, guessed, is_validated, judged_on, seconds_to_target
+from manyhands.runs.reading import Crossing, RunView, crossing, guessed, judged_on, seconds_to_target
 from manyhands.runs.statistics import Estimate, Interval, estimate
 
 _TARGETS = (0.995, 0.99, 0.98, 0.97, 0.95, *(percent / 100 for percent in range(90, 0, -5)))
@@ -121,7 +121,7 @@ def common_target(series: Sequence[Series]) -> float | None:
 
     At least two must have reached it. With several conditions it is the best that half of the strategies reached under
     each of them, or else half of all series. A value is no target if the untrained model has it, or a model that always
-    gives the same answer. If all runs have validation data, these choose the target.
+    gives the same answer. It is chosen on the data on which the runs are `judged_on`.
     """
     series = [one for one in series if one.finished]
     ends = {finite(run.specification.get("until")) for one in series for run in one.runs}
@@ -140,21 +140,20 @@ def _best(groups: Sequence[Sequence[Series]], least: int) -> float | None:
     runs = [run for group in groups for one in group for run in one.runs]
     if not runs:
         return None
-    data = "validation" if all(map(is_validated, runs)) else ""
 
     def enough(group: Sequence[Series], target: float) -> bool:
-        times = [Needed.of(one, lambda run: crossing(run, target, data=data)) for one in group]
+        times = [time_needed(one, target) for one in group]
         return sum(time is not None and time.at_most > 0 for time in times) >= max(least, (len(group) + 1) // 2)
 
-    return next((target for target in _round(runs, data) if all(enough(group, target) for group in groups)), None)
+    return next((target for target in _round(runs) if all(enough(group, target) for group in groups)), None)
 
 
-def _round(runs: Sequence[RunView], data: str) -> Iterable[float]:
+def _round(runs: Sequence[RunView]) -> Iterable[float]:
     """Round values of the headline, the best first: percentages of a share, otherwise numbers with two digits."""
     headline = runs[0].headline
     if headline.share and headline.higher_is_better:
         chance = max(map(guessed, runs))
         return (target for target in _TARGETS if target > chance)
-    key = headline.validation_key if data else headline.key
-    found = {row.get(key) for run in runs for row in run.history} - {None}
+    keys = {"validation": headline.validation_key, "test": headline.key}
+    found = {row.get(keys[judged_on(run)]) for run in runs for row in run.history} - {None}
     return sorted({float(f"{value:.2g}") for value in found}, reverse=headline.higher_is_better)
