@@ -20,6 +20,7 @@ from manyhands.report.time_to_accuracy import (
     rounds_tables,
     times_tables,
 )
+from manyhands.runs.reading import OWN_MODELS
 
 RowsOf = Callable[..., list[Row]]
 CONDITIONS = ("iid", "iid, slow 0:4", "dirichlet:0.1", "dirichlet:0.1, slow 0:4")
@@ -278,3 +279,13 @@ def test_the_target_is_chosen_on_the_data_that_judge_it(fake: ModuleType, tmp_pa
         validated = [row | {"validation_loss": 1.0, "validation_accuracy": row["epoch"] / 10} for row in rows]
         file.write_text("".join(json.dumps(row) + "\n" for row in validated))
     assert [(row.target, bool(row.time)) for row in rows_of(tmp_path)] == [(0.9, True)] * 2
+
+
+def test_own_models_do_not_set_the_target_of_the_others(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
+    for name in ("all-reduce", "parameter-server"):
+        file = fake.write_run(tmp_path / name, name) / "run.json"
+        fake.write_json(file, fake.read_json(file) | {"facts": {"tested": OWN_MODELS}})
+    assert common_target(of(rows_of(tmp_path))) == 0.95
+    for name in ("gossip", "local-sgd"):
+        fake.write_run(tmp_path / name, name)
+    assert common_target(of(rows_of(tmp_path))) == 0.9

@@ -121,9 +121,13 @@ def common_target(series: Sequence[Series]) -> float | None:
 
     At least two must have reached it. With several conditions it is the best that half of the strategies reached under
     each of them, or else half of all series. A value is no target if the untrained model has it, or a model that always
-    gives the same answer. It is chosen on the data on which the runs are `judged_on`.
+    gives the same answer. It is chosen on the data on which the runs are `judged_on`. Clients' own models have an
+    easier task, so they count only if no series with several workers has one model for all.
     """
     series = [one for one in series if one.finished]
+    shared = [one for one in series if not one.runs[0].has_own_models]
+    if any(one.workers > 1 for one in shared):
+        series = shared
     ends = {finite(run.specification.get("until")) for one in series for run in one.runs}
     if len(ends) == 1 and (end := ends.pop()) is not None:
         return end
