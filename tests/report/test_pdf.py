@@ -1,5 +1,6 @@
 """The report as one PDF: what its pages say."""
 
+import json
 from pathlib import Path
 from types import ModuleType
 
@@ -9,7 +10,7 @@ from pypdf import PdfReader
 from manyhands.errors import UserError
 from manyhands.report.contents import Contents
 from manyhands.report.paper import choose
-from manyhands.report.pdf import write_pdf
+from manyhands.report.pdf import usual_figures, write_pdf
 
 
 def words(file: Path) -> str:
@@ -26,6 +27,7 @@ def test_it_has_the_answer_the_table_the_figures_and_how_it_was_run(study: Path,
     for row in contents.rows:
         assert row.series.variant in text
     assert "Figure 1. Test accuracy by time" in text
+    assert "± is half of their 95 % interval" in text
     assert "seeds 0, 1" in text
     assert "torch 2." in text
 
@@ -69,3 +71,14 @@ def test_notes_are_sentences(fake: ModuleType, tmp_path: Path) -> None:
     fake.write_json(folder / "study.json", record | {"about": "All had the same learning rate."})
     text = words(write_pdf(Contents.read([folder]), tmp_path / "report.pdf"))
     assert "may change the numbers and the order. All had the same learning rate." in text
+
+
+def test_curves_show_the_data_on_which_runs_reach_the_target(fake: ModuleType, tmp_path: Path) -> None:
+    for name in ("gossip", "local-sgd"):
+        file = fake.write_run(tmp_path / name, name, until=0.5) / "history.jsonl"
+        rows = [json.loads(line) for line in file.read_text().splitlines()]
+        validated = [row | {"validation_loss": 1.0, "validation_accuracy": row["epoch"] / 10} for row in rows]
+        file.write_text("".join(json.dumps(row) + "\n" for row in validated))
+    titles = [figure.title for figure in usual_figures(Contents.read([tmp_path]))]
+    assert titles[0].startswith("Validation accuracy by time")
+    assert not any(title.startswith("Test accuracy by") for title in titles)

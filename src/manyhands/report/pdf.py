@@ -13,8 +13,9 @@ from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.answers import Answers
+from manyhands.report.charts import asked_figures
 from manyhands.report.charts.figure import Figure
-from manyhands.report.charts.learning import figure_name, logged, tested
+from manyhands.report.charts.learning import figure_name, judged, logged, tested
 from manyhands.report.contents import Contents
 from manyhands.report.export import write_file
 from manyhands.report.paper import WIDTH, convert, draw, find, read_width
@@ -34,6 +35,7 @@ FIGURES = (
 """the figures of a comparison if you do not choose them; the task's first metric takes the place of the accuracy"""
 OF_SWEEPS = ("accuracy_by_time", "time_by_network", "workers_loss", "partition")
 """those of a sweep, after its own"""
+SPREAD = "Means over the seeds; ± is half of their 95\u00a0% interval, and parentheses give the least and most speedup."
 MOST_OF_RUNS = 6  # figures of one kind that show one run each; if there are more, the PDF has none of them
 MOST_COLUMNS, LINE = 9, 88  # columns of a table and characters of a command that fit across a page
 
@@ -67,12 +69,28 @@ def usual_figures(contents: Contents) -> list[Figure]:
     names += [f"{figure_name(y)}_by_{scale}" for y in logged(series) for scale in ("round", "epoch")]
     figures = [one for part in contents.sweeps for one in part.figures]
     for name in names:
-        found = find(contents.files, name)
+        found = _on_judged_data(contents, find(contents.files, name))
         is_crowded = name in ("workers_loss", "partition") and len(found) > MOST_OF_RUNS
         figures += [] if is_crowded or (name == "partition" and _is_even(series)) else found
     figures += _timelines(contents) if is_comparison else []
     figures += [one for sheet in contents.sheets for one in sheet.figures]
     return list({one.key: one for one in figures}.values())
+
+
+def _on_judged_data(contents: Contents, figures: Sequence[Figure]) -> list[Figure]:
+    """The figures, but curves of the headline on validation data where these decide when the target is reached."""
+    result = []
+    for figure in figures:
+        twins = [
+            twin
+            for series in ([row.series for row in one.shown] for one in contents.answers if one.shown)
+            if (test := figure_name(tested(series)[0])) != (name := figure_name(judged(series)))
+            and figure.name.startswith(f"{test}_by_")
+            for twin in asked_figures(contents.rows, figure.name.replace(test, name, 1))
+            if twin.key == figure.key.replace(f"{test}_by_", f"{name}_by_")
+        ]
+        result.append(twins[0] if twins else figure)
+    return result
 
 
 def _is_even(series: Sequence[Series]) -> bool:
@@ -113,7 +131,7 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
             {
                 "task": one.task,
                 "sentence": one.sentence,
-                "notes": [" ".join([f"{one.circumstances}." if one.circumstances else "", *one.notes])],
+                "notes": [" ".join([f"{one.circumstances}." if one.circumstances else "", *_spread(one), *one.notes])],
                 "commands": [[name, _wrapped(text)] for name, _, text in one.repeating.rows if text],
                 "repeating": one.repeating.words,
                 "header": [column.heading for column in one.columns],
@@ -146,6 +164,10 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
             for sheet in contents.sheets
         ],
     }
+
+
+def _spread(answers: Answers) -> list[str]:
+    return [SPREAD] if any(len(row.series.runs) > 1 for row in answers.shown) else []
 
 
 def _figure(figure: Figure, owner: str) -> Json:
