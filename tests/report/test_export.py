@@ -122,3 +122,12 @@ def test_a_pipe_or_a_link_is_written_to_and_not_replaced(tmp_path: Path) -> None
     write_file(link, b"page")
     assert link.is_symlink()
     assert (tmp_path / "page.html").read_bytes() == b"page"
+
+
+def test_files_of_an_earlier_export_get_the_new_numbers(study: Path, tmp_path: Path) -> None:
+    contents = Contents.read([study])
+    for name in ("accuracy_by_epoch.csv", "mine.csv"):
+        (tmp_path / name).write_text("old")
+    texts = texts_of(contents, folder=tmp_path)
+    assert texts.keys() - texts_of(contents).keys() == {"accuracy_by_epoch.csv"}
+    assert texts["accuracy_by_epoch.csv"] == texts_of(contents, every=True)["accuracy_by_epoch.csv"]

@@ -87,13 +87,14 @@ def run(argv: Sequence[str]) -> int:
         write_page(contents, page)
         chosen = [] if names == ("coursework",) else figures
         pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen)] if options.pdf else []
-        texts = texts_of(contents, every=options.all_tables) if options.tables or options.all_tables else {}
+        tables, wanted = page.parent / "tables", options.tables or options.all_tables
+        texts = texts_of(contents, every=options.all_tables, folder=tables) if wanted else {}
         line.move(what="making figures and tables")
         folder = page.parent / "figures"
         files = {
             "pdf": pdf,
             "figures": write_charts(figures, folder, options.format, options.width),
-            "tables": write_texts(texts, page.parent / "tables"),
+            "tables": write_texts(texts, tables),
         }
         if figures:
             files["figures"] += write_texts({"captions.txt": captions(figures)}, folder)

@@ -25,13 +25,14 @@ SUMMARY = "test_summary.json"
 # ---- tables
 
 
-def texts_of(contents: Contents, *, every: bool = False) -> dict[str, str]:
+def texts_of(contents: Contents, *, every: bool = False, folder: Path | None = None) -> dict[str, str]:
     """A few files for programs and papers, by their names.
 
     ``performance_comparison.csv`` has a row for each series, with plain numbers in SI units: mean, half of the 95 %
     interval, and number of seeds. ``runs.csv``, ``evaluations.csv`` and ``nodes.csv`` have a row for each of these.
     ``tables.md`` and ``tables.tex`` have all tables of results. ``test_summary.json`` has the final evaluation of each
     run, and the winners with their leads. With ``every``, each table of the page has three files of its own too.
+    Those of them that are in ``folder`` already are always included, so that none keeps older numbers.
     """
     measured = [as_table(table) for sheet in contents.sheets for table in sheet.tables]
     # A benchmark has written its own tables as CSV, with more digits, perhaps into the same folder.
@@ -45,6 +46,8 @@ def texts_of(contents: Contents, *, every: bool = False) -> dict[str, str]:
         "nodes": tidy.with_options(runs, tidy.nodes),
     }
     texts |= files_of(contents.tables if every else results[:1])
+    if not every and folder is not None and folder.is_dir():
+        texts |= {name: text for name, text in files_of(contents.tables).items() if (folder / name).is_file()}
     texts |= {f"{name}.csv": _rows_to_csv(own) for name, own in rows.items() if own}
     texts |= {f"tables.{ending}": "\n".join(map(WRITERS[ending], [*results, *measured])) for ending in ("md", "tex")}
     return texts | {SUMMARY: json.dumps(summary(contents), indent=1) + "\n"}
