@@ -107,7 +107,7 @@ def test_seeds_that_differ_prove_nothing(run: Write, said: Said) -> None:
         run("single", 12, seed=seed)
         run("gossip", seconds, seed=seed)
     assert said() == (
-        "With gossip, 8 workers reach 90 % accuracy 1.69 times as fast as one (0.75 to 3.0 over 3 seeds), "
+        "With gossip, 8 workers reach 90 % accuracy 1.69 times as fast as one (0.8 to 3.0 over 3 seeds), "
         "which could be chance."
     )
 
@@ -195,7 +195,7 @@ def test_a_model_that_has_learned_nothing_is_named_first(run: Write, said: Said)
     run("single", 12, reached=0.1)
     assert said(None) == "The model has learned nothing: a test accuracy of 10.00 % is no better than guessing."
     run("all-reduce", 2, reached=0.105)
-    assert said(None).startswith("All models have learned nothing: a test accuracy of at best 10.50 % is no better")
+    assert said(None).startswith("No model has learned anything: the best test accuracy, 10.50 %, is no better")
     assert "times" not in said(None)
     run("gossip", 4)
     assert said().startswith("all-reduce and single have learned nothing: ")
@@ -260,3 +260,13 @@ def test_there_is_no_target(run: Write, said: Said) -> None:
 def test_one_worker_alone(run: Write, said: Said) -> None:
     run("single", 12)
     assert said() == "single reaches 90 % accuracy in 12.0 s."
+
+
+def test_communication_is_named_too_if_they_would_be_faster_without_it(run: Write, said: Said) -> None:
+    run("single", 10)
+    run("all-reduce", 4)
+    run("parameter-server", 20, more=3)  # 0.5 / (1 − 0.71) > 1
+    spends = "spends 71 % of its time on communication and waiting."
+    assert said().endswith(f"because it needs more samples and {spends}")
+    run("gossip", 20, more=3)
+    assert said().endswith(f"because they need more samples, and parameter-server {spends}")

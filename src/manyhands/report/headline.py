@@ -27,7 +27,7 @@ def headline(ranking: Ranking) -> str:
     every = _on_the_clock(ranking)
     failed = [row for row in every if all(map(has_learned_nothing, row.series.runs))]
     if len(failed) == len(every):
-        return _nothing_learned(failed, "The model has" if len(every) == 1 else "All models have")
+        return _nothing_learned(failed, "The model has" if len(every) == 1 else "")
     useful = [row for row in ranking.rows if row not in failed]
     said = []
     if failed:
@@ -50,9 +50,12 @@ def _names(names: Sequence[str], kind: str = "strategies") -> str:
 
 
 def _nothing_learned(rows: Sequence[Row], who_has: str) -> str:
+    """Without ``who_has``, the sentence is about all models."""
     best = max(rows, key=lambda row: row.merit)
     measure = best.series.headline
     than = "guessing" if measure.share and guessed(best.series.runs[0]) else "before the training"
+    if not who_has:
+        return f"No model has learned anything: the best test {measure.name}, {_score(best)}, is no better than {than}."
     score = f"{'at best ' * (len(rows) > 1)}{_score(best)}"
     return f"{who_has} learned nothing: a test {measure.name} of {score} is no better than {than}."
 
@@ -153,7 +156,7 @@ def _gain(rows: Sequence[Row]) -> str:
     """How much faster several workers are than one, with the range over the seeds, and whether these prove it."""
     means = [numbers.mean(row.speedup) or 0.0 for row in rows]
     each, seeds = [value for row in rows for value in row.speedups], len(rows[0].speedups)
-    low, high = numbers.factor(min(each)), numbers.factor(max(each))
+    low, high = numbers.ends(each)
     spread = f" ({low} to {high} over {numbers.count(seeds, 'seed')})" if seeds > 1 and low != high else ""
     if all(abs(mean - 1) < ALIKE for mean in means):
         return f"about as fast as one{spread}"
@@ -207,15 +210,30 @@ def _because(rows: Sequence[Row], strategies: int = 1) -> str:
     one = strategies == 1
     if all(row.throughput and row.throughput.mean >= 1 for row in rows):
         what = "steps in environments" if rows[0].series.runs[0].acts else "samples"
-        return f", because {'it needs' if one else 'they need'} more {what}"
-    shares = [row.in_communication.mean if row.in_communication else 0.0 for row in rows]
-    if min(shares) <= MOSTLY:
+        said = f", because {'it needs' if one else 'they need'} more {what}"
+        held_up = [row for row in rows if (numbers.mean(row.speedup) or 0.0) > 1 - _communicating(row)]
+        if not held_up:  # even without communication, they would be slower
+            return said
+        if len(held_up) == len(rows):
+            return f"{said} and {_spend(rows, one=one)}"
+        names = _names([in_text(row.series.variant) for row in held_up], "of them")
+        return f"{said}, and {names} {_spend(held_up, one=len(held_up) == 1)}"
+    if min(map(_communicating, rows)) <= MOSTLY:
         return ""
-    waiting = any(row.series.runs[0].stragglers for row in rows)
-    what = "communication and waiting" + " for slow workers" * waiting
-    if len(rows) == 1:
-        return f", because it spends {numbers.percent(shares[0], 0)} of its time on {what}"
-    return f", because {'it spends most of its' if one else 'they spend most of their'} time on {what}"
+    return f", because {'it' if one else 'they'} {_spend(rows, one=one)}"
+
+
+def _communicating(row: Row) -> float:
+    return numbers.mean(row.in_communication) or 0.0
+
+
+def _spend(rows: Sequence[Row], *, one: bool) -> str:
+    """``spends 69 % of its time on communication and waiting``."""
+    least = min(map(_communicating, rows))
+    share = numbers.percent(least, 0) if len(rows) == 1 else "most" if least > MOSTLY else "part"
+    slow = " for slow workers" * any(row.series.runs[0].stragglers for row in rows)
+    spend, whose = ("spends", "its") if one else ("spend", "their")
+    return f"{spend} {share} of {whose} time on communication and waiting{slow}"
 
 
 def _without_target(rows: Sequence[Row]) -> str:

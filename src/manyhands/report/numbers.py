@@ -53,6 +53,12 @@ def factor(value: Number) -> str:
     return _write(value, 1.0, "", decimals=1 if (mean(value) or 0.0) >= 1.95 else 2)
 
 
+def ends(ratios: Sequence[float]) -> tuple[str, str]:
+    """The least and the greatest ratio, with the same decimals: ``1.2`` and ``2.1``."""
+    decimals = 1 if max(ratios) >= 0.5 else 2
+    return plain(min(ratios), decimals), plain(max(ratios), decimals)
+
+
 def between(interval: Interval | None, write: Callable[[Number], str]) -> str:
     """An interval in a table: ``200–400 ms``, ``800 ms–1.60 s``, or ``≤ 200 ms`` if it begins at zero."""
     if interval is None:

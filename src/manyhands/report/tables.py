@@ -214,7 +214,7 @@ def _speedup_text(row: Row) -> str:
     """``3.02× (2.3–4.1)``"""
     if not row.speedups:
         return numbers.NONE
-    low, high = (numbers.plain(pick(row.speedups), 1 if max(row.speedups) >= 0.5 else 2) for pick in (min, max))
+    low, high = numbers.ends(row.speedups)
     return numbers.times(numbers.mean(row.speedup)) + ("" if low == high else f" ({low}–{high})")
 
 
