@@ -210,3 +210,10 @@ def test_the_page_can_lie_elsewhere(tmp_path: Path) -> None:
     assert "Predicted against measured" in page.read_text(encoding="utf-8")
     assert set(tables) == {"configurations.md", "configurations.tex"}
     assert list(folder.iterdir()) == [folder / "result.json"]
+
+
+def test_a_simulated_one_says_that_its_core_is_invented(tmp_path: Path) -> None:
+    content = record(conditions={"cluster": "simulated", "profile": "nominal (1a2b)"}, hardware={"cores": 1})
+    sheet = bench_sheet(write(tmp_path, content))
+    assert "nominal is an invented CPU core" in sheet.notes[0]
+    assert dict(sheet.facts)["machine"] == "1 core"

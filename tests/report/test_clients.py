@@ -216,7 +216,7 @@ def test_the_summary_names_the_fairest_strategy(
     federated: Path, fake: ModuleType, tmp_path_factory: pytest.TempPathFactory, rows_of: RowsOf
 ) -> None:
     text = " ".join(sentences(rows_of(federated))).replace("\u00a0", " ")
-    assert "For the worst tenth of the clients, fedprox is the most accurate" in text
+    assert "For the worst one of the clients, fedprox is the most accurate" in text
     assert "fedavg is the least accurate" in text
     assert (
         "After local steps, the clients of fedavg are 5.00 percentage points more accurate on their own samples."
@@ -226,7 +226,9 @@ def test_the_summary_names_the_fairest_strategy(
     text = " ".join(sentences(rows_of(alone))).replace("\u00a0", " ")
     assert "fedavg has a mean accuracy of" in text
     assert "over its 8 clients" in text
-    assert "for the worst tenth of them" in text
+    assert "for the worst one of them" in text
+    many = fake.with_clients(fake.write_run(tmp_path_factory.mktemp("many") / "a", "fedavg", workers=10), 10)
+    assert "for the worst tenth of them" in " ".join(sentences(rows_of(many)))
 
 
 def test_the_summary_does_not_compare_clients_with_iid_data(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:

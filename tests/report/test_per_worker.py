@@ -22,6 +22,7 @@ def test_every_worker_has_a_line_and_the_worst_is_marked(
     assert {line["series"] for line in lines if line["colour"] == RED} == {"7"}
     assert lines[0]["x"] == list(range(1, 11))  # before the first epoch nobody has trained
     assert len(figure.chart.rows) == 8
+    assert "Red: the worst one at the end" in figure.caption
     assert draw(figure)
 
 

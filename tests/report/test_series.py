@@ -188,3 +188,8 @@ def luminance(colour: str) -> float:
     parts = [int(colour[start : start + 2], 16) / 255 for start in (1, 3, 5)]
     linear = [part / 12.92 if part <= 0.04045 else ((part + 0.055) / 1.055) ** 2.4 for part in parts]
     return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2]
+
+
+def test_how_often_runs_are_evaluated_is_no_detail(fake: ModuleType, tmp_path: Path) -> None:
+    folders = [fake.write_run(tmp_path / "a", "gossip", evaluate_every=0.05), fake.write_run(tmp_path / "b", "fedavg")]
+    assert [one.details for one in collect_series(list(map(RunView.read, folders)))] == [(), ()]

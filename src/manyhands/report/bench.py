@@ -9,6 +9,7 @@ from manyhands.errors import UserError
 from manyhands.report.charts.bench import bench_figures
 from manyhands.report.numbers import cell_text, in_unit, mean, number
 from manyhands.report.run_section import machine
+from manyhands.report.settings import DEVICES
 from manyhands.report.sheets import Sheet
 from manyhands.report.tables import for_terminal
 from manyhands.runs import commands
@@ -69,9 +70,15 @@ def bench_sheet(folder: Path) -> Sheet:
         tables=view.tables,
         sections=bench_figures(view.tables),
         facts=[*record["conditions"].items(), *_machine(record)],
-        notes=record["notes"],
+        notes=[*_device(record), *record["notes"]],
         command=commands.quoted(record),
     )
+
+
+def _device(record: Json) -> list[str]:
+    """What the profile of a simulation stands for, if it comes with the package."""
+    name = str(record["conditions"].get("profile", "")).partition(" (")[0]
+    return [f"Times are simulated, not measured: the profile {name} is {DEVICES[name]}."] if name in DEVICES else []
 
 
 def _machine(record: Json) -> list[tuple[str, str]]:

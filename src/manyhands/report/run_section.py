@@ -123,7 +123,8 @@ def common(runs: Sequence[RunView]) -> list[tuple[str, str]]:
 def machine(record: Json) -> str:
     """The hardware of a run or a benchmark in a few words; empty if it is unknown."""
     hardware = record.get("hardware", {})
-    units = {"cpu": "{}", "cores": "{} cores", "memory_gib": "{} GiB", "accelerator": "{}"}
+    cores = "{} core" if hardware.get("cores") == 1 else "{} cores"
+    units = {"cpu": "{}", "cores": cores, "memory_gib": "{} GiB", "accelerator": "{}"}
     return ", ".join(form.format(hardware[key]) for key, form in units.items() if hardware.get(key))
 
 

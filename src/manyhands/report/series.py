@@ -39,6 +39,7 @@ _RELATED = (
 _LONGEST = 80  # characters of a name in a key
 _MOST = 48  # characters of an option or a class in charts and tables
 _IN_COLUMNS = ("clock", "cluster", "workers", "strategy")
+_EVALUATING = "evaluate_"  # these options do not change the training
 _RATES = {"lr", "strategy.outer_lr", "strategy.outer_momentum"}  # tuned to the other options, if these differ too
 _STRAGGLERS = "cluster.slow"
 _CONDITION = ("partition", "faults", _STRAGGLERS)
@@ -47,6 +48,7 @@ _WRITTEN = {
     "epochs": "{} epochs",
     "rounds": "{} rounds",
     "batch_size": "batch {}",
+    "evaluate_every": "evaluate every {}",
     "strategy.cohort": "cohort {}",
     "strategy.deadline": "deadline {}",
     _STRAGGLERS: "slow {}",
@@ -172,7 +174,7 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
                 details=tuple(
                     text
                     for key, text in details.items()
-                    if key not in apart and (key == _STRAGGLERS or not key.startswith(_IN_COLUMNS))
+                    if key not in apart and (key == _STRAGGLERS or not key.startswith((*_IN_COLUMNS, _EVALUATING)))
                 ),
                 runs=chosen,
                 baselines=tuple(find_baseline(run, runs) for run in chosen),

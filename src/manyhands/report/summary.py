@@ -74,16 +74,17 @@ def _fairness(rows: Sequence[Row]) -> str:
     (_, first, best), (_, last, least) = ranked[0], ranked[-1]
     worst = numbers.percent(best.worst)
     chance = f" (by chance alone: {numbers.percent(best.by_chance)})" if best.by_chance else ""
+    part = "tenth" if max(found.clients for _, _, found in ranked) >= 10 else "one"
     if len(ranked) == 1:
         sentence = (
             f"{first} has a mean accuracy of {numbers.percent(best.mean)} over its "
-            f"{numbers.count(best.clients, 'client')}: {worst} for the worst tenth of them{chance}, "
-            f"{numbers.percent(best.best)} for the best tenth."
+            f"{numbers.count(best.clients, 'client')}: {worst} for the worst {part} of them{chance}, "
+            f"{numbers.percent(best.best)} for the best {part}."
         )
     else:
         sentence = (
-            f"For the worst tenth of the clients, {first} is the most accurate: {worst}{chance}, and "
-            f"{numbers.percent(best.best)} for the best tenth. {last} is the least accurate: "
+            f"For the worst {part} of the clients, {first} is the most accurate: {worst}{chance}, and "
+            f"{numbers.percent(best.best)} for the best {part}. {last} is the least accurate: "
             f"{numbers.percent(least.worst)}."
         )
     gains = [(label, found.gain) for label, found in known if found.gain is not None]

@@ -63,7 +63,8 @@ def per_worker(rows: Sequence[Json], key: str, y: Axis, x: Axis, *, each: str) -
             Line(name="", points=[Point(place, own[2], own[0], own[4]) for place, own in points], thin=True),
         ]
     else:
-        caption = f"One line for each {each}. Red: the worst tenth at the end. The thick line is the mean."
+        part = "tenth" if count >= 10 else "one"
+        caption = f"One line for each {each}. Red: the worst {part} at the end. The thick line is the mean."
         ranked = [rank for rank in range(count) if values[-1][rank] is not None]
         ranked.sort(key=lambda rank: values[-1][rank], reverse=y.unit != "share")  # the worst first
         worst = set(ranked[: -(-len(ranked) // 10)])
