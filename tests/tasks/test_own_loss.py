@@ -75,6 +75,7 @@ def test_both_clusters_agree(strategy: Strategy, tmp_path: Path) -> None:
     assert real.at_clients.get("accuracy") == simulated.at_clients.get("accuracy")
 
 
+@pytest.mark.usefixtures("early")
 def test_less_is_better_for_an_error(tmp_path: Path) -> None:
     run = RunView.read(train(specify(until=1.0, epochs=50), task=task(), out=tmp_path / "run"))
     errors = [row["test_largest_error"] for row in run.history]
@@ -85,6 +86,7 @@ def test_less_is_better_for_an_error(tmp_path: Path) -> None:
     assert before < (seconds_to_target(run, 1.0) or 0) <= after
 
 
+@pytest.mark.usefixtures("early")
 def test_reports_name_the_metric_and_have_no_classes(tmp_path: Path) -> None:
     for strategy in (None, Gossip(), FedAvg()):
         specification = specify(strategy, until=1.0, epochs=50)
