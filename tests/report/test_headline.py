@@ -116,7 +116,7 @@ def test_about_as_fast_is_not_faster(run: Write, said: Said) -> None:
     for seed, seconds in enumerate((11, 13.2, 12)):
         run("single", 12, seed=seed)
         run("gossip", seconds, seed=seed)
-    assert said() == "With gossip, 8 workers reach 90 % accuracy about as fast as one (0.91 to 1.09 over 3 seeds)."
+    assert said() == "With gossip, 8 workers reach 90 % accuracy about as fast as one (0.9 to 1.1 over 3 seeds)."
 
 
 @pytest.mark.parametrize("seconds", [11.8, 12.2])

@@ -185,3 +185,10 @@ def test_runs_of_earlier_versions_have_no_description(fake: ModuleType, tmp_path
     run = fake.write_run(tmp_path / "a", "all-reduce")
     fake.write_json(run / "run.json", fake.read_json(run / "run.json") | {"method": told})
     assert methods([RunView.read(run)]) == []
+
+
+def test_local_steps_are_shown_only_if_they_count(fake: ModuleType, tmp_path: Path) -> None:
+    for steps in (0, 5):
+        run = fake.write_run(tmp_path / str(steps), "fedavg", options={"local_steps": steps})
+        page = write_report([run], run / "report.html").read_text(encoding="utf-8")
+        assert ("<dt>strategy local steps</dt>" in page) == bool(steps)

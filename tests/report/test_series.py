@@ -5,9 +5,10 @@ from types import ModuleType
 import pytest
 
 from manyhands.report.charts.figure import DASHES
-from manyhands.report.series import COLOURS, INK, Series, strategy_colours
+from manyhands.report.series import COLOURS, INK, Series, collect_series, strategy_colours
 from manyhands.report.tables import Row
 from manyhands.runs.folder import RunFolder
+from manyhands.runs.reading import RunView
 from manyhands.strategies import STRATEGIES
 
 RowsOf = Callable[[Path], list[Row]]

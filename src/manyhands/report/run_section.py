@@ -14,6 +14,7 @@ from manyhands.runs import commands, reading
 from manyhands.runs.files import BYTES
 from manyhands.runs.reading import RunView
 
+_NO_STEPS = ("strategy.local_steps", 0)  # means that the local epochs count
 MAIN_FACTORS = (
     "task",
     "workers",
@@ -136,7 +137,8 @@ def unfinished(runs: Sequence[RunView]) -> list[str]:
 
 def _pairs(tree: Json) -> list[tuple[str, str]]:
     """Names and values as the page shows them, without empty ones."""
-    return [(_words(key), text) for key, value in flatten(tree).items() if (text := plain(value))]
+    given = {key: value for key, value in flatten(tree).items() if (key, value) != _NO_STEPS}
+    return [(_words(key), text) for key, value in given.items() if (text := plain(value))]
 
 
 def plain(value: object) -> str:
