@@ -22,6 +22,7 @@ from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.predict import probes
 from manyhands.predict.calibrate import as_simulated
@@ -76,6 +77,7 @@ class Case:
             epochs=epochs,
             samples=self.workers * self.batch_size * self.steps,
             lr=0.01,
+            evaluate_early=False,
         )
 
 
@@ -269,8 +271,8 @@ def measure(case: Case, task: ProfiledTask, pool: ProcessPool, folder: Path) -> 
     specification = case.specification(cluster)
     pair = min(2, case.workers)  # each has a whole core
     alone = replace(cluster, slow=(), hosts=pair, cpus=1.0)
-    experiment = lab.prepare(specification, task.task)
-    blocks = pool.call(probes.time_one_size, experiment, case.batch_size, probes.BLOCK, nodes=pair, options=alone)
+    runtime = Runtime(lab.prepare(specification, task.task))
+    blocks = pool.call(probes.time_one_size, runtime, case.batch_size, probes.BLOCK, nodes=pair, options=alone)
     run = RunFolder(lab.train(specification, task=task.task, out=folder, pool=pool))
     sent = [node["bytes"] for node in run.read_json("ledger.json")["nodes"]]
     steps = EPOCHS * case.steps
