@@ -38,6 +38,7 @@ def manyhands_rate() -> float:
     specification = Specification(
         strategy=AllReduce(),
         cluster=Processes(threads=1),
+        evaluate_early=False,
         workers=PROCESSES,
         epochs=2,
         batch_size=BATCH,

@@ -61,7 +61,9 @@ def plain(data, tests):
 
 def manyhands(data, tests):
     with tempfile.TemporaryDirectory() as folder:
-        specification = Specification(strategy=Single(), epochs=EPOCHS, batch_size=BATCH, lr=0.01, device="cpu")
+        specification = Specification(
+            strategy=Single(), epochs=EPOCHS, batch_size=BATCH, lr=0.01, device="cpu", evaluate_early=False
+        )
         train(specification, task=Task(model=network, train=data, test=tests), out=Path(folder) / "run")
 
 

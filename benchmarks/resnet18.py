@@ -40,6 +40,7 @@ def manyhands_rate() -> float:
     specification = Specification(
         strategy=Single(),
         cluster=Processes(),
+        evaluate_early=False,
         epochs=2,
         batch_size=BATCH,
         lr=LR,
