@@ -110,7 +110,7 @@ def options(command: str, words: tuple[str, ...] = ()) -> list[Option]:
     found: list[Option] = []
     axes: dict[str, Any] = {}
 
-    class Reader(flags._Reader):
+    class Noting:
         def _option(self, group: Any, option: Any, word: str) -> Any:
             found.append(Option(command, words, option.flag, str if option.components else option.kind))
             if option.components:
@@ -124,7 +124,8 @@ def options(command: str, words: tuple[str, ...] = ()) -> list[Option]:
         def read(self) -> Any:
             raise Started
 
-    with mock.patch.object(flags, "_Reader", Reader), contextlib.suppress(Started):
+    readers = {name: type(name, (Noting, getattr(flags, name)), {}) for name in ("Reader", "ListReader")}
+    with mock.patch.multiple(flags, **readers), contextlib.suppress(Started):
         main.main([*command.split(), *words])
     if not words:
         for flag, kinds in axes.items():
