@@ -37,6 +37,10 @@ def run(fake: ModuleType, tmp_path: Path) -> Callable[..., None]:
                 "step": steps * place,
             }
         (folder / "history.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        if (file := folder / "ledger.json").exists():  # with stale updates, no time to a target is exact
+            ledger = json.loads(file.read_text())
+            ledger["nodes"][-1].pop("staleness", None)
+            file.write_text(json.dumps(ledger))
 
     return write
 

@@ -278,7 +278,7 @@ def _each(members: Sequence[C], axis: str, lists: Lists) -> tuple[C, ...]:
 
 def _changed(member: C, axis: str, settings: dict[str, Any]) -> C:
     if (network := settings.get("cluster.network")) and isinstance(member, Simulated | Processes):
-        meant = network_options(network, simulated=isinstance(member, Simulated))
+        meant = network_options(network, simulated=member.clock == "simulated")
         if both := [name for name in meant if name != "network" and f"cluster.{name}" in settings]:
             raise UserError(f"--cluster.network {network} sets the {both[0]}: remove it, or --cluster.{both[0]}")
         settings = settings | {f"cluster.{name}": value for name, value in meant.items()}

@@ -2,9 +2,9 @@
 
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 from manyhands.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne, check_bounds
 from manyhands.config.units import bytes_per_second, format_rate, nanoseconds
@@ -42,6 +42,10 @@ class Cluster(Component):
 
     def check(self, nodes: int) -> None:
         """Raise UserError if this cluster cannot have this many nodes."""
+
+    def for_baseline(self) -> Self:
+        """The cluster for one worker of the usual speed. A slow one would make all speedups look better."""
+        return self
 
     def require(self, kind: type[C], purpose: str = "this") -> C:
         """The cluster itself, for a ``purpose`` that only one kind serves; raises UserError if it is another."""
@@ -105,6 +109,9 @@ class Simulated(Cluster):
         if self.racks > nodes > 1:  # one node, such as the baseline of a study, does not use the network
             raise UserError(f"--cluster.racks {self.racks} is more than the {nodes} nodes: use at most {nodes}")
 
+    def for_baseline(self) -> Self:
+        return replace(self, slow=(), speeds=Even())
+
     def rack_of(self, rank: int, workers: int) -> int:
         """The rack of a node. Workers fill the racks in the order of their ranks; the sizes differ by at most one."""
         return rank * self.racks // workers if rank < workers else (rank - workers) % self.racks
@@ -152,6 +159,9 @@ class Processes(Cluster):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_hosts()
+
+    def for_baseline(self) -> Self:
+        return replace(self, slow=(), hosts=min(self.hosts, 1))
 
     def _check_hosts(self) -> None:
         for name in ("network", "delay", "cpus", "slow"):

@@ -13,7 +13,6 @@ from manyhands.config.own_code import errors_name_the_line, run_file
 from manyhands.config.values import write
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
-from manyhands.experiment.heterogeneity import Even
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.runs.format import TrialRecord
@@ -101,7 +100,7 @@ class Grid:
             self.seeds, self.batch_sizes or (self.base.batch_size,), self.clusters
         ):
             base = replace(self.base, seed=seed, batch_size=batch_size, cluster=self._cluster(cluster))
-            runs.append(replace(base, strategy=Single(), workers=1, mesh=None, cluster=_for_one(base.cluster)))
+            runs.append(replace(base, strategy=Single(), workers=1, mesh=None, cluster=base.cluster.for_baseline()))
             runs += [run for strategy in self.strategies for run in self._of(strategy, base)]
         runs.sort(key=lambda run: (run.seed, not isinstance(run.strategy, Single)))
         return list(distinct(runs))
@@ -131,16 +130,9 @@ class Grid:
         return runs
 
     def _cluster(self, given: Cluster | str) -> Cluster:
-        if isinstance(given, Cluster):
+        if not isinstance(given, str):
             return given
         return self.base.cluster if given == self.base.cluster.name else cluster_named(given)
-
-
-def _for_one(cluster: Cluster) -> Cluster:
-    """The cluster of a baseline: one worker of the usual speed. A slow one would make all speedups look better."""
-    if isinstance(cluster, Processes):
-        return replace(cluster, slow=(), hosts=min(cluster.hosts, 1))
-    return replace(cluster, slow=(), speeds=Even()) if isinstance(cluster, Simulated) else cluster
 
 
 def cluster_named(text: str) -> Cluster:
