@@ -1,0 +1,38 @@
+"""How large a job may be. Beyond a limit, manyhands refuses at once, instead of filling the memory first.
+
+Each limit is well above what people use. ``docs/limits.md`` has a row for each, which a test compares with this file.
+"""
+
+from dataclasses import dataclass
+
+from manyhands.errors import UserError
+
+
+@dataclass(frozen=True)
+class Limit:
+    """The largest amount of something, in a ``unit`` such as ``workers`` or ``MB``."""
+
+    most: int
+    unit: str
+
+    def __str__(self) -> str:
+        return f"{self.most:,} {self.unit}"
+
+    def check(self, amount: float, subject: str, advice: str) -> None:
+        """Raise UserError if the amount is too large: "``subject``, but the limit is …: ``advice``"."""
+        if amount > self.most:
+            raise UserError(f"{subject}, but the limit is {self}: {advice}")
+
+
+WORKERS = Limit(1_000_000, "workers")
+SERVERS = Limit(100_000, "servers")
+PROCESSES = Limit(64, "processes per core")
+"""that manyhands starts on one machine"""
+GRAPH_WORKERS = Limit(100_000, "workers")
+"""in a topology that is given by its edges"""
+EDGES = Limit(5_000_000, "edges")
+"""of any topology"""
+LOCAL_EPOCHS = Limit(100_000, "local epochs")
+LOCAL_STEPS = Limit(10_000_000, "local steps")
+COMBINATIONS = Limit(100_000, "combinations")
+"""of the lists of one command"""
