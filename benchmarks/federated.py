@@ -210,7 +210,7 @@ def measure_memory(rounds: int) -> None:
             specification, task=task, out=Path(folder) / "run", observer=lambda _: times.append(time.perf_counter())
         )
         files = {file.name: file.stat().st_size for file in sorted(path.rglob("*")) if file.is_file()}
-        nodes = len(RunFolder(path).read_checkpoint()[0]["nodes"])
+        nodes = len(RunFolder(path).read_last_checkpoint()[0]["nodes"])
     result = {
         "benchmark": "memory: LeNet-5, 10,000 clients, 100 per round, evaluated after each round",
         "rounds": rounds,
