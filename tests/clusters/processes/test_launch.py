@@ -148,7 +148,8 @@ def test_a_node_that_is_killed_again_and_again_ends_the_run_and_is_named(tmp_pat
 
     def kill() -> None:
         while not over.wait(0.01):
-            for child in multiprocessing.active_children():
+            # active_children() would read exit codes, and each can be read only once: the launcher needs them
+            for child in list(multiprocessing.process._children):
                 if child.name == "manyhands-node-1" and child.pid:
                     with suppress(ProcessLookupError):
                         os.kill(child.pid, signal.SIGKILL)
