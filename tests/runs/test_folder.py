@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from manyhands.errors import RunError, UserError
+from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.folder import RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import FORMAT
 
@@ -52,6 +52,42 @@ def test_a_file_is_replaced_whole_or_not_at_all(folder: RunFolder, monkeypatch: 
         folder.update_run(status="finished")
     assert folder.read_run()["status"] == "running"
     assert files(folder) == {"run.json"}
+
+
+def test_writers_with_one_process_number_do_not_collide(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each container counts from 1. The second writer even takes the lock, while the first is in the middle."""
+
+    def meanwhile(_: int) -> None:
+        monkeypatch.setattr(os, "fsync", lambda _: None)
+        other = RunFolder(folder.path)
+        other.write_bytes("study.json", b"second")
+        with other.locked():
+            other.write_bytes("study.json", b"third")
+
+    monkeypatch.setattr(os, "fsync", meanwhile)
+    folder.write_bytes("study.json", b"first")
+    assert (folder.path / "study.json").read_bytes() == b"first"
+
+
+def test_a_command_that_has_lost_its_lock_changes_nothing(folder: RunFolder) -> None:
+    changes = [
+        lambda: folder.fill({}),
+        lambda: folder.update_run(status="failed"),
+        lambda: folder.append_row("history.jsonl", {}),
+        lambda: folder.cut_rows("history.jsonl", 0),
+        lambda: folder.write_checkpoint({"completed": 1}, b"late"),
+        lambda: folder.set_aside(folder.path / "run.json"),
+        folder.clear,
+    ]
+    with folder.locked():
+        folder.append_row("history.jsonl", {"completed": 0})
+        next(folder.path.glob(".lock*")).unlink()  # as another command does that takes over
+        before = {name: (folder.path / name).read_bytes() for name in files(folder)}
+        for change in changes:
+            with pytest.raises(BusyError, match="another command has taken over"):
+                change()
+        folder.discard()
+    assert {name: (folder.path / name).read_bytes() for name in files(folder)} == before
 
 
 def test_rows_are_read_up_to_the_last_whole_one(folder: RunFolder) -> None:

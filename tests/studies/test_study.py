@@ -16,7 +16,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.errors import UserError
+from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.recorder import Observer
 from manyhands.experiment.specification import Specification
@@ -400,6 +400,32 @@ def test_a_damaged_run_is_trained_again_and_kept(damage: str | None, tmp_path: P
     assert not damage or any("damaged: the study leaves that folder as it is" in line for line in shown.told)
 
 
+def test_a_finished_run_without_its_history_is_trained_again(tmp_path: Path) -> None:
+    out, shown = carry_out(PLANNED[:1], tmp_path / "study"), Shown()
+    (run,) = runs_of(out)
+    history = run.read_history()
+    (run.path / "history.jsonl").unlink()
+    carry_out(PLANNED[:1], out, shown)
+    assert shown.told == [f"{run.path / 'history.jsonl'} has no row: the study leaves that folder as it is"]
+    assert runs_of(out)[0].read_history() == history
+    assert (run.path / "model.safetensors").exists()
+
+
+def test_a_study_that_cannot_begin_leaves_what_another_has_begun(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    theirs = tmp_path / "study" / "theirs"
+
+    def fsync(_: int) -> None:
+        theirs.mkdir()
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    with pytest.raises(RunError, match="No space left"):
+        carry_out(PLANNED[:1], tmp_path / "study")
+    assert theirs.exists()
+
+
 def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
     run = runs_of(out)[0]
@@ -428,10 +454,24 @@ THREE = ["all-reduce", "gossip", "local-sgd"]
 TOGETHER = ["compare", "--task", "mnist-mini/logistic", "--strategy", *THREE, "--epochs", "15"]
 
 
+WITHOUT_LOCKS = """
+import os, sys
+from manyhands.cli.main import main
+
+if sys.platform == "linux":
+    import fcntl
+    fcntl.flock = fcntl.fcntl = lambda *arguments: 0
+    os.getpid = lambda: 1
+sys.exit(main())
+"""
+
+
 @pytest.mark.slow
 def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tmp_path: Path) -> None:
+    """As in containers, on a file system whose locks do nothing."""
+
     def start(out: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "manyhands", *TOGETHER, "--jobs", "1", "--quiet", "--out", out]
+        command = [sys.executable, "-c", WITHOUT_LOCKS, *TOGETHER, "--jobs", "1", "--quiet", "--out", out]
         return subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL)
 
     alone, doomed, *others = start("alone"), start("study"), start("study"), start("study")

@@ -2,10 +2,10 @@
 
 import contextlib
 import errno
-import fcntl
 import json
 import os
 import re
+import secrets
 import shutil
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -18,6 +18,7 @@ from manyhands.config.json_files import Json, check_type, read_bytes, read_json,
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
+from manyhands.system import locks
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -31,7 +32,6 @@ OPERATIONS = "operations.json"
 EPISODE = "episode.json"
 TUNING = "tuning"
 """the folder in a study that has the trials of its tuning"""
-LOCK = ".lock"
 CHECKPOINTS = 2
 """how many are kept: if the newest is damaged, a run goes on from the one before"""
 
@@ -47,10 +47,14 @@ class RunFolder:
 
     JSON files are replaced atomically. ``history.jsonl``, ``order.jsonl``, ``clients.jsonl`` and ``workers.jsonl`` grow
     by whole lines. A checkpoint is a folder that gets its name when it is complete.
+
+    While the folder is `locked`, each change raises BusyError if another command has taken it over.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._claim: Path | None = None
+        """of its lock, while it is locked"""
 
     @classmethod
     def create(cls, path: Path, files: Mapping[str, Any]) -> "RunFolder":
@@ -58,17 +62,19 @@ class RunFolder:
 
         Raises UserError if the folder is not empty or not writeable, and RunError if the disk is full.
         """
-        with disk_errors(path):
-            path.mkdir(parents=True, exist_ok=True)
-            if any(path.iterdir()):
-                raise UserError(f"{path} is not empty: choose another --out")
         folder = cls(path)
-        try:
+        folder._require_empty()
+        with folder.locked():
+            folder._require_empty()  # another command may have been faster
             folder.fill(files)
-        except BaseException:
-            folder.discard()
-            raise
+        with disk_errors(path):
+            path.mkdir(exist_ok=True)  # without files, it was deleted again
         return folder
+
+    def _require_empty(self) -> None:
+        with disk_errors(self.path):
+            if self.path.exists() and not all(map(locks.is_claim, os.listdir(self.path))):
+                raise UserError(f"{self.path} is not empty: choose another --out")
 
     def fill(self, files: Mapping[str, Any]) -> None:
         """Begin with these JSON files, which get the number of the format. If that fails in a new folder, it is empty.
@@ -77,7 +83,7 @@ class RunFolder:
         """
         new = not (self.path / "run.json").exists()
         try:
-            with disk_errors(self.path):
+            with self._changing():
                 for name in _BEFORE_A_CHECKPOINT:
                     (self.path / name).unlink(missing_ok=True)
             for name, data in files.items():
@@ -89,52 +95,51 @@ class RunFolder:
 
     def clear(self) -> None:
         """Delete what is in the folder, ``run.json`` last: whatever a crash leaves is still known as a run."""
-        with disk_errors(self.path):
+        with self._changing():
             for entry in sorted(self.path.iterdir(), key=lambda entry: entry.name == "run.json"):
                 if entry.is_dir() and not entry.is_symlink():
                     shutil.rmtree(entry)
-                elif entry.name != LOCK:
+                elif not locks.is_claim(entry.name):
                     entry.unlink()
 
     def discard(self) -> None:
-        """Delete the folder and everything in it, as far as possible."""
-        with contextlib.suppress(UserError, RunError):
+        """Delete the folder and everything in it, as far as possible. Only for the command that has begun it."""
+        with contextlib.suppress(UserError, RunError, OSError):
             self.clear()
-        shutil.rmtree(self.path, ignore_errors=True)
+            self.path.rmdir()
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         """Make the folder if it is missing, and keep other commands out; raises BusyError if one is working on it.
 
-        The lock ends with the process, however it ends. It needs a file, because network file systems cannot lock
-        folders. If the folder is new and stays empty, it is deleted again.
+        The lock ends with the process, however it ends. If the folder is new and stays empty, it is deleted again.
         """
-        new, file = not self.path.exists(), self.path / LOCK
-        with disk_errors(self.path):
-            self.path.mkdir(parents=True, exist_ok=True)
-            handle = _lock(file)
-        if handle is None:
-            raise BusyError(f"another command is working on {self.path}: wait until it has ended")
+        new = not self.path.exists()
         try:
-            for left in self.path.glob(".*.new"):  # by a command that was killed
-                left.unlink()
-            yield
+            with contextlib.ExitStack() as stack:
+                with disk_errors(self.path):
+                    self._claim = stack.enter_context(locks.locked(self.path))
+                    for left in self.path.glob(".*.new"):  # by an owner that was killed
+                        left.unlink(missing_ok=True)
+                yield
         finally:
-            file.unlink(missing_ok=True)
-            os.close(handle)
+            self._claim = None
             if new:
                 with contextlib.suppress(OSError):
                     self.path.rmdir()
 
     def is_busy(self) -> bool:
         """Whether a command is working on the folder."""
-        try:
-            if (self.path / LOCK).exists():
-                with self.locked():
-                    pass
-        except BusyError:
-            return True
-        return False
+        with disk_errors(self.path):
+            return locks.is_locked(self.path)
+
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[None]:
+        """For each change of the folder. A command that stood still for long may have lost its lock."""
+        with disk_errors(self.path):
+            if self._claim and not self._claim.exists():
+                raise BusyError(f"another command has taken over {self.path}, or it was deleted: this one stops")
+            yield
 
     def is_begun(self, kind: Literal["run", "study"] = "run") -> bool:
         """Whether the folder has a run, or a study. Raises UserError if it has something else."""
@@ -142,8 +147,8 @@ class RunFolder:
             found = [entry.name for entry in self.path.iterdir()] if self.path.exists() else []
         if f"{kind}.json" in found:
             return True
-        early = (LOCK, TUNING) if kind == "study" else (LOCK,)
-        if all(name in early or (name.startswith(".") and name.endswith(".new")) for name in found):
+        early = (TUNING,) if kind == "study" else ()
+        if all(name in early or locks.is_claim(name) or re.fullmatch(r"\..*\.(new|tmp)", name) for name in found):
             return False  # what is left of a command that was killed before it had begun
         raise UserError(f"{self.path} is not empty, and not the folder of a {kind}: choose another --out")
 
@@ -160,8 +165,9 @@ class RunFolder:
     def write_bytes(self, name: str, data: bytes) -> None:
         """Replace a file atomically, also if another process does the same."""
         target = self.path / name
-        scratch = target.with_name(f".{target.name}.{os.getpid()}.new")
-        with disk_errors(self.path):
+        ending = "new" if self._claim else "tmp"  # the next owner deletes only what owners have left
+        scratch = target.with_name(f".{target.name}.{secrets.token_hex(6)}.{ending}")
+        with self._changing():
             try:
                 with scratch.open("wb") as file:
                     file.write(data)
@@ -186,12 +192,12 @@ class RunFolder:
     def set_aside(self, path: Path) -> Path:
         """Rename a file or checkpoint that cannot be read, so that nothing replaces it; returns its new path."""
         aside = free_path(path.with_name(f"damaged-{path.name}"))
-        with disk_errors(self.path):
+        with self._changing():
             return path.rename(aside)
 
     def append_row(self, name: str, row: dict[str, Any]) -> None:
         """Add a line to a file of JSON lines."""
-        with disk_errors(self.path), (self.path / name).open("a") as file:
+        with self._changing(), (self.path / name).open("a") as file:
             file.write(json.dumps(row) + "\n")
 
     def read_rows(self, name: str, kind: Any = Json) -> list[dict[str, Any]]:
@@ -235,7 +241,7 @@ class RunFolder:
         """
         name, data = f"{data['completed']:06d}", stamped(data)
         folder = self.path / "checkpoints"
-        with disk_errors(self.path):
+        with self._changing():
             scratch = folder / f".{name}.new"
             shutil.rmtree(scratch, ignore_errors=True)
             try:
@@ -314,23 +320,6 @@ def read_record(file: Path, what: Kind, kind: Any) -> dict[str, Any]:
     except UserError as error:
         raise UserError(f"{file} is damaged: {error}") from None
     return record
-
-
-def _lock(file: Path) -> int | None:
-    """A handle that holds the lock of a file until it is closed; None if another process holds it."""
-    while True:
-        handle = os.open(file, os.O_RDWR | os.O_CREAT, 0o666)
-        try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(handle)
-            return None
-        except OSError:
-            return handle  # a file system without locks
-        with contextlib.suppress(FileNotFoundError):
-            if os.path.samestat(os.fstat(handle), file.stat()):
-                return handle
-        os.close(handle)  # its last owner has deleted it
 
 
 def _compact(data: dict[str, Any]) -> bytes:

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -109,7 +109,8 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
         folder.write_json("study.json", stamped(record))
     except (UserError, RunError):
         if new:
-            folder.discard()
+            with suppress(OSError):  # other commands may have begun in it
+                folder.path.rmdir()
         raise
 
 
@@ -211,7 +212,9 @@ class _Run:
         except RunError as error:  # the process of the run has died
             if not self.folder.is_begun():
                 raise
-            self.folder.update_run(status="failed", error=str(error))
+            with suppress(BusyError), self.folder.locked():  # another command may have taken over
+                if not self.folder.is_finished():
+                    self.folder.update_run(status="failed", error=str(error))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -233,7 +236,9 @@ class _Kept:
             run = RunFolder(file.parent)
             try:
                 record = run.read_run()
-                if not run.is_finished() and not run.is_busy() and run.has_progress():
+                if run.is_finished():
+                    run.read_last_row()
+                elif not run.is_busy() and run.has_progress():
                     run.read_last_checkpoint()
             except NewerFormatError:
                 raise

@@ -153,7 +153,7 @@ class ProcessPool:
         before = folder.newest_checkpoint()
         while True:
             current = replace(experiment, membership=experiment.members.state())
-            arguments = current, folder.path, resume, watched
+            arguments = current, folder, resume, watched
             try:
                 results = self._call_workers(train, arguments, nodes, options, grouped=False, look=look)
             except Killed as error:

@@ -16,7 +16,6 @@ from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -173,7 +172,7 @@ def run_function(place: ProcessRank, _: Store, function: Callable[..., Any], *ar
 
 
 def train(
-    place: ProcessRank, store: Store, experiment: Experiment, path: Path, resume: bool, watched: bool
+    place: ProcessRank, store: Store, experiment: Experiment, folder: RunFolder, resume: bool, watched: bool
 ) -> tuple[int, int] | None:
     """One node's part of a run; returns what `Driver.run` does.
 
@@ -181,7 +180,7 @@ def train(
     """
     lead = place.rank == experiment.coordinators[0]
     with ProgressWriter(store) if lead and watched else nullcontext() as observer:
-        run = Run(RunFolder(path), observer, resume) if lead else None
+        run = Run(folder, observer, resume) if lead else None
         return run_node(experiment, place, store, run, resume=resume)
 
 
