@@ -165,6 +165,27 @@ def test_a_failed_run_can_be_resumed_too(tmp_path: Path) -> None:
     assert len(rows) == 2, "nothing is left to do"
 
 
+@pytest.mark.usefixtures("operations")
+def test_a_run_that_is_killed_after_its_last_checkpoint_has_all_results(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    specification = Specification(
+        task="mnist-mini/logistic", strategy=parse_strategy("fedbuff"), workers=2, rounds=1, samples=200
+    )
+    write = RunFolder.write_checkpoint
+
+    def write_and_die(folder: RunFolder, *arguments: Any) -> None:
+        write(folder, *arguments)
+        if (folder.path / "model.safetensors").exists():
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(RunFolder, "write_checkpoint", write_and_die)
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(specification, out=tmp_path / "run")
+    assert RunFolder(lab.train(specification, out=tmp_path / "run")).is_finished()
+    assert (tmp_path / "run" / "operations.json").exists()
+
+
 def test_an_asynchronous_run_that_was_resumed_cannot_be_replayed(tmp_path: Path) -> None:
     """Its workers began again from the newest weights, which its order of messages does not say."""
     specification = specify(strategy=parse_strategy("parameter-server:consistency=async"))

@@ -104,6 +104,8 @@ class RunWriter:
             run.folder, experiment.specification, experiment.task.epoch_length, run.observer, run.repeated
         )
         self.early = EarlyRows(experiment)
+        self.write_own_results: Callable[[], None] = lambda: None
+        """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
         self._note_hardware(run)
 
     def _note_hardware(self, run: Run) -> None:
@@ -201,6 +203,7 @@ class RunWriter:
             confused=self.evaluator.confused(evaluation),
             episode=self.evaluator.episode(self._tester, weights),
         )
+        self.write_own_results()
 
     def save(self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None) -> None:
         """Write a checkpoint, and what chance has decided until then."""
