@@ -11,6 +11,15 @@ from manyhands.cli.main import main
 pytest.importorskip("ray", reason="Ray is not installed")
 pytestmark = pytest.mark.slow
 
+STUDY = """
+from manyhands.experiment.specification import Specification
+
+NAME = "mine"
+
+def specifications():
+    return [Specification(task="mnist-mini/logistic", workers=2, epochs=1, samples=200)]
+"""
+
 
 def test_the_machines_share_the_runs(
     ray_cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -21,3 +30,18 @@ def test_the_machines_share_the_runs(
     said = capsys.readouterr()
     assert "6 of 6 runs are already in study" in said.err  # nothing was left to do here
     assert len(json.loads((tmp_path / "study" / "study.json").read_text())["runs"]) == 6
+
+
+def test_a_study_file_can_be_shared_and_failures_of_machines_are_shown(
+    ray_cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    from manyhands.studies import ray_machines
+
+    run_everywhere = ray_machines.run_everywhere
+    monkeypatch.setattr(ray_machines, "run_everywhere", lambda argv: run_everywhere(["unknown"]))
+    monkeypatch.chdir(tmp_path)
+    Path("mine.py").write_text(STUDY, encoding="utf-8")
+    assert main(["compare", "--from", "mine.py", "--ray"]) == 0
+    failures = [line for line in capsys.readouterr().err.splitlines() if "the command has failed on" in line]
+    assert len(failures) == 3
+    assert all("unknown command 'unknown'" in line for line in failures)

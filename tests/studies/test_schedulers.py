@@ -23,6 +23,7 @@ def test_slurm_runs_the_same_command_in_each_task(capsys: pytest.CaptureFixture[
     text = printed("slurm", capsys, "--out", "my runs")
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)
     assert "#SBATCH --array=1-6\n" in text, "two strategies and the baseline, with two seeds each"
+    assert {"#SBATCH --time", "#SBATCH --mem"} <= {line.partition("=")[0] for line in text.splitlines()}
     assert shlex.split(text.splitlines()[-1]) == ["srun", "manyhands", *ARGUMENTS, "--out", "my runs"]
 
 
@@ -40,3 +41,15 @@ def test_nothing_is_trained(
     monkeypatch.chdir(tmp_path)
     printed("slurm", capsys)
     assert not list(tmp_path.iterdir())
+
+
+def test_the_train_job_of_the_manual_has_shared_memory_and_one_copy_of_the_data() -> None:
+    page = (Path(__file__).parents[2] / "docs" / "many-hosts.md").read_text(encoding="utf-8")
+    job = yaml.safe_load(page.partition("```yaml")[2].partition("```")[0])["spec"]
+    (replicated,) = job["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
+    pod = replicated["template"]["spec"]["template"]["spec"]
+    volumes = {volume.pop("name"): volume for volume in pod["volumes"]}
+    mounted = {mount["mountPath"]: volumes[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
+    assert mounted["/dev/shm"] == {"emptyDir": {"medium": "Memory"}}
+    arguments = job["trainer"]["args"]
+    assert "persistentVolumeClaim" in mounted[arguments[arguments.index("--data-dir") + 1].removesuffix("/data")]

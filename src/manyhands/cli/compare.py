@@ -68,7 +68,7 @@ added or changed, such as more seeds or a strategy in your own file."""
 
 BESIDE_FROM = (
     "--seed, --rounds, --samples, --evaluate-every, --device, "
-    "--out, --target, --network, --jobs, --export, --pdf, --title, --author, --data-dir, --json, --quiet"
+    "--out, --target, --network, --jobs, --ray, --export, --pdf, --title, --author, --data-dir, --json, --quiet"
 )
 """the options that --from allows"""
 OF_THE_SIMULATION = ("profile", "racks", "uplink")
@@ -170,10 +170,11 @@ def run(argv: Sequence[str]) -> int:
         print(_job(options, argv), end="")
         return 0
     import_torch()
+    plan = study_of(options, argv)
     if options.ray:
         own = [] if options.output.out else ["--out", str(_folder(options))]
         _use_ray([*(word for word in argv if word != "--ray"), *own])
-    train_and_show(study_of(options, argv), options, shlex.join(["manyhands", "compare", *argv]))
+    train_and_show(plan, options, shlex.join(["manyhands", "compare", *argv]))
     return 0
 
 
@@ -214,7 +215,7 @@ def _use_ray(argv: Sequence[str]) -> None:
     from manyhands.studies.ray_machines import run_everywhere
 
     terminal.tell("all machines of the Ray cluster work on the study")
-    run_everywhere(["compare", *argv])
+    terminal.warn(run_everywhere(["compare", *argv]))
 
 
 def _job(options: Compare, argv: Sequence[str]) -> str:

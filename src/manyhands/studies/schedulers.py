@@ -12,14 +12,18 @@ MOST = 100
 
 SLURM = """#!/bin/bash
 # Start it with: sbatch FILE. Each task carries out runs that no other task is working on.
+# If the time runs out, start it again: the runs continue from their checkpoints.
 #SBATCH --job-name=manyhands
 #SBATCH --array=1-{tasks}
 #SBATCH --cpus-per-task=2
+#SBATCH --mem=3G
+#SBATCH --time=4:00:00
 #SBATCH --requeue
 srun {command}
 """
 
 KUBERNETES = """# Start it with: kubectl create -f FILE. Each pod carries out runs that no other pod is working on.
+# The volume must be ReadWriteMany.
 apiVersion: batch/v1
 kind: Job
 metadata:
