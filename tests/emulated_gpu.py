@@ -7,9 +7,9 @@ with real results. What a GPU would refuse is done all the same, and noted with 
         train(Specification(device="cuda", …))
     assert not gpu.faults
 
-It cannot see streams, NCCL, autocast, TF32, how long anything takes, how much memory there is, or what the kernels of a
-GPU support, apart from those that torch lists as missing on MPS. It uses private parts of torch; a version of torch
-without them skips the tests that need it.
+It cannot see races between streams, NCCL, autocast, TF32, how long anything takes, how much memory there is, or what
+the kernels of a GPU support, apart from those that torch lists as missing on MPS. It uses private parts of torch; a
+version of torch without them skips the tests that need it.
 """
 
 import re
@@ -17,10 +17,9 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, Literal
 
 import pytest
@@ -44,9 +43,13 @@ CPU = torch.device("cpu")
 class EmulatedGPU:
     """What happened on it; each entry has a place in the package."""
 
-    def __init__(self, kind: Kind) -> None:
-        self.device = torch.device(kind, 0)
-        self._names = {kind, f"{kind}:0", str(STAND_IN)}
+    def __init__(self, kind: Kind, index: int) -> None:
+        self.device = torch.device(kind, index)
+        self._names = {kind, str(self.device), str(STAND_IN)}
+        self.current = 0
+        """the index of torch's current device, which need not be this one"""
+        self.side_stream: Stream | None = None
+        """the current stream, if it is not the default one"""
         self.faults: Counter[str] = Counter()
         """what a GPU refuses"""
         self.waits: Counter[str] = Counter()
@@ -324,6 +327,42 @@ class Event:
         return 1e3 * (end.when - self.when)
 
 
+class Stream:
+    """``torch.cuda.Stream``: it belongs to the device that is current when it is made."""
+
+    def __init__(self) -> None:
+        self.index = the_gpu().current
+
+    def synchronize(self) -> None:
+        """The emulated GPU computes at once."""
+
+    def wait_stream(self, other: "Stream") -> None:
+        """The same."""
+
+    @contextmanager
+    def selected(self) -> Iterator[None]:
+        """``torch.cuda.stream``."""
+        gpu = the_gpu()
+        before, gpu.side_stream = gpu.side_stream, self
+        try:
+            yield
+        finally:
+            gpu.side_stream = before
+
+
+class Selected:
+    """``torch.cuda.device``."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._other = device.index
+
+    def __enter__(self) -> None:
+        the_gpu().current, self._other = self._other, the_gpu().current
+
+    def __exit__(self, *_: object) -> None:
+        self.__enter__()
+
+
 class Graph:
     """``torch.cuda.CUDAGraph``: repeats operations on the same memory."""
 
@@ -331,15 +370,18 @@ class Graph:
         self.operations: list[tuple[Any, Any, Any, Any]] = []
 
     @contextmanager
-    def recording(self, capture_error_mode: str) -> Iterator[None]:
-        waits = the_gpu().waits.total()
-        the_gpu().graph = self
+    def recording(self, capture_error_mode: str, stream: Stream | None = None) -> Iterator[None]:
+        """As in torch, work on another device than the stream's is not recorded, and an error leaves the stream on."""
+        gpu, stream = the_gpu(), stream or Stream()
+        waits, before, gpu.side_stream = gpu.waits.total(), gpu.side_stream, stream
+        gpu.graph = self if stream.index == gpu.device.index else None
         try:
             yield
         finally:
-            the_gpu().graph = None
-        if the_gpu().waits.total() > waits:
+            gpu.graph = None
+        if gpu.waits.total() > waits:
             raise RuntimeError("operation not permitted when stream is capturing")
+        gpu.side_stream = before
 
     def replay(self) -> None:
         the_gpu().replays += 1
@@ -353,13 +395,13 @@ class Graph:
 
 
 @contextmanager
-def emulated_gpu(kind: Kind = "cuda") -> Iterator[EmulatedGPU]:
-    """Give this thread a GPU inside the ``with`` block."""
+def emulated_gpu(kind: Kind = "cuda", index: int = 0) -> Iterator[EmulatedGPU]:
+    """Give this thread a GPU inside the ``with`` block. Those with a lower ``index`` are there, but cannot compute."""
     global _gpu
     assert _gpu is None, "there is only one"
     if missing := [name for name in PRIVATE if not hasattr(torch._C, name)]:
         pytest.skip(f"torch {torch.__version__} has no torch._C.{missing[0]}, which the emulated GPU needs")
-    gpu = _gpu = EmulatedGPU(kind)
+    gpu = _gpu = EmulatedGPU(kind, index)
     module = getattr(torch, kind)
     with ExitStack() as stack:
         stack.callback(_turn_off)
@@ -367,8 +409,8 @@ def emulated_gpu(kind: Kind = "cuda") -> Iterator[EmulatedGPU]:
         there: dict[str, Callable[..., Any]] = {
             "_lazy_init": lambda: None,
             "is_available": lambda: True,
-            "device_count": lambda: 1,
-            "current_device": lambda: 0,
+            "device_count": lambda: index + 1,
+            "current_device": lambda: gpu.current,
             "get_device_name": lambda device=None: "an emulated GPU",
             "manual_seed": lambda seed: None,
             "manual_seed_all": lambda seed: None,
@@ -377,11 +419,11 @@ def emulated_gpu(kind: Kind = "cuda") -> Iterator[EmulatedGPU]:
         for name, answer in there.items():
             patch.setattr(module, name, answer, raising=False)
         patch.setattr(torch.cuda, "set_device", lambda device: None)
-        stream = SimpleNamespace(synchronize=lambda: None, wait_stream=lambda other: None)
-        patch.setattr(torch.cuda, "current_stream", lambda device=None: stream)
+        patch.setattr(torch.cuda, "device", Selected)
+        patch.setattr(torch.cuda, "current_stream", lambda device=None: gpu.side_stream or Stream())
         patch.setattr(torch.cuda, "Event", Event)
-        patch.setattr(torch.cuda, "Stream", lambda: stream)
-        patch.setattr(torch.cuda, "stream", lambda other: nullcontext())
+        patch.setattr(torch.cuda, "Stream", Stream)
+        patch.setattr(torch.cuda, "stream", Stream.selected)
         patch.setattr(torch.cuda, "CUDAGraph", Graph)
         patch.setattr(torch.cuda, "graph", Graph.recording)
         patch.setattr(torch.cuda, "empty_cache", lambda: None)

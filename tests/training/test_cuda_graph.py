@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from emulated_gpu import emulated_gpu
+from emulated_gpu import Graph, emulated_gpu
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import SGD
 from manyhands.tasks.models import build
@@ -24,6 +24,8 @@ from manyhands.training.precision import Precision
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
 FP32 = Precision(name="fp32", why="")
+NOT_RECORDED = "manyhands: warning: training steps are not recorded for the GPU, which is slower: "
+MISMATCH = NOT_RECORDED + "a recorded step gives another result than eager PyTorch\n"
 
 
 def make_task(model: str | Callable[[], nn.Module], **options: Any) -> Task:
@@ -91,16 +93,64 @@ class Counted(nn.Module):
         return found * 2 if found.sum().item() > 0 else found
 
 
-def test_a_step_that_waits_for_the_gpu_is_not_recorded() -> None:
+def test_a_step_that_waits_for_the_gpu_is_not_recorded(capsys: pytest.CaptureFixture[str]) -> None:
     with emulated_gpu() as gpu:
         expected, _ = train(make_task(Counted), "torch")
-        with pytest.warns(UserWarning, match="^training steps cannot be recorded for the GPU: RuntimeError: operation"):
-            weights, _ = train(make_task(Counted), "cuda-graph")
+        weights, _ = train(make_task(Counted), "cuda-graph")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(NOT_RECORDED + "RuntimeError: operation not permitted")
     assert not gpu.replays
+    assert gpu.side_stream is None, "other threads would not wait for the steps that follow"
     assert weights.equal(expected)
 
 
-def test_a_function_that_does_something_else_each_time_is_not_recorded() -> None:
+def test_steps_are_recorded_on_the_gpu_of_their_inputs() -> None:
+    with emulated_gpu(index=1) as gpu:
+        double = CudaGraph(lambda one: (2 * one,))
+        found = [float(double(torch.full((1,), float(value), device="cuda:1"))[0]) for value in range(6)]
+    assert found == [0, 2, 4, 6, 8, 10]
+    assert gpu.replays == 1 + 6 - WARM_UP
+    assert gpu.current == 0
+
+
+@pytest.mark.parametrize("lost", ["all", "weights", "samples", "classes", "statistics"])
+def test_a_recording_that_misses_some_work_is_not_used(
+    lost: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Such work is done once, during the recording, as happens with work for another GPU."""
+
+    def compute(statistics: Tensor, weights: Tensor, samples: Tensor, classes: Tensor) -> tuple[Tensor]:
+        statistics.add_(0.01)
+        return (weights.exp() + samples.sin() + classes.neg(),)
+
+    replay, aten = Graph.replay, torch.ops.aten
+    missed = {"weights": aten.exp, "samples": aten.sin, "classes": aten.neg, "statistics": aten.add_}
+
+    def incomplete(graph: Graph) -> None:
+        graph.operations = [one for one in graph.operations if lost != "all" and one[0].overloadpacket != missed[lost]]
+        replay(graph)
+
+    def steps(function: Callable[..., tuple[Tensor, ...]]) -> list[list[float]]:
+        statistics, counted = torch.full((1,), 100.0, device="cuda"), torch.arange(4, device="cuda")
+        results = [function(statistics, counted / 9 * n, counted + 0.5 * n, counted + n)[0].tolist() for n in range(6)]
+        return [*results, statistics.tolist()]
+
+    monkeypatch.setattr(Graph, "replay", incomplete)
+    with emulated_gpu():
+        assert steps(CudaGraph(compute, changes=slice(1))) == steps(compute)
+    assert capsys.readouterr().err == MISMATCH
+
+
+def test_a_diverged_step_is_no_fault_of_the_recording(capsys: pytest.CaptureFixture[str]) -> None:
+    with emulated_gpu() as gpu:
+        logarithm = CudaGraph(lambda one: (one.log(),))
+        for _ in range(WARM_UP + 1):
+            logarithm(torch.tensor([-1.0, 0.0, 2.0], device="cuda"))
+    assert gpu.replays == 2
+    assert not capsys.readouterr().err
+
+
+def test_a_function_that_does_something_else_each_time_is_not_recorded(capsys: pytest.CaptureFixture[str]) -> None:
     calls: list[int] = []
 
     def count(one: Tensor) -> tuple[Tensor]:
@@ -110,9 +160,8 @@ def test_a_function_that_does_something_else_each_time_is_not_recorded() -> None
     counting = CudaGraph(count)
     with emulated_gpu():
         found = [float(counting(torch.ones(1, device="cuda"))[0]) for _ in range(WARM_UP)]
-        with pytest.warns(UserWarning, match="a recorded step gives another result"):
-            counting(torch.ones(1, device="cuda"))
-        found += [float(counting(torch.ones(1, device="cuda"))[0]) for _ in range(2)]
+        found += [float(counting(torch.ones(1, device="cuda"))[0]) for _ in range(3)]
+    assert capsys.readouterr().err == MISMATCH
     assert found[:2] == [1, 2]
     assert found == sorted(set(found))
 

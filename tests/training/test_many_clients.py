@@ -12,9 +12,11 @@ from torch import Tensor, nn
 from emulated_gpu import emulated_gpu
 from manyhands.optim.optimizers import SGD, AdamW, Optimizer
 from manyhands.tasks.models import build
+from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import adapt
+from manyhands.training.fast_learners import LEARNERS
 from manyhands.training.learner import ClientSteps, Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
 from manyhands.training.many_clients import ManyClients
@@ -24,7 +26,9 @@ CUDA = torch.device("cuda")
 SHAPES = {"logistic": (1, 6, 6), "lenet5": (1, 28, 28), "pfl-cnn": (1, 12, 12), "resnet18": (3, 16, 16)}
 
 
-def make_learner(model: str | Callable[[], nn.Module], shape: tuple[int, ...] = (1, 6, 6)) -> Learner:
+def make_learner(
+    model: str | Callable[[], nn.Module], shape: tuple[int, ...] = (1, 6, 6), kernels: str = "torch"
+) -> Learner:
     if isinstance(model, str):
         shape, options = SHAPES[model], {"width": 4, "depths": "1-1"} if model == "resnet18" else {}
         model = partial(build, model, shape, 10, **options)
@@ -32,7 +36,8 @@ def make_learner(model: str | Callable[[], nn.Module], shape: tuple[int, ...] = 
     samples = inputs, torch.arange(200) % 10
     task = Task(model=model, train=samples, test=samples, mean=(0.5,) * shape[0], std=(0.5,) * shape[0])
     precision = Precision(name="fp32", why="")
-    return Learner(task.to(CUDA), loss=CrossEntropy(label_smoothing=0.1), precision=precision, device=CUDA, seed=0)
+    loss = CrossEntropy(label_smoothing=0.1)
+    return LEARNERS[kernels](task.to(CUDA), loss=loss, precision=precision, device=CUDA, seed=0)
 
 
 def make_clients(learner: Learner, steps: list[int], size: int = 8, objective: Objective = PLAIN) -> list[ClientSteps]:
@@ -74,8 +79,16 @@ def compare(learner: Learner, optimizer: Optimizer, **options: Any) -> None:
 @pytest.mark.parametrize("model", SHAPES)
 def test_the_results_are_those_of_one_client_after_another(model: str, optimizer: Optimizer) -> None:
     with emulated_gpu() as gpu:
-        compare(make_learner(model), optimizer)
+        compare(make_learner(model, kernels="torch" if model == "pfl-cnn" else "cuda-graph"), optimizer)
     assert not gpu.faults
+
+
+@pytest.mark.parametrize("kernels", ["torch", "cuda-graph"])
+def test_clients_are_only_recorded_with_those_kernels(kernels: str) -> None:
+    with emulated_gpu() as gpu:
+        learner = make_learner("logistic", kernels=kernels)
+        ManyClients(learner).train(make_clients(learner, [4, 4]), SGD(), None)
+    assert (gpu.replays > 0) == (kernels == "cuda-graph")
 
 
 @pytest.mark.parametrize("exact", [False, True])
@@ -134,7 +147,7 @@ def test_as_many_clients_as_fit_into_the_memory(monkeypatch: pytest.MonkeyPatch)
         for _ in range(2):
             losses = many.train_many(make_clients(learner, [2] * 10), SGD(), None)
             assert list(map(len, losses)) == [2] * 10
-    assert sizes == [10, 5, *(2,) * 5, *(2,) * 5]
+    assert sizes == [10, 5, 2, *(2,) * 5, *(2,) * 5], "the first that fit are for the check"
 
 
 class Unknown(torch.autograd.Function):
@@ -152,17 +165,48 @@ class Unknown(torch.autograd.Function):
 class Strange(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.layer = nn.Linear(36, 10)
+        self.layer = nn.Sequential(Dropout(0.5), nn.Linear(36, 10))
 
     def forward(self, x: Tensor) -> Tensor:
         doubled: Tensor = Unknown.apply(self.layer(x.flatten(1)))  # type: ignore[no-untyped-call]
         return doubled
 
 
-def test_other_models_are_computed_for_one_client_after_another() -> None:
+def falls_back(learner: Learner, capsys: pytest.CaptureFixture[str]) -> str:
+    """Why clients are computed one after another, with the learner's own results and a single line."""
+    alone, together = (make_clients(learner, [2, 2, 2, 2], size=4) for _ in range(2))
+    expected = [learner.train_many(alone, SGD(), None) for _ in range(2)]
+    many = ManyClients(learner)
+    assert [many.train_many(together, SGD(), None) for _ in range(2)] == expected
+    assert weights(together).equal(weights(alone))
+    (line,) = capsys.readouterr().err.splitlines()
+    return line.removeprefix("manyhands: warning: clients are computed one after another, which is slower: ")
+
+
+def test_other_models_are_computed_for_one_client_after_another(capsys: pytest.CaptureFixture[str]) -> None:
     with emulated_gpu():
-        learner = make_learner(Strange)
-        many = ManyClients(learner)
-        with pytest.warns(UserWarning, match="^clients are computed one after another: "):
-            losses = many.train_many(make_clients(learner, [2, 2]), SGD(), None)
-        assert list(map(len, losses)) == [2, 2]
+        assert falls_back(make_learner(Strange), capsys).startswith("RuntimeError: ")
+
+
+def normed() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.BatchNorm1d(36), nn.Linear(36, 10))
+
+
+FAULTS: dict[str, tuple[str, Callable[..., tuple[Tensor, Tensor]]]] = {
+    "all get the first weights": ("gradients", lambda right, own, *rest: right(own[:1].expand_as(own), *rest)),
+    "no gradients": ("gradients", lambda right, own, *rest: (torch.zeros_like(own), right(own, *rest)[1])),
+    "NaN": ("gradients", lambda right, own, *rest: (own * float("nan"), right(own, *rest)[1])),
+    "others' samples": ("gradients", lambda right, *rest: right(*rest[:-1], rest[-1].roll(1, 0))),
+    "statistics stay": ("statistics", lambda right, *given: right(*map(torch.clone, given))),
+    "wrong losses": ("losses", lambda right, *given: (right(*given)[0], given[0][:, 0])),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_wrong_results_are_not_used(
+    fault: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    what, wrong = FAULTS[fault]
+    monkeypatch.setattr("manyhands.training.many_clients.vmap", lambda one: partial(wrong, torch.func.vmap(one)))
+    with emulated_gpu():
+        assert falls_back(make_learner(normed), capsys) == f"together, they get other {what} than with eager PyTorch"

@@ -1,13 +1,13 @@
 """Functions whose work for a GPU is recorded once and then started in a single call."""
 
-import warnings
+import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
-from manyhands.config.own_code import in_one_line
+from manyhands.training.fallback import Mismatch, fall_back
 
 WARM_UP = 2
 """calls that are not recorded: libraries choose their kernels in them, and rare shapes are not worth it"""
@@ -19,12 +19,16 @@ TOLERANCE = 1e-3
 
 Shape = tuple[torch.Size, ...]
 
+_ONE_AT_A_TIME = threading.Lock()
+"""torch allows only one recording to be under way in a process"""
+
 
 class CudaGraph:
     """A function of tensors on a GPU that is recorded for each shape of its inputs.
 
     On CUDA, the recordings are graphs (https://pytorch.org/blog/accelerating-pytorch-with-cuda-graphs/). Results are
-    then only valid until the next call.
+    then only valid until the next call. Each recording is checked against the function before it is used. If one
+    fails, a line says so, and the function computes its shape and all new ones itself.
 
     changes: which of its inputs the function changes in place.
     """
@@ -42,14 +46,12 @@ class CudaGraph:
             if self._calls[shape] <= WARM_UP or len(self._recordings) == MOST or self._fails or not inputs[0].is_cuda:
                 return self._compute(*inputs)
             try:
-                recording = self._recordings[shape] = Recording(self._compute, inputs)
+                recording = self._recordings[shape] = Recording(self._compute, inputs, self._changes)
             except RuntimeError as error:
-                if isinstance(error, torch.OutOfMemoryError):
-                    raise
+                fall_back("training steps are not recorded for the GPU", error)
                 self._fails = True
-                warnings.warn(f"training steps cannot be recorded for the GPU: {in_one_line(error)}", stacklevel=2)
                 return self._compute(*inputs)
-        return recording.replay(inputs, self._changes)
+        return recording.replay(inputs)
 
     def clear(self) -> None:
         """Free the memory of all recordings."""
@@ -58,30 +60,54 @@ class CudaGraph:
 
 
 class Recording:
-    """What a function does on the GPU for inputs of one shape.
+    """What a function does on the GPU for inputs of one shape. Making it does not change the inputs.
 
-    Raises RuntimeError if it cannot be recorded, or gives other results when it is repeated.
+    It is recorded with other numbers than it is checked with. So a recording fails if it ignores an input, or if it is
+    empty because the work was done at once (https://github.com/pytorch/pytorch/issues/87894).
+
+    Raises RuntimeError if it cannot be recorded, or gives other results than the function.
     """
 
-    def __init__(self, compute: Callable[..., tuple[Tensor, ...]], inputs: tuple[Tensor, ...]) -> None:
-        self._inputs = tuple([given.clone() for given in inputs])
-        stream, usual = torch.cuda.Stream(), torch.cuda.current_stream()  # type: ignore[no-untyped-call]
-        stream.wait_stream(usual)
-        with torch.cuda.stream(stream):  # torch asks for a first call outside the usual stream
-            expected = [result.clone() for result in compute(*self._inputs)]
-        usual.wait_stream(stream)
-        self._graph = torch.cuda.CUDAGraph()
-        with torch.cuda.graph(self._graph, capture_error_mode="thread_local"):  # other threads may use the GPU
-            self._outputs = compute(*self._inputs)
-        for result, other in zip(self.replay(inputs, slice(0)), expected, strict=True):
-            if not torch.allclose(result, other, rtol=0, atol=TOLERANCE * float(other.abs().max()), equal_nan=True):
-                raise RuntimeError("a recorded step gives another result than the step itself")
+    def __init__(self, compute: Callable[..., tuple[Tensor, ...]], inputs: Sequence[Tensor], changes: slice) -> None:
+        self._device, self._changes = inputs[0].device, changes
+        self._inputs = [_altered(given) for given in inputs]
+        eager, replayed = ([given.clone() for given in inputs] for _ in range(2))
+        with _ONE_AT_A_TIME, torch.cuda.device(self._device):  # streams and graphs belong to the current device
+            self._graph = torch.cuda.CUDAGraph()
+            stream, usual = torch.cuda.Stream(), torch.cuda.current_stream()  # type: ignore[no-untyped-call]
+            stream.wait_stream(usual)
+            try:
+                with torch.cuda.stream(stream):  # `torch.cuda.graph` does not restore the stream after an error
+                    expected = [result.clone() for result in compute(*eager)]  # torch asks for a call on this stream
+                    # With thread_local, other threads may use the GPU meanwhile.
+                    with torch.cuda.graph(self._graph, stream=stream, capture_error_mode="thread_local"):
+                        self._outputs = compute(*self._inputs)
+            finally:
+                usual.wait_stream(stream)
+        found = list(self.replay(replayed))
+        for before, one, other in zip(inputs[changes], replayed[changes], eager[changes], strict=True):
+            found.append(one - before)
+            expected.append(other - before)
+        if not all(_agree(one, other) for one, other in zip(found, expected, strict=True)):
+            raise Mismatch("a recorded step gives another result than eager PyTorch")
 
-    def replay(self, inputs: tuple[Tensor, ...], changes: slice) -> tuple[Tensor, ...]:
+    def replay(self, inputs: Sequence[Tensor]) -> tuple[Tensor, ...]:
         """The function's results for these inputs."""
         for own, given in zip(self._inputs, inputs, strict=True):
             own.copy_(given)
-        self._graph.replay()
-        for own, given in zip(self._inputs[changes], inputs[changes], strict=True):
+        with torch.cuda.device(self._device):
+            self._graph.replay()
+        for own, given in zip(self._inputs[self._changes], inputs[self._changes], strict=True):
             given.copy_(own)
         return self._outputs
+
+
+def _altered(tensor: Tensor) -> Tensor:
+    """A new tensor [b, …] with other numbers that are still valid, also as variances, probabilities or classes."""
+    return 0.5 * tensor + 0.001 if tensor.is_floating_point() else tensor.roll(1, 0)
+
+
+def _agree(found: Tensor, expected: Tensor) -> bool:
+    """Whether two tensors are equal within the tolerance, relative to the largest finite number."""
+    largest = float(expected.nan_to_num(0, 0, 0).abs().max())
+    return torch.allclose(found, expected, rtol=0, atol=TOLERANCE * largest, equal_nan=True)

@@ -2,11 +2,11 @@
 
 The clients' weights are the rows of a matrix, and `torch.func.vmap` computes the gradients of all rows together. So a
 step of a hundred clients needs about as many calls as a step of one. The results are those of `Learner.train` for each
-client, up to rounding.
+client, up to rounding. Before any result is used, a step of some clients is checked against eager PyTorch.
 """
 
-import warnings
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import zip_longest
 
 import numpy as np
@@ -15,16 +15,24 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, vmap
 
-from manyhands.config.own_code import in_one_line
-from manyhands.optim.optimizers import Optimizer
+from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.system.tensors import cut, floating, to_device, trainable
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Samples, Task
 from manyhands.training.cuda_graph import CudaGraph
+from manyhands.training.fallback import Mismatch, fall_back
+from manyhands.training.fast_learners import GraphLearner
 from manyhands.training.learner import ClientSteps, Learner
-from manyhands.training.loss import CrossEntropy, Objective
+from manyhands.training.loss import PLAIN, CrossEntropy, Objective
 from manyhands.training.traits import irregularity
+
+CHECKED = 3
+"""clients that are compared with eager PyTorch: the first, the last and one in between"""
+TOLERANCE = 0.05
+"""their relative difference that needs no explanation: rounding can switch a ReLU, and wrong kernels gave 0.5"""
+ROUNDING = {"fp32": 2**-20, "bf16": 2**-7}
+"""by precision: a relative change of the weights that has about the effect of all rounding"""
 
 
 def obstacle(module: nn.Module, task: Task, loss: object, optimizer: Optimizer) -> str:
@@ -55,12 +63,16 @@ class ManyClients:
         self._names = [names[tensor] for tensor in (*self._parameters, *self._statistics, *self._counters)]
         self._dropouts = [layer for layer in module.modules() if isinstance(layer, Dropout) and layer.rate]
         self._shapes = _shapes(learner, self._dropouts)
-        self._gradients = CudaGraph(vmap(grad_and_value(self._loss)), changes=slice(1, 1 + self._buffers))
+        compute = vmap(grad_and_value(self._loss))
+        self._recorded = CudaGraph(compute, changes=slice(1, 1 + self._buffers))
+        self._gradients = self._recorded if isinstance(learner, GraphLearner) else compute
         """computes the gradients and losses of clients"""
         self._most = 2**30
         """clients that fit into the memory, as far as is known"""
+        self._checked = 0
+        """the most clients that were compared with eager PyTorch at one time"""
         self.failed = False
-        """whether vmap has met an operation of the model that it does not know"""
+        """whether vmap has met an operation of the model that it does not know, or has failed the check"""
 
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
@@ -70,10 +82,8 @@ class ManyClients:
             try:
                 return self.train(clients, optimizer, mask)
             except RuntimeError as error:
-                if isinstance(error, torch.OutOfMemoryError):
-                    raise
+                fall_back("clients are computed one after another", error)
                 self.failed = True
-                warnings.warn(f"clients are computed one after another: {in_one_line(error)}", stacklevel=2)
         return self._learner.train_many(clients, optimizer, mask)
 
     def takes(self, clients: Sequence[ClientSteps]) -> bool:
@@ -89,7 +99,7 @@ class ManyClients:
     def train(self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None) -> list[list[float]]:
         """Take the local steps of clients, which changes their weights; returns the losses of each.
 
-        Raises RuntimeError, before anything has changed, if vmap does not know an operation of the model.
+        Raises RuntimeError, before anything has changed, if vmap does not know an operation, or fails the check.
         """
         losses: dict[ClientSteps, list[float]] = {client: [] for client in clients}
         found: list[tuple[list[ClientSteps], Tensor]] = []
@@ -100,12 +110,14 @@ class ManyClients:
             while alike:
                 part = alike[: self._most]
                 try:
+                    if self._checked < min(len(part), CHECKED):
+                        self._check(part)
                     weights, own = self._train(part, optimizer, mask)
                 except torch.OutOfMemoryError:
                     if len(part) == 1:
                         raise
                     self._most = len(part) // 2
-                    self._gradients.clear()
+                    self._recorded.clear()
                     torch.cuda.empty_cache()
                 else:
                     found.append((part, weights))
@@ -115,6 +127,20 @@ class ManyClients:
             for client, row in zip(part, weights, strict=True):
                 client.weights.copy_(row)
         return [losses[client] for client in clients]
+
+    def _check(self, clients: Sequence[ClientSteps]) -> None:
+        """Take one step with clients of one kind, without changing them; raises Mismatch if eager PyTorch disagrees.
+
+        Those that are compared get different weights, because all clients of a round often start with the same.
+        """
+        probes = [replace(client, batches=client.batches[:1], lr=1.0, objective=PLAIN) for client in clients]
+        places = sorted({place * (len(clients) - 1) // (CHECKED - 1) for place in range(CHECKED)})
+        for number, place in enumerate(places):
+            probes[place] = replace(probes[place], weights=probes[place].weights * (1 - 0.05 * number))
+        weights, losses = self._train(probes, SGD(), None)
+        for place in places:
+            _compare(self._learner, probes[place], weights[place], losses[place][0])
+        self._checked = len(places)
 
     def _kind(self, client: ClientSteps) -> tuple[object, ...]:
         """Clients of equal kinds can be computed together."""
@@ -167,11 +193,13 @@ class ManyClients:
         for dropout, mask in zip(self._dropouts, masks, strict=True):
             dropout.drawn = mask
         pieces = *(part for _, part in cut(parameters, self._parameters)), *buffers
-        with self._learner.precision.autocast(self._learner.device):
-            state = dict(zip(self._names, pieces, strict=True))
-            outputs = functional_call(self._learner.module, state, tuple(inputs))
-        for dropout in self._dropouts:
-            dropout.drawn = None
+        try:
+            with self._learner.precision.autocast(self._learner.device):
+                state = dict(zip(self._names, pieces, strict=True))
+                outputs = functional_call(self._learner.module, state, tuple(inputs))
+        finally:  # after an error, the learner goes on with these layers
+            for dropout in self._dropouts:
+                dropout.drawn = None
         each = F.cross_entropy(outputs.float(), targets, reduction="none", label_smoothing=self._smoothing)
         return (each * shares).sum()
 
@@ -185,6 +213,32 @@ class ManyClients:
                 row[: len(batch)] = dropout.mask(torch.empty_like(row[: len(batch)]))
             masks.append(mask)
         return masks
+
+
+def _compare(learner: Learner, client: ClientSteps, weights: Tensor, loss: float) -> None:
+    """Raise Mismatch unless eager PyTorch gets these weights and this loss from the client's one step at rate 1.
+
+    The gradient of a deep network can be chaotic. So a difference may also be as large as rounding makes it.
+    """
+    count = learner.parameters
+    change = (weights - client.weights).cpu()
+    found = change[:count], change[count:], torch.tensor(loss)
+    expected, rounded = (_eager_step(learner, client, 1 + error) for error in (0, ROUNDING[learner.precision.name]))
+    least = ROUNDING["fp32"] * float(client.weights.norm())
+    for what, own, other, noisy in zip(("gradients", "statistics", "losses"), found, expected, rounded, strict=True):
+        allowed = TOLERANCE * other.norm() + 3 * (noisy - other).norm() + least
+        if allowed.isfinite() and not (own - other).norm() <= allowed:
+            raise Mismatch(f"together, they get other {what} than with eager PyTorch")
+
+
+def _eager_step(learner: Learner, client: ClientSteps, factor: float) -> tuple[Tensor, Tensor, Tensor]:
+    """At a multiple of the client's weights: the change of parameters and of statistics in its step, and the loss."""
+    before = client.weights * factor
+    weights, gradient = before.clone(), torch.zeros(learner.parameters, device=learner.device)
+    learner.bind(weights)
+    learner.collect(gradient)
+    loss = learner.autograd(client.batches[0], client.rank)
+    return -gradient.cpu(), (weights - before)[learner.parameters :].cpu(), loss.cpu()
 
 
 def _shapes(learner: Learner, layers: Sequence[nn.Module]) -> list[torch.Size]:
