@@ -4,12 +4,13 @@
 
 This takes at most ten minutes. Each check has a time limit, and a check that fails or hangs does not stop the others.
 Results appear as they come. They are also written to a JSON file and, as tables for docs/speed.md, to a Markdown file
-beside it. ``--device cpu`` runs the same checks on the processor.
+beside it. ``--device cpu`` runs the same checks on the processor. ``gpu.ipynb`` runs this on a free hosted GPU.
 """
 
 import argparse
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -31,6 +32,8 @@ from manyhands.system.device import read_device
 START = 45.0
 """seconds for a new process to import torch and to find the GPU"""
 WORDS = ("passes", "fails", "hangs", "skipped")
+FALLBACK = re.compile("manyhands: warning: (.*, which is slower: .*)")
+"""the line of a run whose recorded steps or batched clients are not used; its results are still right"""
 Result = dict[str, Any]
 
 
@@ -137,11 +140,13 @@ class Worker:
         )
         self._answers = (folder / "answers").open()
         self._line = ""
+        self._seen = 0
+        """bytes of the output that belong to earlier checks"""
         self.ended = False
 
     def result(self, name: str, limit: float, end: float) -> Result:
         """Wait for the result of a check; end the process if that takes too long."""
-        start, written = time.monotonic(), self._output.stat().st_size
+        start = time.monotonic()
         answer: Result | None = None
         while answer is None:
             alive, now = self._process.poll() is None, time.monotonic()
@@ -159,8 +164,12 @@ class Worker:
                 answer = {"word": "hangs", "text": f"no result within {limit:.0f} s"}
             else:
                 time.sleep(0.01)
+        written = self._output.read_bytes()
+        output, self._seen = written[self._seen :].decode(errors="replace"), len(written)
         if answer["word"] in ("fails", "hangs"):
-            answer["output"] = self._output.read_text(errors="replace")[written:][-4000:]
+            answer["output"] = output[-4000:]
+        if fallbacks := sorted(set(FALLBACK.findall(output))):
+            answer["warnings"] = answer.get("warnings", []) + fallbacks
         return {"name": name, **answer, "seconds": round(time.monotonic() - start, 2)}
 
     def _read(self) -> str:
@@ -207,6 +216,12 @@ def markdown(results: Sequence[Result], device: str) -> str:
     for result in results:
         if result["word"] in ("fails", "hangs"):
             lines.append(f"- {result['name']} {result['word']}: {short(result)}")
+    warned: dict[str, list[str]] = {}
+    for result in results:
+        for warning in result.get("warnings", ()):
+            warned.setdefault(warning, []).append(result["name"])
+    for warning, (first, *others) in warned.items():
+        lines.append(f"- {first} warns{f' (and {len(others)} more)' if others else ''}: {warning}")
     return "\n".join(lines).rstrip() + "\n"
 
 

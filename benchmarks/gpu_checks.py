@@ -122,6 +122,7 @@ def command(*words: str) -> Callable[[str], Found]:
         done = subprocess.run([sys.executable, "-m", "manyhands", *line], capture_output=True, text=True, check=False)
         if done.returncode:
             raise Failed(f"exit status {done.returncode}: {done.stderr.strip()[-2000:]}")
+        print(done.stderr, file=sys.stderr)  # `gpu.py` looks for warnings
         return Found(f"`manyhands {' '.join(line)}` ends", {"output": done.stdout, "errors": done.stderr[-2000:]})
 
     return act
@@ -180,6 +181,17 @@ def simulation(name: str, options: dict[str, Any]) -> Callable[[str], Found]:
         apart = distance(expected.weights, one.weights)
         bound = max([bound for word, bound in UNSTEADY.items() if word in name], default=WEIGHTS)
         return Found(within("weights differ by", apart, bound), {"apart": apart})
+
+    return act
+
+
+def on_last_gpu(name: str) -> Callable[[str], Found]:
+    """A simulation on another GPU than torch's current one."""
+
+    def act(device: str) -> Found:
+        if device == "cpu" or (count := torch.cuda.device_count()) < 2:
+            raise Skipped("it needs two GPUs")
+        return simulation(name, SCENARIOS[name])(f"cuda:{count - 1}")
 
     return act
 
@@ -299,6 +311,7 @@ def essentials() -> dict[str, Check]:
         "doctor": Check(command("doctor"), 120),
         **{f"simulation: {name}": Check(simulation(name, SCENARIOS[name])) for name in STRATEGIES if name in SCENARIOS},
         "simulation: dropout": Check(simulation("dropout", {"model": dropped})),
+        **{f"simulation on the last GPU: {name}": Check(on_last_gpu(name)) for name in ("all-reduce", "fedavg")},
         **{f"processes: {name}": Check(processes(name), 90) for name in bare},
         "processes over NCCL: all-reduce": Check(processes("all-reduce", own_gpus), 90),
         "processes over NCCL: local-sgd": Check(processes("local-sgd:period=2", own_gpus), 90),

@@ -1,24 +1,66 @@
-"""The command that proves the package on a machine with GPUs still works; here, on the processor."""
+"""The command that proves the package on a machine with GPUs still works, and its notebook; here, on the processor."""
 
+import importlib
 import json
-import subprocess
+import shutil
 import sys
+import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-SCRIPT = Path(__file__).parents[1] / "benchmarks" / "gpu.py"
+ROOT = Path(__file__).parents[1]
+BENCHMARKS = ROOT / "benchmarks"
+
+
+def run_notebook(source: str, *options: str) -> None:
+    """Run its cells with these settings, except the one that installs the package."""
+    names: dict[str, Any] = {}
+    for cell in json.loads((BENCHMARKS / "gpu.ipynb").read_text(encoding="utf-8"))["cells"]:
+        if cell["cell_type"] == "code" and cell["id"] != "install":
+            exec("".join(cell["source"]), names)
+            names |= {"SOURCE": source, "OPTIONS": options}
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
 
 @pytest.mark.slow
-def test_checks_pass_on_the_processor(tmp_path: Path) -> None:
+def test_checks_pass_on_the_processor(capsys: pytest.CaptureFixture[str]) -> None:
     """In simulation, on processes, and resumed."""
-    command = [sys.executable, str(SCRIPT), "--device", "cpu", "--only", "gossip", "--out", str(tmp_path / "gpu.json")]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    results = json.loads((tmp_path / "gpu.json").read_text())["results"]
+    for folder in ("benchmarks", "tests/conformance"):
+        shutil.copytree(ROOT / folder, Path("upload", "manyhands-main", folder))
+    run_notebook(shutil.make_archive("manyhands", "zip", "upload"), "--device", "cpu", "--only", "gossip")
+    printed = capsys.readouterr().out
+    results = json.loads(Path("gpu.json").read_text())["results"]
     assert [result["name"] for result in results] == [
         *("machine", "simulation: gossip", "processes: gossip", "resume: gossip in simulation"),
     ]
-    assert {result["word"] for result in results} == {"passes"}
-    assert "| simulation | 1 |" in (tmp_path / "gpu.md").read_text()
+    assert {result["word"] for result in results} == {"passes"}, printed
+    table = Path("gpu.md").read_text()
+    assert "| simulation | 1 |" in table
+    assert printed.endswith(table + "\n")
+
+
+def test_the_notebook_says_if_the_project_was_not_uploaded() -> None:
+    with pytest.raises(SystemExit, match=r"^The project is not in manyhands\.zip\. Upload it"):
+        run_notebook("manyhands.zip")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the script ends groups of processes")
+def test_the_table_shows_that_a_run_fell_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its results are right, so its check passes."""
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    gpu = importlib.import_module("gpu")
+    line = "clients are computed one after another, which is slower: they differ"
+    (worker := tmp_path / "worker.py").write_text(
+        f"print('manyhands: warning: {line}', flush=True)\n"
+        """open('answers', 'a').write('{"word": "passes", "text": ""}\\n')"""
+    )
+    monkeypatch.setattr(gpu, "__file__", str(worker))
+    results = list(gpu.run(["simulation: fedavg"], "cpu", time.monotonic() + 500))
+    assert f"- simulation: fedavg warns: {line}\n" in gpu.markdown(results, "cpu")
