@@ -1,0 +1,50 @@
+# The README's commands on Linux, macOS and Windows, each in the shell that people have there.
+name: tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    name: ${{ matrix.system }}, Python ${{ matrix.python }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [ubuntu-latest, macos-latest, windows-latest]
+        python: ["3.11", "3.13", "3.14"]
+        include:
+          - system: ubuntu-latest
+            shell: bash
+          - system: macos-latest
+            shell: zsh -e {0}
+          - system: windows-latest
+            shell: powershell
+    defaults:
+      run:
+        shell: ${{ matrix.shell }}
+    # One command in each step, because PowerShell reports only the status of the last.
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - run: pip install -c constraints.txt .
+      - run: manyhands compare
+      - run: pip install -c constraints.txt ".[test]"
+      - run: pytest -n 2
+        env:
+          PYTHONUTF8: "1" # for the files that tests read; the step above runs without it
