@@ -75,6 +75,13 @@ def for_this_machine() -> None:
     compile_kernels(shlex.split(os.environ.get("CXX", "c++")), PROCESSORS.get(processor, processor))
 
 
+def platform_tag(name: str) -> str:
+    """The tag of a wheel for Python's name of a platform. From macOS 11 on, installers accept only minor version 0."""
+    if (macos := re.fullmatch(r"macosx-(\d+)(?:\.\d+)*-(\w+)", name)) and int(macos[1]) >= 11:
+        return f"macosx_{macos[1]}_0_{macos[2]}"
+    return re.sub("[-.]", "_", name)
+
+
 class KernelsHook(BuildHookInterface):
     """Puts the compiled kernels into a wheel. Editable installs find them in the source tree."""
 
@@ -91,7 +98,7 @@ class KernelsHook(BuildHookInterface):
             except (OSError, subprocess.CalledProcessError) as error:
                 self.app.display_warning(f"The kernels cannot be compiled, so PyTorch computes all gradients: {error}")
                 return
-            target = re.sub("[-.]", "_", sysconfig.get_platform())
+            target = platform_tag(sysconfig.get_platform())
         build_data["pure_python"] = False
         build_data["tag"] = f"py3-none-{target}"
 

@@ -7,6 +7,7 @@ from shutil import copy, which
 from typing import Any
 
 import pytest
+from packaging.tags import mac_platforms
 
 from manyhands.training import kernels
 
@@ -48,3 +49,15 @@ def test_nothing_is_left_if_the_compiler_fails_or_is_missing(build: Any, tmp_pat
     with pytest.raises(OSError, match="no-compiler"):
         build.compile_kernels(["no-compiler"], "x86_64")
     assert not list(tmp_path.glob("*.so"))
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [("15.2", (15, 2)), ("14.0", (14, 0)), ("26", (26, 1)), ("13.6.1", (15, 0)), ("10.13", (14, 5))],
+)
+def test_installers_accept_the_wheel_of_a_mac(build: Any, name: str, version: tuple[int, int]) -> None:
+    assert build.platform_tag(f"macosx-{name}-universal2") in mac_platforms(version, "arm64")
+
+
+def test_the_wheels_of_other_systems_have_pythons_name(build: Any) -> None:
+    assert [build.platform_tag(name) for name in ("linux-x86_64", "win-amd64")] == ["linux_x86_64", "win_amd64"]

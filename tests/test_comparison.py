@@ -83,7 +83,7 @@ def test_a_cell_of_a_notebook_continues_after_an_interruption(tmp_path: Path, mo
 def test_without_pandas_there_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     study = compare(SWEEP[:1], out=tmp_path / "one", task=make_task(), quiet=True)
     monkeypatch.setitem(sys.modules, "pandas", None)
-    with pytest.raises(UserError, match=r"^frame\(\) needs pandas: pip install 'manyhands\[pandas\]'$"):
+    with pytest.raises(UserError, match=r"^frame\(\) needs pandas: pip install pandas$"):
         study.frame()
 
 

@@ -60,7 +60,7 @@ class Study:
         those of ``history.jsonl``.
         Each name that the strategy has passed to ``node.log`` is a column too; in the row of a run, its last value.
         """
-        make_frame = optional("pandas", "pandas", "frame() needs pandas").DataFrame
+        make_frame = optional("pandas", "frame() needs pandas", install="pandas").DataFrame
         if history:
             return make_frame(tidy.with_options(self.runs, lambda run: map(tidy.flat, run.history)))
         return make_frame(tidy.with_options(self.runs, lambda run: [tidy.results(run, self.contents.rows)]))

@@ -135,7 +135,7 @@ def uninstall(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("tool", ["tensorboard", "mlflow"])
 def test_a_missing_package_is_one_clear_line(tool: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     uninstall(tool, monkeypatch)
-    with pytest.raises(UserError, match=rf"export to {tool} needs \S+: pip install 'manyhands\[{tool}\]'"):
+    with pytest.raises(UserError, match=rf"export to {tool} needs \S+: pip install {tool}"):
         check_tools([tool])
 
 
@@ -176,7 +176,7 @@ def test_train_and_compare_export_at_their_end(
     shutil.rmtree(tmp_path / "runs")
     uninstall("mlflow", monkeypatch)
     assert main(["train", *tiny, "--export", "mlflow"]) == 2
-    assert "pip install 'manyhands[mlflow]'" in capsys.readouterr().err
+    assert "pip install mlflow-skinny sqlalchemy alembic" in capsys.readouterr().err
     assert not (tmp_path / "runs").exists()  # found out before the training
 
 

@@ -177,5 +177,5 @@ def test_a_missing_accountant_says_what_to_install(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(
         "manyhands.updates.privacy.find_spec", lambda name: None if name == "dp_accounting" else known(name)
     )
-    with pytest.raises(UserError, match=r"needs dp-accounting to compute ε: pip install 'manyhands\[privacy\]'"):
+    with pytest.raises(UserError, match=r"needs dp-accounting to compute ε: pip install dp-accounting"):
         DifferentialPrivacy(1.0, 1.0).check()

@@ -12,6 +12,7 @@ from shutil import which
 from typing import Any
 
 from manyhands.cli.flags import AsJson, DataDir, parse
+from manyhands.system.packages import DISTRIBUTION, EARLIER, installed
 from manyhands.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
@@ -89,11 +90,8 @@ def _packages() -> dict[str, str | None]:
     Nothing if manyhands runs from its source code alone, which does not say what it needs.
     """
     found: dict[str, str | None] = {}
-    try:
-        requirements = metadata.requires("manyhands") or ()
-    except metadata.PackageNotFoundError:
-        return found
-    for requirement in requirements:
+    requirements = next((distribution.requires for distribution in installed().values()), None)
+    for requirement in requirements or ():
         name = re.split(r"[^\w-]", requirement)[0]
         if "extra ==" not in requirement:
             found[name] = _version(name)
@@ -160,7 +158,12 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
 def _missing(findings: dict[str, Any]) -> Iterator[str]:
     for name, version in findings["versions"].items():
         if version is None:
-            yield f"the package {name}: install it, or reinstall manyhands"
+            yield f"the package {name}: pip install {name}"
+    if len(installed()) > 1:
+        yield (
+            f"a clean installation, because {EARLIER} and {DISTRIBUTION} own the same files: "
+            f"run pip uninstall {EARLIER} {DISTRIBUTION}, then install again from the project's folder"
+        )
     for name, here in findings["data"].items():
         if not here:
             yield f"{name}: run manyhands data fetch {name}, or use --data-dir"
@@ -171,7 +174,7 @@ def _missing(findings: dict[str, Any]) -> Iterator[str]:
     if not findings["backends"]["cuda"] and which("nvidia-smi"):
         yield "cuda, for the Nvidia GPU of this machine: install a torch that is built for its driver; see the README"
     if findings["backends"]["kernels"] is False:
-        yield "the kernels that train small models faster: install a C++ compiler, such as g++, and manyhands again"
+        yield "the kernels that train small models faster: install a C++ compiler, such as g++, and this package again"
     if not os.access(Path.cwd(), os.W_OK):
         yield f"permission to write to {Path.cwd()}, where new runs go: use --out with another folder"
 

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 Tool = Literal["tensorboard", "mlflow"]
 Plain = str | float | bool
+PACKAGES = {"tensorboard": "tensorboard", "mlflow": "mlflow-skinny sqlalchemy alembic"}
+"""what pip must install for each tool"""
 
 
 def check_tools(tools: Sequence[Tool]) -> None:
@@ -24,7 +26,7 @@ def check_tools(tools: Sequence[Tool]) -> None:
             importlib.import_module(f"manyhands.export.{tool}")
         except ModuleNotFoundError as error:
             package = str(error.name).partition(".")[0]
-            raise UserError(f"export to {tool} needs {package}: pip install 'manyhands[{tool}]'") from None
+            raise UserError(f"export to {tool} needs {package}: pip install {PACKAGES[tool]}") from None
 
 
 def export_runs(folders: Sequence[Path], tool: Tool, folder: Path) -> str:

@@ -66,8 +66,10 @@ def revision() -> str | None:
 
     The first result is kept, because the process runs the code that it read at its start.
     """
-    here = Path(__file__).resolve().parent
-    command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--abbrev=12"]
+    source = Path(__file__).resolve().parents[2]
+    if source.name != "src" or not (source.parent / ".git").exists():  # git would find any repository further up
+        return None
+    command = ["git", "-C", str(source), "describe", "--always", "--dirty", "--abbrev=12"]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=5, check=True)
     except (OSError, subprocess.SubprocessError):

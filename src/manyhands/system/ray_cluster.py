@@ -13,7 +13,7 @@ from manyhands.errors import UserError
 def why_no_ray() -> str:
     """Why there is no Ray cluster. Ray itself would wait for minutes if nobody answers at an address."""
     if not find_spec("ray"):
-        return "it needs Ray: install manyhands[ray]"
+        return "it needs Ray: pip install ray"
     host, _, port = os.environ.get("RAY_ADDRESS", "").removeprefix("ray://").rpartition(":")
     if host and port.isdecimal():
         try:

@@ -99,7 +99,7 @@ class DifferentialPrivacy(Privacy):
 
     def check(self) -> None:
         if find_spec("dp_accounting") is None:
-            raise UserError(f"privacy {self} needs dp-accounting to compute ε: pip install 'manyhands[privacy]'")
+            raise UserError(f"privacy {self} needs dp-accounting to compute ε: pip install dp-accounting")
 
     def clip_reply(self, reply: "tuple[Tensor, ...]") -> "tuple[Tensor, ...]":
         import torch

@@ -132,7 +132,7 @@ def test_without_pyroute2_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setitem(sys.modules, "pyroute2", None)
-    with pytest.raises(UserError, match=r"^emulated hosts need pyroute2: pip install 'manyhands\[emulation\]', or"):
+    with pytest.raises(UserError, match=r"^emulated hosts need pyroute2: pip install pyroute2, or"):
         check_machine()
 
 

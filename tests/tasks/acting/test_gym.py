@@ -81,13 +81,13 @@ def test_missing_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "Box2D", None)
     for module in [module for module in sys.modules if module.startswith("gymnasium.envs.box2d")]:
         monkeypatch.delitem(sys.modules, module)
-    with pytest.raises(UserError, match=r"^LunarLander-v3 needs more packages: pip install 'gymnasium\[box2d\]'$"):
+    with pytest.raises(UserError, match=r'^LunarLander-v3 needs Box2D: pip install "gymnasium\[box2d\]"$'):
         GymEnvironment("LunarLander-v3")
     if not find_spec("ale_py"):
         with pytest.raises(UserError, match=r"^ALE/Pong-v5 needs the module ale_py, e.g. pip install ale-py$"):
             GymEnvironment("ALE/Pong-v5")
     monkeypatch.setitem(sys.modules, "gymnasium", None)
-    with pytest.raises(UserError, match=r"pip install 'manyhands\[reinforcement\]'$"):
+    with pytest.raises(UserError, match=r'pip install "gymnasium\[classic-control\]"$'):
         GymEnvironment("CartPole-v1")
 
 

@@ -253,7 +253,7 @@ def check_machine() -> None:
     try:
         import pyroute2  # noqa: F401
     except ImportError:
-        raise UserError(f"emulated hosts need pyroute2: pip install 'manyhands[emulation]', or {without}") from None
+        raise UserError(f"emulated hosts need pyroute2: pip install pyroute2, or {without}") from None
 
 
 @contextlib.contextmanager

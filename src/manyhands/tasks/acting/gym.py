@@ -97,7 +97,8 @@ class GymEnvironment:
             raise UserError(f"Gymnasium has no environment '{self.name}'; {hint}") from None
         except (gymnasium.error.Error, ImportError) as error:
             if extra := re.search(r"gymnasium\[[\w-]+\]", str(error)):
-                raise UserError(f"{self.name} needs more packages: pip install '{extra[0]}'") from None
+                missing = "Box2D" if "box2d" in extra[0] else "more packages"
+                raise UserError(f'{self.name} needs {missing}: pip install "{extra[0]}"') from None
             if module := re.match(r"No module named '(\w+)", str(error)):
                 package = module[1].replace("_", "-")
                 raise UserError(f"{self.name} needs the module {module[1]}, e.g. pip install {package}") from None
@@ -147,7 +148,7 @@ class GymCopies:
 
 def _gymnasium() -> Any:
     """The package."""
-    return optional("gymnasium", "reinforcement", "environments of Gymnasium need its package")
+    return optional("gymnasium", "environments of Gymnasium need its package", install='"gymnasium[classic-control]"')
 
 
 def _full_name(name: str) -> str:

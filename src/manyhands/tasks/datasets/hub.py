@@ -145,7 +145,7 @@ def parts_of(
 
 def library() -> Any:
     """The module ``datasets``; raises UserError if it is not installed."""
-    return optional("datasets", "huggingface", "hf: needs the library datasets")
+    return optional("datasets", "hf: needs the library datasets", install="datasets pillow")
 
 
 def load(dataset: str, config: str | None, data_dir: Path | None, part: str | None) -> Any:

@@ -83,7 +83,7 @@ def load(dataset: str | Card, data_dir: Path | None = None) -> tuple[Split, Spli
             read(card, folder, card.test_files, card.test_size),
         )
     except UserError as error:
-        remedy = "install manyhands" if card.embedded else f"run `manyhands data fetch {card.name}`"
+        remedy = "reinstall this package" if card.embedded else f"run `manyhands data fetch {card.name}`"
         raise UserError(f"{error}: {remedy} to replace it") from None
 
 

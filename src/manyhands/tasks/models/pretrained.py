@@ -20,7 +20,7 @@ _LOADING = RLock()
 
 def library() -> Any:
     """The module ``transformers``; raises UserError if it is not installed."""
-    return optional("transformers", "huggingface", "hf:MODEL needs the library transformers")
+    return optional("transformers", "hf:MODEL needs the library transformers", install="transformers")
 
 
 @contextmanager
