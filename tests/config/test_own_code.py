@@ -65,7 +65,7 @@ def test_a_file_that_fails_leaves_no_module(tmp_path: Path) -> None:
     assert "mine_too" not in sys.modules
 
 
-@pytest.mark.parametrize("name", ["statistics", "cgitb", "manyhands", "torch"])
+@pytest.mark.parametrize("name", ["statistics", "tabnanny", "manyhands", "torch"])
 def test_a_file_hides_no_module(name: str, tmp_path: Path) -> None:
     path = tmp_path / f"{name}.py"
     path.write_text("")
