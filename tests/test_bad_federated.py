@@ -114,7 +114,7 @@ PARTITIONS = {
     "--partition quantity:1,least=1000": "8 workers with at least 1,000 samples each need more than 6,000",
     "--partition exponential --workers 20": "leaves worker 0 of 20 without samples: use fewer workers",
     "--partition groups": "the task has no groups: use groups:FILE, where FILE has one group per training",
-    "--partition groups:nowhere.txt": "cannot read the groups in nowhere.txt: No such file or directory",
+    "--partition groups:nowhere.txt": "nowhere.txt is missing",
 }
 """who holds what"""
 
@@ -144,7 +144,7 @@ ROUNDS = {
     "--strategy.over-selection nan": "must be at least 0, not nan",
     "--strategy.over-selection 0.3": "needs 10 clients per round (cohort of 8 plus 30 % over-selection), but there",
     "--strategy.cohort best": "unknown cohort 'best': choose from uniform, poisson, weighted, available:FILE",
-    "--strategy.cohort available:nowhere.json": "availability trace 'nowhere.json' cannot be read: No such file",
+    "--strategy.cohort available:nowhere.json": "nowhere.json is missing",
     "--strategy.cohort available:x,period=-1": "period must be at least 0, not -1",
     "--strategy.cohort diurnal:10,2": "share must be above 0 and at most 1, not 2",
     "--strategy.cohort diurnal:-10,0.5": "period must be above 0, not -10",
@@ -165,7 +165,7 @@ def test_rounds_are_refused(flags: str, message: str, refused: Refused) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("{", "availability trace 'trace.json' is damaged: it must be a JSON object of intervals by client"),
+        ("{", "trace.json is damaged: it must hold one JSON object, but it ends too early"),
         ('{"0": [[0, 9]]}', "availability trace 'trace.json' has no client 1: it must contain all clients from 0 to 1"),
         ('{"0": [[0, 9]], "1": [[-1, 9]]}', "client 1 cannot be available from -1 to 9 s"),
         ('{"0": [[0, 9]], "1": [[9, 10]]}', "a round needs 2 clients, but availability trace 'trace.json' never"),

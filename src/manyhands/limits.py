@@ -36,3 +36,5 @@ LOCAL_EPOCHS = Limit(100_000, "local epochs")
 LOCAL_STEPS = Limit(10_000_000, "local steps")
 COMBINATIONS = Limit(100_000, "combinations")
 """of the lists of one command"""
+FILE_SIZE = Limit(2_000, "MB")
+"""of a text, a table, a list of groups, a JSON file or a Python file"""

@@ -22,6 +22,7 @@ from manyhands.strategies import Gossip
 from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import run_study
 from manyhands.tasks.models import build
+from manyhands.tasks.partition.features import Groups
 from manyhands.training.adapters import adapt
 
 ALL_REDUCE = Specification(task="mnist-mini/logistic", samples=128, test_samples=20, workers=2, epochs=2)
@@ -149,6 +150,18 @@ def test_seeds_share_a_row_of_a_report_unless_a_revision_lies_between_them(
     monkeypatch.setitem(REVISIONS, 1000, FIX)
     runs.append(lab.train(replace(GOSSIP, seed=2), out=tmp_path / "2"))
     assert [len(series.runs) for series in collect_series([read_run(run) for run in runs])] == [2, 1]
+
+
+@pytest.mark.parametrize(
+    ("content", "concerned"),
+    [("2\n1\n2\n1\n", False), ("b\r\na \r\nb\r\na", False), ("\ufeff2\n1\n2\n1", True), ("0,b\n1,a\n2,b\n3,a", True)],
+)
+def test_the_reading_of_groups_concerns_only_files_that_were_misread(
+    content: str, concerned: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "groups.txt").write_bytes(content.encode())
+    specification = replace(ALL_REDUCE, partition=Groups(str(tmp_path / "groups.txt")))
+    assert REVISIONS[5].concerns(specification, None, None) == concerned  # type: ignore[arg-type]
 
 
 def test_a_run_of_a_later_version() -> None:

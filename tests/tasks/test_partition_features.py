@@ -235,7 +235,7 @@ def test_groups_that_do_not_fit_are_refused(content: str, message: str, written:
 
 
 def test_files_without_groups_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"cannot read the groups in .*nowhere.txt: No such file"):
+    with pytest.raises(UserError, match=r"nowhere.txt is missing"):
         split_groups(f"groups:{tmp_path / 'nowhere.txt'}", 3, 2)
     np.save(tmp_path / "table.npy", np.zeros((3, 2)))
     with pytest.raises(UserError, match=r"must be whole numbers or strings \[n\], not float64 \[3, 2\]"):
@@ -243,7 +243,7 @@ def test_files_without_groups_are_refused(tmp_path: Path) -> None:
     for damaged in (b"", b"\x93NUMPY", b"\x00\xff\x93"):
         for name in ("damaged.npy", "damaged.txt"):
             (tmp_path / name).write_bytes(damaged)
-            with pytest.raises(UserError, match=r"has no groups|has \d groups for 3 training"):
+            with pytest.raises(UserError, match=r"has no groups|has \d groups for 3 training|damaged or"):
                 split_groups(f"groups:{tmp_path / name}", 3, 2)
 
 

@@ -15,7 +15,7 @@ TOKEN, PORT = "a-token-of-tests", 8765
 def test_the_list_has_everything_and_what_is_damaged(client: TestClient) -> None:
     content = client.get("/api/runs").json()
     by_id = {run["id"]: run for run in content["runs"]}
-    assert by_id["damaged"]["problem"] == "run.json is damaged: it must hold one JSON object"
+    assert by_id["damaged"]["problem"].startswith("run.json is damaged: it must hold one JSON object, but line 1")
     assert by_id["done"]["score"][1].endswith("%")
     assert [study["title"] for study in content["studies"]] == ["Six ways to share the training"]
 
@@ -62,7 +62,8 @@ def test_what_nodes_spent_is_known_from_the_checkpoint(client: TestClient, root:
 
 def test_a_damaged_run_has_a_page(client: TestClient) -> None:
     content = client.get("/api/run", params={"id": "damaged"}).json()
-    assert content["problems"] == ["run.json is damaged: it must hold one JSON object"]
+    (problem,) = content["problems"]
+    assert problem.startswith("run.json is damaged: it must hold one JSON object")
     assert client.get("/api/whole", params={"id": "damaged"}).json() == {"figures": []}
 
 
@@ -155,7 +156,7 @@ def test_a_form_must_be_whole(client: TestClient, body: object) -> None:
 def test_what_is_sent_must_be_an_object(client: TestClient, content: bytes) -> None:
     answer = client.post("/api/check", content=content, headers={"content-type": "application/json"})
     assert answer.status_code == 422
-    assert answer.json()["error"] == "the request is damaged: it must hold one JSON object"
+    assert answer.json()["error"].startswith("the request is damaged: it must hold one JSON object")
 
 
 def test_a_run_is_filled_in_again(client: TestClient) -> None:

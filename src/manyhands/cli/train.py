@@ -1,6 +1,7 @@
 """``manyhands train``: train one model with one strategy."""
 
 import json
+import os
 import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +18,8 @@ from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
-from manyhands.runs.folder import RunFolder, new_run_path
+from manyhands.runs.folder import RunFolder, new_run_path, read_record
+from manyhands.runs.format import RunRecord
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.system import terminal
 
@@ -71,7 +73,7 @@ def parse_specification(argv: Sequence[str], prog: str, description: str, start:
 def run(argv: Sequence[str]) -> int:
     saved = value_of(argv, "--from", "")
     trust = "--trust" in argv
-    start = read_specification(RunFolder(_folder_of(Path(saved))), trust=trust) if saved else None
+    start = read_specification(_record_of(Path(saved)), trust=trust) if saved else None
     training = parse_specification(argv, PROG, DESCRIPTION, start)
     check_tools(training.export)
     if resume := training.resume:
@@ -85,12 +87,14 @@ def run(argv: Sequence[str]) -> int:
         if replace(training.specification, task=Specification().task) != Specification() or saved:
             raise UserError("--replay repeats a run as it was: remove the options of a new run")
         return _train(specification, training, replay=replay)
-    repeated = _folder_of(Path(saved)) if training.specification == start else None
+    repeated = _record_of(Path(saved)) if training.specification == start else None
     return _train(training.specification, training, repeated=repeated)
 
 
-def _folder_of(path: Path) -> Path:
-    return path.parent if path.name == "run.json" else path
+def _record_of(path: Path) -> Path:
+    """The ``run.json`` of a folder; a file can have any name."""
+    is_file = os.path.isfile(path) or (path.suffix.lower() == ".json" and not os.path.isdir(path))
+    return path if is_file else path / "run.json"
 
 
 def _train(
@@ -134,12 +138,13 @@ def _train(
 
 
 def _warn_if_revised(original: Path, folder: Path) -> None:
-    """Say why a run may differ from the one that it has repeated."""
+    """Say why a run may differ from the one that it has repeated, whose record is in the file ``original``."""
     from manyhands.experiment.revisions import revised
 
-    if original.resolve() != folder.resolve():
+    if original.resolve() != (folder / "run.json").resolve():
         now = RunFolder(folder).read_run().get("source", {}).get("revisions", ())
-        if change := revised(RunFolder(original).read_run(), now):
+        if change := revised(read_record(original, "run", RunRecord), now):
+            original = original.parent if original.name == "run.json" else original
             terminal.warn([f"the results may differ from those of {original}, because {change}"])
 
 

@@ -1,11 +1,12 @@
 """Reads JSON. A type says what must be there: ``read_json(file, dict[str, list[Positive]])``.
 
 The type may have bounds (`manyhands.bounds`), and a ``TypedDict`` stands for an object with known entries. Whatever is
-wrong ends in a `UserError` of one line that names the place.
+wrong ends in a `UserError` of one line that names the place. Files can have comments, and a comma after a last entry.
 """
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
@@ -26,6 +27,7 @@ from typing import (
 )
 
 from manyhands.bounds import Bounds
+from manyhands.config.text_files import line_at, read_bytes, read_text
 from manyhands.config.values import field_types, kind_name
 from manyhands.errors import UserError
 
@@ -41,15 +43,24 @@ _UNPRINTABLE = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff
 half of those that JSON writes in two halves, if it is alone"""
 _PERHAPS_UNPRINTABLE = re.compile(rb"\\u(00[01]|[dD][89a-fA-F]|[fF]{3})|\xef\xbf[\xbe\xbf]")
 """finds files in which they can be; this is much faster than to search the content"""
+_STRING = r'"(?:[^"\\\n]|\\.)*+"?'
+_COMMENT = re.compile(rf"{_STRING}|(//.*|#.*|/\*[\s\S]*?(?:\*/|\Z))")
+_LAST_COMMA = re.compile(rf"{_STRING}|[\[{{,]\s*+,|(,)(?=\s*+[\]}}])")
+"""these two also match strings, so that what is in them stays"""
 
 
 def read_json(file: Path | Traversable, kind: Any = Json, *, missing: str = "") -> Any:
     """The content of a file, which must fit the type; ``missing`` is added to the error if there is no file."""
-    content = read_bytes(file, missing)
+    text = read_text(file, missing=missing)
     try:
-        return parse_json(content, kind)
+        try:
+            return parse_json(text, kind)
+        except _NotJsonError:
+            return parse_json(strict(text), kind)
     except UserError as error:
         raise UserError(f"{file} is damaged: {error}") from None
+    except MemoryError:
+        raise UserError(f"{file} does not fit into the memory: use a smaller file") from None
 
 
 def read_json_lines(file: Path, kind: Any = Json) -> list[Any]:
@@ -63,29 +74,69 @@ def read_json_lines(file: Path, kind: Any = Json) -> list[Any]:
     return rows
 
 
-def read_bytes(file: Path | Traversable, missing: str = "") -> bytes:
-    try:
-        if not (isinstance(file, Path) and file.is_fifo()):
-            return file.read_bytes()
-    except FileNotFoundError:
-        raise UserError(f"{file} is missing{missing}") from None
-    except (OSError, ValueError) as error:  # a ValueError for names that no file can have
-        raise UserError(f"cannot read {file}: {getattr(error, 'strerror', error)}") from None
-    raise UserError(f"cannot read {file}: it is a pipe")  # that could take forever
-
-
 def parse_json(text: str | bytes, kind: Any = Json) -> Any:
-    """As `read_json`, for a text."""
+    """The content of a text in strict JSON, which must fit the type."""
     wanted = list if get_origin(kind) is list else dict
+    demand = f"it must hold one JSON {'list' if wanted is list else 'object'}"
     try:
-        content = json.loads(text, parse_int=_whole)
+        content = json.loads(text, parse_int=_whole, object_pairs_hook=unique)
         if _PERHAPS_UNPRINTABLE.search(text if isinstance(text, bytes) else text.encode(errors="replace")):
             content = _printable(content)
-    except (ValueError, RecursionError):  # not JSON, not UTF-8, a number of too many digits, or nested too deeply
+    except json.JSONDecodeError as error:
+        raise _NotJsonError(f"{demand}, but {_mistake(error)}") from None
+    except KeyError as error:
+        line = f"line {_line_of_repeated_key(text)} has" if isinstance(text, str) else "it has"
+        raise UserError(f"{line} {error.args[0]!r:.40} a second time in one object: write it once") from None
+    except (ValueError, RecursionError):  # not UTF-8, a number of too many digits, or nested too deeply
         content = None
     if type(content) is not wanted:
-        raise UserError(f"it must hold one JSON {'list' if wanted is list else 'object'}")
+        raise UserError(demand)
     return check_type(kind, content)
+
+
+def strict(text: str) -> str:
+    """JSON with spaces instead of its comments, and of the commas after last entries."""
+    return _LAST_COMMA.sub(_blank, _COMMENT.sub(_blank, text))
+
+
+def unique(pairs: list[tuple[str, Any]]) -> Json:
+    """The entries of a JSON object; raises KeyError for a repeated key, of which `json` would keep the last value."""
+    entries = dict(pairs)
+    if len(entries) < len(pairs):
+        raise KeyError(Counter(key for key, _ in pairs).most_common(1)[0][0])
+    return entries
+
+
+class _NotJsonError(UserError):
+    """A text has a mistake of syntax."""
+
+
+def _blank(match: re.Match[str]) -> str:
+    """Spaces instead of the first group, so that all else stays in its line and column."""
+    return match[0] if match[1] is None else re.sub(".", " ", match[1])
+
+
+def _mistake(error: json.JSONDecodeError) -> str:
+    rest = error.doc[error.pos :].lstrip()
+    if not rest:
+        return f"it ends too early, in line {line_at(error.doc, len(error.doc.rstrip()))}"
+    cause = error.msg.removesuffix(" at").removesuffix(" starting")
+    found = rest[:20].partition("\n")[0]
+    return f"line {error.lineno}, column {error.colno} has {found!r} ({cause[0].lower()}{cause[1:]})"
+
+
+def _line_of_repeated_key(text: str) -> int:
+    """The line of the repeated key in the first object that ends with one, as the parser finds it."""
+    objects: list[list[tuple[str, int]]] = []
+    for token in re.finditer(rf"({_STRING})(\s*:)?|[{{}}]", text):
+        if token[0] == "{":
+            objects.append([])
+        elif token[2]:
+            objects[-1].append((json.loads(token[1]), token.start()))
+        elif token[0] == "}" and len(dict(keys := objects.pop())) < len(keys):
+            repeated = Counter(key for key, _ in keys).most_common(1)[0][0]
+            return line_at(text, [place for key, place in keys if key == repeated][1])
+    raise AssertionError("no key is repeated")
 
 
 def _printable(value: Any) -> Any:

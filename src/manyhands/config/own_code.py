@@ -4,6 +4,7 @@ Like a script, such a file can import the modules next to it. It runs as a modul
 processes find its classes.
 """
 
+import codecs
 import inspect
 import re
 import sys
@@ -12,11 +13,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import MISSING, fields
 from functools import cache
+from importlib.util import decode_source
 from pathlib import Path
 from sysconfig import get_path
 from types import ModuleType
 from typing import Any, TypeVar
 
+from manyhands.config.text_files import check_size, line_at, read_bytes
 from manyhands.errors import RunError, UserError
 
 _CHANGED = "__manyhands_changed__"
@@ -109,7 +112,7 @@ def run_file(path: Path, purpose: str) -> ModuleType:
     name, file = path.stem, path.resolve()
     try:
         changed = file.stat().st_mtime_ns
-        source = file.read_bytes()
+        source = _source(path)
     except OSError as error:
         raise UserError(f"cannot read {path} ({error.strerror}): {purpose}") from None
     known = sys.modules.get(name)
@@ -133,6 +136,21 @@ def run_file(path: Path, purpose: str) -> ModuleType:
         del sys.modules[name]
         raise
     return module
+
+
+def _source(file: Path) -> bytes:
+    """The bytes of a Python file. Only Python's own encodings are allowed, because other processes import it."""
+    check_size(file)
+    source = file.read_bytes() if file.is_dir() else read_bytes(file)
+    if source.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UserError(f"{file} is saved as UTF-16, which Python cannot run: save it as UTF-8")
+    try:
+        decode_source(source)
+    except (SyntaxError, UnicodeDecodeError):
+        text = source.decode(errors="replace")
+        if (place := text.find("\ufffd")) >= 0:
+            raise UserError(f"{file}, line {line_at(text, place)} is not UTF-8: save the file as UTF-8") from None
+    return source
 
 
 @contextmanager

@@ -10,13 +10,20 @@ their new values under its number. Never remove or renumber one, and do not chan
 import dis
 import inspect
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
+from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
+from manyhands.system.terminal import silenced
+from manyhands.tasks.partition.features import Groups, read_groups
 from manyhands.updates.compression import Uncompressed
 
 if TYPE_CHECKING:
@@ -121,6 +128,25 @@ def _was_one_block(specification: Specification, task: "Task", model: "nn.Module
     return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
 
 
+def _misread_groups(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Each line of a file of groups was a name, with any byte-order mark, quotes or other cells."""
+    partition = specification.partition.assigning
+    if not isinstance(partition, Groups) or not partition.file or Path(partition.file).suffix.lower() == ".npy":
+        return False
+    try:
+        lines = [line.strip() for line in Path(partition.file).read_text(encoding="utf-8").rstrip().splitlines()]
+    except (OSError, ValueError):
+        return False  # no run could read it
+    names: list[Any] = lines
+    with suppress(ValueError):
+        names = list(map(int, lines))
+    with suppress(UserError), silenced():
+        return not np.array_equal(
+            np.unique(names, return_inverse=True)[1], read_groups(Path(partition.file), len(names))
+        )
+    return False  # the run had other samples, or the file is refused now
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 
@@ -129,6 +155,7 @@ REVISIONS: dict[int, Revision] = {
     2: Revision("simulates the time of attention, recurrent and other layers correctly", _miscounted_operations),
     3: Revision("treats modes, buffers, random numbers and Datasets as a plain loop does", _differed_from_a_plain_loop),
     IN_BLOCKS: Revision("divides a model with a forward pass of its own at its blocks", _was_one_block),
+    5: Revision("reads files of groups as spreadsheets write them", _misread_groups),
 }
 
 

@@ -25,8 +25,9 @@ from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from manyhands import __version__
-from manyhands.config.json_files import Json, read_bytes
+from manyhands.config.json_files import Json
 from manyhands.config.own_code import is_installed
+from manyhands.config.text_files import read_bytes
 from manyhands.errors import UserError
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification
@@ -236,7 +237,7 @@ def _digests(codes: Iterable[Code]) -> dict[str, str]:
 @cache
 def _whole_digest(file: Path, changed: int) -> str:
     """Of a file, which last changed then."""
-    return _digest(file.read_text(encoding="utf-8"))
+    return _digest(file.read_text(encoding="utf-8", errors="replace"))
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from math import ceil
+from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args
 
@@ -18,7 +19,8 @@ from manyhands.experiment.cluster import Cluster, Simulated
 from manyhands.nodes.faults import Fault, check_faults
 from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
-from manyhands.runs.folder import RunFolder
+from manyhands.runs.folder import RunFolder, read_record
+from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
@@ -287,13 +289,17 @@ def own_code(record: Mapping[str, Any]) -> list[str]:
     return list(filter(file_of, [*record.get("source", {}).get("own", ()), record["specification"]["task"]]))
 
 
-def read_specification(folder: RunFolder, *, trust: bool = False, trained: bool = True) -> Specification:
-    """The specification of a run; with ``trained=False`` only its task and model, for a single worker.
+def read_specification(run: RunFolder | Path, *, trust: bool = False, trained: bool = True) -> Specification:
+    """The specification in the folder of a run, or in a copy of its ``run.json``.
+
+    With ``trained=False`` it has only the task and the model, for a single worker.
 
     With ``trust``, the Python files that its folder names are run, because they define parts of it. Raises UserError if
     they are needed and not trusted, or if the specification is damaged or uses something that this version lacks.
     """
-    record = folder.read_run()
+    stored = run if isinstance(run, Path) else run.path / "run.json"
+    place = stored.parent if stored.name == "run.json" else stored
+    record = read_record(stored, "run", RunRecord)
     data = record["specification"]
     if not trained:
         data = {key: data[key] for key in _OF_THE_MODEL if key in data} | {"strategy": {"name": "all-reduce"}}
@@ -305,14 +311,14 @@ def read_specification(folder: RunFolder, *, trust: bool = False, trained: bool 
         file = file_of(name)
         assert file
         if not trust and not loaded(file):
-            raise UserError(f"{folder.path} uses the code in {file}: read that file, then add --trust to run it")
+            raise UserError(f"{place} uses the code in {file}: read that file, then add --trust to run it")
         found = getattr(loaded(file) or run_file(file, "the run uses its code"), name.rpartition(":")[2], None)
         if isinstance(found, type) and issubclass(found, Value):
             family_of(found).add(found)
     try:
         return Specification.from_json(data)
     except UserError as error:
-        raise UserError(f"{folder.path / 'run.json'} cannot be used: {error}") from None
+        raise UserError(f"{stored} cannot be used: {error}") from None
 
 
 def _from_json(kind: Any, data: Any, where: str) -> Any:

@@ -14,7 +14,8 @@ from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands.config.json_files import Json, check_type, read_bytes, read_json, read_json_lines
+from manyhands.config.json_files import Json, check_type, read_json, read_json_lines
+from manyhands.config.text_files import read_bytes
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped

@@ -1,22 +1,23 @@
 """How a server chooses the clients of a round."""
 
-import csv
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from math import inf
+from math import inf, isnan
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from manyhands import seeds
 from manyhands.bounds import NotNegative, Positive, Share
-from manyhands.config.json_files import parse_json
+from manyhands.config.json_files import read_json
+from manyhands.config.text_files import read_text
 from manyhands.config.values import Family, Value
 from manyhands.errors import RunError, UserError
+from manyhands.tasks.datasets.rows import SUFFIXES, read_rows
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -206,23 +207,12 @@ class AvailabilityTrace:
     @classmethod
     def read(cls, file: str, period: float) -> "AvailabilityTrace":
         """Raises UserError if the file cannot be read, is damaged, or has impossible intervals."""
-        try:
-            text = Path(file).read_text(encoding="utf-8")
-            intervals = _read_csv(text) if file.endswith(".csv") else _read_json(text)
-        except OSError as error:
-            raise UserError(f"availability trace '{file}' cannot be read: {error.strerror}") from None
-        except (ValueError, KeyError, TypeError, csv.Error):
-            raise UserError(
-                f"availability trace '{file}' is damaged: it must be a JSON object of intervals by client, e.g. "
-                '{"0": [[0, 3600]], "1": []}, or a .csv file with the columns client,start,end'
-            ) from None
-        rows = sorted((client, start, end) for client, own in intervals.items() for start, end in own)
-        try:
-            _check(rows, period or inf)
-        except UserError as error:
-            raise UserError(f"availability trace '{file}': {error}") from None
-        table = np.array(rows, dtype=np.float64).reshape(-1, 3)
-        return cls(table[:, 0].astype(np.int64), table[:, 1], table[:, 2], period, frozenset(intervals))
+        path = Path(file)
+        intervals, named = _read_json(path) if _is_json(path) else _read_table(path)
+        intervals.sort()
+        _check(file, intervals, period or inf)
+        table = np.array([interval[:3] for interval in intervals], dtype=np.float64).reshape(-1, 3)
+        return cls(table[:, 0].astype(np.int64), table[:, 1], table[:, 2], period, frozenset(named))
 
     def first(self, clients: int) -> "AvailabilityTrace":
         """The intervals of the first clients alone."""
@@ -269,31 +259,72 @@ class AvailabilityTrace:
         return seconds % self.period if self.period else seconds
 
 
-Intervals = dict[int, list[tuple[float, float]]]
-"""start and end of each interval, by client"""
+class _Interval(NamedTuple):
+    client: int
+    start: float
+    end: float
+    line: int = 0
+    """in a table"""
 
 
-def _read_csv(text: str) -> Intervals:
-    intervals: Intervals = {}
-    for row in csv.DictReader(text.splitlines()):
-        intervals.setdefault(int(row["client"]), []).append((float(row["start"]), float(row["end"])))
-    return intervals
+def _is_json(file: Path) -> bool:
+    suffix = file.suffix.lower()
+    return suffix == ".json" or (suffix not in SUFFIXES and read_text(file).lstrip().startswith(("{", "[")))
 
 
-def _read_json(text: str) -> Intervals:
-    content = parse_json(text, dict[int, list[list[float]]])
-    return {int(client): [(start, end) for start, end in own] for client, own in content.items()}
+def _read_table(file: Path) -> tuple[list[_Interval], set[int]]:
+    """The intervals, and all clients; a client without a start and an end is never available."""
+    rows = read_rows(file)
+    for name in ("client", "start", "end"):
+        if not rows.find([name]):
+            raise UserError(
+                f"{file} has no column '{name}': its columns must be client, start and end, not "
+                f"{', '.join(rows.columns):.200}"
+            )
+    client, start, end = (rows.column(name, [name]) for name in ("client", "start", "end"))
+    clients = rows.numbers([client], "point", "clients are numbers from 0")[:, 0].tolist()
+    advice = "write it without separators of thousands, and not with exactly three decimals"
+    times = rows.numbers([start, end], None, "write the time in seconds", advice).tolist()
+    intervals = []
+    for row, (number, both) in enumerate(zip(clients, times, strict=True)):
+        if not number.is_integer() or not 0 <= number < 2**53:
+            raise UserError(f"{rows.where(row)}: clients are numbers from 0, not {rows.columns[client][row]!r:.30}")
+        if missing := [name for name, time in zip((start, end), both, strict=True) if isnan(time)]:
+            if len(missing) == 1:
+                raise UserError(f"{rows.where(row)}: '{missing[0]}' is missing: fill it in, or remove the row")
+        else:
+            intervals.append(_Interval(int(number), both[0], both[1], rows.lines[row]))
+    return intervals, set(map(int, clients))
 
 
-def _check(rows: Sequence[tuple[int, float, float]], period: float) -> None:
-    """Raise UserError if an interval is impossible, or if two of a client overlap. ``rows`` must be sorted."""
-    for client, start, end in rows:
-        if client < 0 or not 0 <= start < end <= period or end == inf:
+def _read_json(file: Path) -> tuple[list[_Interval], set[int]]:
+    """The intervals, and all clients."""
+    content: dict[str, list[list[float]]] = read_json(file, dict[int, list[list[float]]])
+    for client, own in content.items():
+        if len(client) > 15 or any(len(interval) != 2 for interval in own):
+            raise UserError(
+                f"{file} is damaged at client {client:.20}: each client needs a number and a list of intervals, such "
+                'as "0": [[0, 3600]]'
+            )
+    intervals = [_Interval(int(client), start, end) for client, own in content.items() for start, end in own]
+    return intervals, set(map(int, content))
+
+
+def _check(file: str, intervals: Sequence[_Interval], period: float) -> None:
+    """Raise UserError if an interval is impossible, or if two of a client overlap. They must be sorted."""
+
+    def where(line: int) -> str:
+        return f"availability trace '{file}'{f', line {line}' if line else ''}"
+
+    for client, start, end, line in intervals:
+        if not 0 <= start < end <= period or end == inf:
             limit = f"the period of {period:g} s" if period < inf else "any finite time"
             raise UserError(
-                f"client {client} cannot be available from {start:g} to {end:g} s: clients are numbers from 0, and "
-                f"times must increase from 0 to {limit}"
+                f"{where(line)}: client {client} cannot be available from {start:g} to {end:g} s: times must increase "
+                f"from 0 to {limit}"
             )
-    for (client, start, end), (other, then, _) in pairwise(rows):
+    for (client, start, end, _), (other, then, _, line) in pairwise(intervals):
         if client == other and then < end:
-            raise UserError(f"the intervals of client {client} that start at {start:g} s and {then:g} s overlap")
+            raise UserError(
+                f"{where(line)}: the intervals of client {client} that start at {start:g} s and {then:g} s overlap"
+            )

@@ -181,7 +181,7 @@ def _data_task(name: str, data_dir: Path | None) -> Task:
         from manyhands.tasks.datasets.table import table_task
 
         if model not in TEXT or not Path(dataset).is_dir():
-            return table_task(name, files, model, options)
+            return table_task(name, dataset, files, model, options)
     from manyhands.tasks.datasets.hub import hub_task
 
     return hub_task(name, dataset, model, options, data_dir)

@@ -78,7 +78,7 @@ def test_a_profile_with_wrong_fields_is_refused(tmp_path: Path, changes: dict[st
 def test_a_damaged_profile_is_refused(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "damaged.json"
     path.write_bytes(content)
-    with pytest.raises(UserError, match=r"damaged\.json is damaged: it must hold one JSON object"):
+    with pytest.raises(UserError, match=r"damaged\.json is damaged(: it must hold one JSON object| or in an unknown)"):
         DeviceProfile.load(str(path))
 
 

@@ -12,7 +12,7 @@ import pytest
 from manyhands.errors import UserError
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
-from manyhands.tasks.datasets.catalogue import Card, File
+from manyhands.tasks.datasets.catalogue import CARDS, Card, File
 from manyhands.tasks.datasets.fetch import fault, fetch_files
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -91,6 +91,13 @@ def test_a_wrong_checksum_changes_nothing(tiny_cifar: Card, web: str, tmp_path: 
 def test_a_file_that_is_gone(tiny_idx: Card, web: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"127\.0\.0\.1: HTTP status 404"):
         fetch_files(replace(tiny_idx, mirrors=(web + "nothing/",)), tmp_path / "new")
+
+
+def test_the_hub_is_named_as_another_way(tiny_idx: Card, web: str, tmp_path: Path) -> None:
+    assert CARDS["cifar10"].mirrors[0] == "https://cave.cs.toronto.edu/kriz/"
+    card = replace(tiny_idx, mirrors=(web + "nothing/",), on_the_hub=CARDS["cifar10"].on_the_hub)
+    with pytest.raises(UserError, match="write hf:uoft-cs/cifar10 instead of tiny-idx"):
+        fetch_files(card, tmp_path / "new")
 
 
 def test_a_silent_address(tiny_idx: Card, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -88,7 +88,7 @@ def test_images_can_differ_in_size_and_colour(tmp_path: Path) -> None:
     ("label", "picture", "words"),
     [
         (0, b"damaged", "cannot read an image"),
-        (0, np.ones((4, 4), np.uint16), "more than 8 bits"),
+        (0, np.ones((4, 4), np.float32), "not whole numbers"),
         (0.5, b"unread", "neither texts nor whole numbers"),
         ([0, 1], b"unread", "neither texts nor whole numbers"),
     ],

@@ -35,13 +35,15 @@ SAME = {
     "index of pandas": ",dose,cost,site\n0,0.5,1200.25,Zürich\n1,-2,30,east\n2,1.5,7,east\n",
     "two files joined": PLAIN.replace("-2", "dose,cost,site\n-2"),
     "totals": PLAIN + "Total,1237.25,\n",
+    "wide digits": PLAIN.replace("0.5", "０．５"),
     "JSON": JSON,
+    "JSON with comments and commas": "// of May\n" + JSON.replace("}", ",}, // checked"),
 }
 
 
 @pytest.mark.parametrize("form", SAME)
 def test_all_forms_give_the_same_rows(form: str, tmp_path: Path) -> None:
-    found = rows(tmp_path, SAME[form], ".jsonl" if form == "JSON" else ".csv")
+    found = rows(tmp_path, SAME[form], ".jsonl" if "JSON" in form else ".csv")
     dose, cost, site = found.columns
     assert found.column("inputs", ["dose"]) == dose
     assert found.numbers([dose, cost], None, "").tolist() == [[0.5, 1200.25], [-2, 30], [1.5, 7]]
@@ -94,6 +96,7 @@ def test_names_that_look_like_mistakes_are_reported(
         ("a,b\n1,2\n$3,4\n", ".csv", r"line 3: '\$3' in 'a' is not a number"),
         ("a,b\ninf,2\n", ".csv", "line 2: 'inf' in 'a' is not a number"),
         ('{"a": 1}\n{"a": \n', ".jsonl", "line 2 is not JSON"),
+        ('{"a": 1, "a": 2}', ".jsonl", "line 1 has 'a' twice"),
         ("[1]", ".jsonl", "line 1 is not a JSON object"),
         ('{"a": [1]}', ".jsonl", "line 1: 'a' must be a text or a number"),
     ],

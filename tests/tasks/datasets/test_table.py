@@ -85,7 +85,7 @@ def test_the_rows_for_the_test_do_not_scale_either(tmp_path: Path) -> None:
         ("mlp:inputs=x,targets=gap", "line 13: 'gap' is missing"),
         ("mlp:inputs=x+label", "'label' is the target"),
         ("mlp:targets=y", "has no column 'y': choose one with targets=COLUMN, from x, gap, site, label"),
-        ("mlp:inputs=x,test=nowhere.csv", "cannot read nowhere.csv"),
+        ("mlp:inputs=x,test=nowhere.csv", "nowhere.csv is missing"),
         ("mlp:regression=yes", "regression must be true or false"),
         ("mlp:target=x", "has no option 'target'"),
         ("cnn", "use logistic or mlp"),

@@ -111,7 +111,7 @@ class DeviceProfile:
         Raises UserError if there is none, or if it is damaged, has other fields or a newer format.
         """
         file: Traversable = Path(name)
-        if not name.endswith(".json"):
+        if not name.lower().endswith(".json"):
             profiles = (resources.files("manyhands.clusters.simulated") / "profiles").iterdir()
             shipped = {file.name.removesuffix(".json"): file for file in profiles}
             if name not in shipped:

@@ -50,6 +50,8 @@ class Card:
     test_files: tuple[File, ...] = ()
     mirrors: tuple[str, ...] = ()
     """official addresses to fetch the files from, tried in order; empty if the files are part of this package"""
+    on_the_hub: str = ""
+    """its name on the Hugging Face hub, if the official addresses can be very slow"""
     archive: File | None = None
     """the tar file that contains the files, if they are not published one by one"""
 
@@ -64,6 +66,8 @@ class Card:
 
 
 _TORONTO = "https://www.cs.toronto.edu/~kriz/"
+_OF_CIFAR = ("https://cave.cs.toronto.edu/kriz/", _TORONTO)
+"""the second redirects to the first"""
 _KRIZHEVSKY = "A. Krizhevsky, Learning Multiple Layers of Features from Tiny Images, University of Toronto, 2009"
 _CIFAR100 = tuple(
     """
@@ -190,7 +194,8 @@ CARDS = {
                 File("cifar-10-batches-bin/data_batch_5.bin", 30_730_000, "53f37980c15c3d472c316c40844f3f0d"),
             ),
             test_files=(File("cifar-10-batches-bin/test_batch.bin", 30_730_000, "803d5f7f4d78ea53de84dbe85f74fb6d"),),
-            mirrors=(_TORONTO,),
+            mirrors=_OF_CIFAR,
+            on_the_hub="uoft-cs/cifar10",
             archive=File("cifar-10-binary.tar.gz", 170_052_171, "c32a1d4ab5d03f1284b67883e8d87530"),
         ),
         Card(
@@ -210,7 +215,8 @@ CARDS = {
             format="cifar100",
             train_files=(File("cifar-100-binary/train.bin", 153_700_000, None),),
             test_files=(File("cifar-100-binary/test.bin", 30_740_000, None),),
-            mirrors=(_TORONTO,),
+            mirrors=_OF_CIFAR,
+            on_the_hub="uoft-cs/cifar100",
             archive=File("cifar-100-binary.tar.gz", 168_513_733, "03b5dce01913d631647c71ecec9e9cb8"),
         ),
     )

@@ -78,10 +78,11 @@ def _download(card: Card, file: File, destination: Path, folder: Path) -> Path:
             reasons.append(f"{urlsplit(mirror).hostname}: {_reason(error)}")
         else:
             return destination / file.name
+    other_way = f"; or write hf:{card.on_the_hub} instead of {card.name} in --task"
     raise UserError(
         f"{folder} has no complete {card.name}, and the download failed ({'; '.join(reasons)}): connect to the network "
         f"and run `manyhands data fetch {card.name}`, or use --data-dir or MANYHANDS_DATA to name a folder "
-        f"that contains {card.files[0].path}"
+        f"that contains {card.files[0].path}{card.on_the_hub and other_way}"
     )
 
 

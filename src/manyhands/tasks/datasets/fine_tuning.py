@@ -19,9 +19,8 @@ from torch.nn.utils.rnn import pad_sequence
 from manyhands.errors import UserError
 from manyhands.system.terminal import bar, tell, warn
 from manyhands.tasks.datasets import hub
-from manyhands.tasks.datasets.hub_images import eight_bits
-from manyhands.tasks.datasets.image_folder import image_parts
-from manyhands.tasks.datasets.parts import TARGETS, check_options
+from manyhands.tasks.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
+from manyhands.tasks.datasets.parts import TARGETS, check_options, tell_classes
 from manyhands.tasks.datasets.rows import Rows, files_of, is_number, names_in, read_rows
 from manyhands.tasks.models import pretrained, whole
 from manyhands.tasks.task import Task
@@ -77,21 +76,13 @@ class ImageBatch:
     processor: Any
     mode: str
     """of Pillow: RGB, or L for grey"""
+    white: int
+    """in images with 16 bits"""
 
     def __call__(self, items: Sequence[Mapping[str, Any]]) -> dict[str, Tensor]:
-        images = [self._decode(item["inputs"][0]) for item in items]
+        images = [eight_bits(*decode(item["inputs"][0]), self.white).convert(self.mode) for item in items]
         pixels = self.processor(images, return_tensors="pt")["pixel_values"]
         return {"pixel_values": pixels, "labels": torch.tensor([item["labels"] for item in items])}
-
-    def _decode(self, stored: Mapping[str, Any] | None) -> Any:
-        from datasets import Image
-
-        name = (stored or {}).get("path") or "of a sample"
-        try:
-            image = Image().decode_example(stored)
-        except Exception as error:  # each file format has its own errors
-            raise UserError(f"cannot read the image {name}: {' '.join(str(error).split())[:200]}") from None
-        return eight_bits(name, image).convert(self.mode)
 
 
 @dataclass(frozen=True, eq=False)
@@ -124,11 +115,12 @@ def fine_tuning_task(name: str, dataset: str, source: str, options: Mapping[str,
         collate: Any
         if images:
             mode = "L" if getattr(config, "num_channels", 3) == 1 else "RGB"
-            collate = ImageBatch(pretrained.processor_of(source), mode)
+            collate = ImageBatch(pretrained.processor_of(source), mode, _white(name, parts, inputs))
         else:
             tokenizer = pretrained.tokenizer_of(source, config)
             collate = TextBatch(tokenizer, _context(source, options, pretrained.longest(tokenizer, config), 512))
         samples, groups, classes = _classified(name, parts, inputs, groups, chosen, config)
+        tell_classes(dataset, classes, samples[0].targets, samples[1].targets)
         model = pretrained.classifier(source, config, classes, dtype)
         collate([samples[0][0]])  # a tokenizer changes its settings in the first call, which threads must not share
     else:
@@ -156,6 +148,13 @@ def fine_tuning_task(name: str, dataset: str, source: str, options: Mapping[str,
     )
 
 
+def _white(name: str, parts: Sequence[Any], inputs: Sequence[str]) -> int:
+    """The value of white in images with 16 bits. It takes a pass over them, so that needs the first to be one."""
+    columns = [part.select_columns(inputs) for part in parts]
+    _, first = next(decoded(name, columns))
+    return white_of(image for _, image in decoded(name, columns)) if is_deep(first) else WHITES[-1]
+
+
 def _context(source: str, options: Mapping[str, str], most: int, usual: int) -> int:
     context = whole("context", options.get("context", min(most, usual)), most)
     if context < 4:
@@ -172,27 +171,23 @@ def _data(
     """
     datasets, chosen = hub.library(), dict(options)
     unlabelled = chosen.get("targets") == "none" and chosen.pop("targets")
-    known: dict[str, Any] = {}
+    load: hub.Load
     if files := files_of(dataset, options.get("test")):
+        if wrong := {"train", "config"} & options.keys():
+            raise UserError(
+                f"task '{name}': remove {wrong.pop()}=, which is for the hub; for fewer samples, use --samples"
+            )
         known, chosen = _of_files([read_rows(file) for file in files], chosen, images, labelled=not unlabelled)
         chosen.pop("test", None)
-    elif images:
-        known = image_parts(Path(dataset).expanduser(), options.get("test"))
-    if known and (wrong := {"train", "config"} & options.keys()):
-        raise UserError(f"task '{name}': remove {wrong.pop()}=, which is for the hub; for fewer samples, use --samples")
-
-    def load(part: str | None) -> Any:
-        if known:
-            return known[part] if part else known
-        return hub.load(dataset, options.get("config"), data_dir, part)
-
-    if not files:
+        load = partial(hub.select, dataset, known)
+    else:
+        load = hub.loader(dataset, chosen, data_dir, images=images, built_in=False)
         columns = (load(chosen["train"]) if "train" in chosen else next(iter(load(None).values()))).column_names
         if not unlabelled and (usual := [column for column in TARGETS if column in columns]):
             chosen.setdefault("targets", usual[0])
         chosen.setdefault("inputs", next((one for one in (IMAGES if images else TEXTS) if one in columns), ""))
     parts = hub.parts_of(
-        name, load, chosen, partial(hub.labelled, name, chosen) if "targets" in chosen else lambda x: x
+        name, dataset, load, chosen, partial(hub.labelled, name, chosen) if "targets" in chosen else lambda x: x
     )
     inputs = [chosen["inputs"]] if chosen["inputs"] in parts[0].column_names else chosen["inputs"].split("+")
     if len(set(inputs)) < len(inputs) or len(inputs) > 2 - images:
@@ -255,7 +250,7 @@ def _of_files(
 
 
 def _image_files(rows: Rows, cells: Sequence[str]) -> list[str]:
-    files = [rows.file.parent / cell.strip() for cell in cells]
+    files = [rows.file.parent / cell.strip().replace("\\", "/") for cell in cells]
     for row, file in enumerate(files):
         if not os.path.isfile(file):  # also false for a name that is too long
             raise UserError(f"{rows.where(row)}: the model takes images, but there is no file {str(file)!r:.100}")

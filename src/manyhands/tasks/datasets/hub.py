@@ -1,5 +1,6 @@
 """Data sets of the Hugging Face hub as tasks: ``hf:NAME/MODEL``, such as ``hf:ylecun/mnist/lenet5``."""
 
+import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
@@ -11,8 +12,14 @@ import numpy as np
 from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.system.packages import optional
+from manyhands.system.terminal import tell
+from manyhands.tasks.datasets.folders import Columns, files_in, is_for_the_library, part_named, stamp
 from manyhands.tasks.datasets.hub_images import read_images, statistics
-from manyhands.tasks.datasets.parts import numbered, one_in_ten
+from manyhands.tasks.datasets.image_folder import image_parts
+from manyhands.tasks.datasets.image_table import described_parts
+from manyhands.tasks.datasets.parts import numbered, one_in_ten, tell_classes
+from manyhands.tasks.datasets.text_folder import TEXT as TEXT_FILE
+from manyhands.tasks.datasets.text_folder import text_parts
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -29,6 +36,9 @@ TESTS = ("test", "validation", "valid", "val")
 CONTEXT = 64
 """characters of a sample, unless the task says otherwise"""
 
+Load = Callable[[str | None], Any]
+"""returns one part of a data set, such as ``train[:10%]``, or all by name"""
+
 
 def hub_task(name: str, dataset: str, model: str, options: Mapping[str, str], data_dir: Path | None) -> "Task":
     """The task with this name. Images have classes. Texts are for models that predict the next character.
@@ -44,24 +54,28 @@ def hub_task(name: str, dataset: str, model: str, options: Mapping[str, str], da
     if model in TEXT:
         if "groups" in options:
             raise UserError(f"{name}: only data sets of images can have groups: remove this option")
-        return _text(name, dataset, model, tuple(options.items()), data_dir, **chosen)
-    data = _image_data(dataset, data_dir, **chosen)
+        return _text(name, dataset, model, tuple(options.items()), data_dir, stamp(dataset), **chosen)
+    data = _image_data(dataset, data_dir, stamp(dataset), **chosen)
     make = partial(build, model, data["train"][0].shape[1:], len(data["classes"]), **options)
     without_weights(make)  # checks the options
     return Task(name=name, model=make, **data)
 
 
 @lru_cache(maxsize=1)
-def _image_data(dataset: str, data_dir: Path | None, **chosen: str) -> dict[str, Any]:
-    """The fields of a task that do not depend on its model. Decoding is slow, so tasks share them."""
+def _image_data(dataset: str, data_dir: Path | None, version: int, **chosen: str) -> dict[str, Any]:
+    """The fields of a task that do not depend on its model. Decoding is slow, so tasks share them.
+
+    ``version`` is different after the files have changed.
+    """
     from manyhands.tasks.models import whole
 
     name, normalise = f"hf:{dataset}", read("normalise", bool, chosen.get("normalise", "true"))
     size = whole("size", chosen["size"]) if "size" in chosen else None
-    load_part = partial(load, dataset, chosen.get("config"), data_dir)
-    train, test = parts_of(name, load_part, chosen, partial(labelled, name, chosen))
+    load_part = loader(dataset, chosen, data_dir, images=True, built_in=True)
+    train, test = parts_of(name, dataset, load_part, chosen, partial(labelled, name, chosen))
     parts = train, test.select(np.random.default_rng(0).permutation(len(test)))  # for --test-samples: many are sorted
     labels, classes = classes_of(name, parts, chosen)
+    tell_classes(dataset, classes, *labels)
     groups = [values_of(name, part, "groups", chosen) if "groups" in chosen else None for part in parts]
     images = read_images(name, [part.select_columns(column_of(name, part, "inputs", chosen)) for part in parts], size)
     mean, std = statistics(images[: len(train)]) if normalise else (None, None)
@@ -86,7 +100,13 @@ def _lines(name: str, part: Any, chosen: Mapping[str, str]) -> list[str]:
 
 @lru_cache(maxsize=1)
 def _text(
-    name: str, dataset: str, model: str, options: tuple[tuple[str, str], ...], data_dir: Path | None, **chosen: str
+    name: str,
+    dataset: str,
+    model: str,
+    options: tuple[tuple[str, str], ...],
+    data_dir: Path | None,
+    version: int,
+    **chosen: str,
 ) -> "Task":
     """The texts one after another, in samples of the same length. The characters are those of the training text."""
     from manyhands.tasks.datasets.texts import windows
@@ -96,7 +116,7 @@ def _text(
     from manyhands.tasks.task import Samples, Task
 
     context = whole("context", chosen.get("context", str(CONTEXT)))
-    parts = parts_of(name, partial(load, dataset, chosen.get("config"), data_dir), chosen)
+    parts = parts_of(name, dataset, loader(dataset, chosen, data_dir, images=False, built_in=True), chosen)
     whole_texts = ["\n".join(_lines(name, part, chosen)) for part in parts]
     characters = sorted(set(whole_texts[0]))
     place = {character: number for number, character in enumerate(characters)}
@@ -117,30 +137,39 @@ def _text(
 
 def parts_of(
     name: str,
-    load: Callable[[str | None], Any],
+    dataset: str,
+    load: Load,
     chosen: Mapping[str, str],
     usable: Callable[[Any], Any] = lambda part: part,
 ) -> tuple[Any, Any]:
     """The samples for training and those for the test: the chosen parts, or those with the usual names.
 
     ``usable`` selects the samples of a part that count. If no part has any for the test, one of every ten training
-    samples is for the test.
+    samples is for the test. For a folder, a line says what was found.
     """
-    known = {} if "train" in chosen and "test" in chosen else load(None)
+    is_folder = os.path.isdir(os.path.expanduser(dataset))
+    known = {} if "train" in chosen and "test" in chosen and not is_folder else load(None)
     if "train" not in chosen and "train" not in known:
         raise UserError(f"{name}: choose the part for training with train=PART, one of {', '.join(known)}")
-    train = usable(load(chosen["train"]) if "train" in chosen else known["train"])
+    trained = chosen.get("train", "train")
+    train = usable(load(trained) if "train" in chosen else known["train"])
     if not len(train):
         raise UserError(f"{name}: the part for training has no labelled samples: choose another with train=PART")
-    trained = re.findall(r"\w+", chosen.get("train", ""))
-    others = [known[part] for part in TESTS if part in known and part not in trained]
-    for test in map(usable, [load(chosen["test"])] if "test" in chosen else others):
-        if len(test):
-            return train, test
-    if "test" in chosen or len(train) < 10:
-        raise UserError(f"{name}: there are no labelled samples for the test: choose a part with test=PART")
-    trains, tests = one_in_ten(len(train))
-    return train.select(trains), train.select(tests)
+    taken = {part_named(word, only=True) or word for word in re.findall(r"\w+", trained)}
+    others = [part for part in TESTS if part in known and part_named(part) not in taken]
+    for tested in [chosen["test"]] if "test" in chosen else others:
+        if len(test := usable(load(tested) if "test" in chosen else known[tested])):
+            break
+    else:
+        if "test" in chosen or len(train) < 10:
+            raise UserError(f"{name}: there are no labelled samples for the test: choose a part with test=PART")
+        trains, tests = one_in_ten(len(train))
+        train, test, tested = train.select(trains), train.select(tests), "one in ten of these, which it keeps apart"
+    if is_folder:
+        unit = "images" if any(isinstance(one, library().Image) for one in train.features.values()) else "texts"
+        found = ", ".join(f"{part} ({len(samples):,} {unit})" for part, samples in known.items())
+        tell(f"{dataset}: found {found:.300}. The run trains on {trained} and tests on {tested}.")
+    return train, test
 
 
 def library() -> Any:
@@ -148,8 +177,54 @@ def library() -> Any:
     return optional("datasets", "hf: needs the library datasets", install="datasets pillow")
 
 
-def load(dataset: str, config: str | None, data_dir: Path | None, part: str | None) -> Any:
-    """One part of the data set, or all by name; from the hub or from a folder in the same format."""
+def loader(dataset: str, chosen: Mapping[str, str], data_dir: Path | None, *, images: bool, built_in: bool) -> Load:
+    """What loads a data set of images or of texts, for a built-in model or a pretrained one.
+
+    The library reads the hub and copies of its data sets. Other folders are read here.
+    """
+    datasets, parts = library(), {}
+    try:
+        for part, columns in _found(Path(os.path.expanduser(dataset)), chosen, images, built_in).items():
+            parts[part] = datasets.Dataset.from_dict(columns)
+            if images:
+                parts[part] = parts[part].cast_column(next(iter(columns)), datasets.Image())
+    except UnicodeError as error:
+        raise UserError(f"{dataset} has a damaged name or text: {error}") from None
+    return partial(select, dataset, parts) if parts else partial(_load, dataset, chosen.get("config"), data_dir)
+
+
+def _found(path: Path, chosen: Mapping[str, str], images: bool, built_in: bool) -> dict[str, Columns]:
+    """The parts of a folder, with the inputs in their first column; nothing if only the library can read it."""
+    if not os.path.isdir(path):
+        is_text = not images and path.suffix.lower() == TEXT_FILE and os.path.isfile(path)
+        return text_parts(path.parent, [Path(path.name)], chosen, tables=False) if is_text else {}
+    files = files_in(path)
+    if chosen.get("config", "default") != "default" or is_for_the_library(path, files):
+        return {}
+    if images:
+        return described_parts(path, files, chosen) or image_parts(path, files, chosen, as_hub=built_in)
+    return text_parts(path, files, chosen, tables=built_in)
+
+
+def select(dataset: str, parts: Mapping[str, Any], part: str | None) -> Any:
+    """A `Load` of parts that are in memory."""
+    if part is None or part in parts:
+        return parts[part] if part else parts
+    datasets = library()
+    wanted = re.sub(r"\w+", lambda word: part_named(word[0], only=True) or word[0], part)
+    try:
+        instruction = datasets.ReadInstruction.from_spec("+".join(parts) if part == "all" else wanted)
+        pieces = instruction.to_absolute({name: len(samples) for name, samples in parts.items()})
+    except (ValueError, AssertionError):
+        raise UserError(
+            f"{dataset} has no part '{part}': choose from {', '.join(parts)}, or write train[:10%]"
+        ) from None
+    chosen = [parts[piece.splitname].select(range(piece.from_, piece.to)) for piece in pieces]
+    return datasets.concatenate_datasets(chosen)
+
+
+def _load(dataset: str, config: str | None, data_dir: Path | None, part: str | None) -> Any:
+    """A `Load` from the hub, or from a folder in the same format."""
     datasets = library()
     cache_dir = str(data_dir / "huggingface") if data_dir else None
     try:
@@ -157,7 +232,8 @@ def load(dataset: str, config: str | None, data_dir: Path | None, part: str | No
     except Exception as error:  # the library raises its own errors, and those of the network and of file formats
         reason = " ".join(str(error).split())[:200]
         what = f"{part} of {dataset}" if part else dataset
-        raise UserError(f"cannot load {what} from the Hugging Face hub: {reason}") from None
+        origin = "" if os.path.exists(dataset) else " from the Hugging Face hub"
+        raise UserError(f"cannot load {what}{origin}: {reason}") from None
 
 
 def column_of(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> str:

@@ -1,23 +1,26 @@
-"""Reads CSV and JSON Lines files, as programs and spreadsheets write them. Errors name the file and the line."""
+"""Reads all tables: CSV and JSON Lines, as programs and spreadsheets write them. Errors name the file and the line."""
 
-import codecs
 import csv
 import io
 import json
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from types import NoneType
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands.config.json_files import strict, unique
+from manyhands.config.text_files import read_text
 from manyhands.errors import UserError
+from manyhands.system.machine_memory import check_memory
 from manyhands.system.terminal import warn
 
 JSON_LINES = (".jsonl", ".ndjson")
@@ -35,9 +38,13 @@ _NUMBERS = {
     for decimal, mark, others in (("point", ".", ","), ("comma", ",", "."))
 }
 """numbers with a decimal point and with a decimal comma; both can have separators of thousands"""
+_SIGNS = str.maketrans("−－＋．，", "--+.,")
+"""as typesetters and East Asian keyboards write them"""
 
 Name = int | str | None
 """a class or a group; None if the cell is empty"""
+Record = tuple[int, list[str]]
+"""the line in which a row begins, and its cells"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,6 +57,8 @@ class Rows:
     lines: Sequence[int]
     """where each row begins in the file, counted from 1"""
     delimiter: str = ","
+    quoted: frozenset[str] = frozenset()
+    """the columns of JSON that have only strings"""
 
     def __len__(self) -> int:
         return len(self.lines)
@@ -60,8 +69,8 @@ class Rows:
 
     def find(self, names: Sequence[str]) -> str | None:
         """The first of these columns that the file has. Case, and spaces instead of underscores, do not matter."""
-        loose = {_loose(column): column for column in self.columns}
-        return next(filter(None, (name if name in self.columns else loose.get(_loose(name)) for name in names)), None)
+        spelled = {loose(column): column for column in self.columns}
+        return next(filter(None, (name if name in self.columns else spelled.get(loose(name)) for name in names)), None)
 
     def column(self, option: str, names: Sequence[str]) -> str:
         """As `find`, but raises UserError that names the option which chooses the column."""
@@ -77,7 +86,13 @@ class Rows:
                 raise UserError(f"{self.where(row)}: '{column}' must be a text or a number, not {cell!r:.40}")
         return self.columns[column]
 
-    def numbers(self, columns: Sequence[str], decimal: str | None, advice: str) -> NDArray[np.float64]:
+    def numbers(
+        self,
+        columns: Sequence[str],
+        decimal: str | None,
+        advice: str,
+        if_ambiguous: str = "add the option decimal=point or decimal=comma",
+    ) -> NDArray[np.float64]:
         """The cells of these columns, [rows, columns]; missing ones are NaN.
 
         ``decimal`` is "point" or "comma"; by default the cells decide. Raises UserError if they could be either, and
@@ -95,7 +110,7 @@ class Rows:
         for row, place in np.argwhere(np.nan_to_num(fitting[0]) != np.nan_to_num(fitting[-1]))[:1]:
             raise UserError(
                 f"{self.where(row)}: '{cells[place][row]}' in '{columns[place]}' can be {fitting[0][row, place]:g} or "
-                f"{fitting[-1][row, place]:g}: add the option decimal=point or decimal=comma"
+                f"{fitting[-1][row, place]:g}: {if_ambiguous}"
             )
         return fitting[0]
 
@@ -112,22 +127,44 @@ def where(tables: Sequence[Rows], row: int) -> str:
 
 def names_of(cells: Sequence[str]) -> list[Name]:
     """Classes or groups: whole numbers if all cells are, so that 10 comes after 9 and 1.0 is 1; otherwise words."""
-    words = {cell: unicodedata.normalize("NFC", " ".join(cell.split())) for cell in set(cells)}
+    words = {cell: tidy(cell) for cell in set(cells)}
     wholes = {cell: _whole(word) for cell, word in words.items() if word.lower() not in MISSING}
     if None not in wholes.values():
         return [wholes.get(cell) for cell in cells]
     return [words[cell] or None for cell in cells]  # among words, "none" and "NA" can be names
 
 
-def names_in(tables: Sequence[Rows], option: str, column: str) -> list[Name]:
-    """`names_of` the cells of a column in all files; warns of names that look like mistakes."""
-    names = names_of(cells_of(tables, option, column))
+def tidy(name: str) -> str:
+    """A name without stray spaces, and with its accents in the form that Windows and Linux use."""
+    return unicodedata.normalize("NFC", " ".join(name.replace("\u200b", "").split()))
+
+
+def respelled(names: Sequence[Any], known: Iterable[Any]) -> list[Any]:
+    """The names as they are spelled among the known ones, if only one of these fits: Dog becomes dog."""
+    alike: dict[str, list[str]] = {}
+    for name in set(known):
+        if isinstance(name, str):
+            alike.setdefault(loose(name), []).append(name)
+    fitting = {name: alike.get(loose(name), []) for name in set(names) if isinstance(name, str)}
+    return [fitting[name][0] if len(fitting.get(name, ())) == 1 else name for name in names]
+
+
+def names_in(tables: Sequence[Rows], option: str, column: str, trained: int = 1, words: bool = False) -> list[Name]:
+    """`names_of` the cells of a column in all files; warns of names that look like mistakes.
+
+    The first ``trained`` files decide how the targets are spelled. With ``words``, digits are words too.
+    """
+    cells = cells_of(tables, option, column)
+    names: list[Name] = [tidy(cell) or None for cell in cells] if words else names_of(cells)
+    if option == "targets":
+        size = sum(map(len, tables[:trained]))
+        names[size:] = respelled(names[size:], names[:size])
     counts = Counter(name for name in names if isinstance(name, str))
     numbers = sum(count for name, count in counts.items() if is_number(name))
     doubts: list[tuple[str, str]] = []
     spelled: dict[str, str] = {}
     for name, _ in counts.most_common():
-        if (usual := spelled.setdefault(_loose(name).rstrip("."), name)) != name and len(name) > 1:
+        if (usual := spelled.setdefault(loose(name).rstrip("."), name)) != name and len(name) > 1:
             doubts.append((name, f"does not count as {usual!r:.40}: if they are the same, spell them alike"))
         elif numbers > 0.9 * len(names) and not is_number(name):
             doubts.append((name, "counts as a name of its own, although most others are numbers"))
@@ -151,27 +188,52 @@ def files_of(dataset: str, test: str | None) -> list[Path]:
     path = Path(dataset).expanduser()
     if path.suffix.lower() in SUFFIXES and not path.is_dir():
         return [path, *([Path(test).expanduser()] if test else [])]
-    for train in (path / f"train{suffix}" for suffix in SUFFIXES):
-        if train.is_file():
-            if test:
-                return [train, Path(test).expanduser() if Path(test).suffix else train.with_stem(test)]
-            tests = (train.with_stem(part) for part in ("test", "validation", "valid", "val"))
-            return [train, *islice(filter(Path.is_file, tests), 1)]
+    try:
+        files = {file.name.lower(): file for file in sorted(path.iterdir()) if file.is_file()}
+    except (OSError, ValueError):  # it is no folder
+        return []
+
+    def named(stems: Sequence[str], suffixes: Sequence[str]) -> list[Path]:
+        names = (f"{stem.lower()}{suffix}" for suffix in suffixes for stem in stems)
+        return [files[name] for name in names if name in files][:1]
+
+    for train in named(("train", "training"), SUFFIXES):
+        suffixes = [train.suffix.lower(), *SUFFIXES]
+        if test and Path(test).suffix:
+            return [train, Path(test).expanduser()]
+        if test:
+            return [train, *(named([test], suffixes) or [train.with_stem(test)])]
+        return [train, *named(("test", "testing", "validation", "valid", "val"), suffixes)]
     return []
 
 
-def read_rows(file: Path) -> Rows:
-    """Raises UserError if the file is missing, damaged or empty."""
+def read_rows(file: Path, indented: bool = False) -> Rows:
+    """Raises UserError if the file is missing, damaged, empty or too large.
+
+    With ``indented``, cells keep the spaces at their beginning, unless the names of the columns have such spaces too.
+    """
     text = _text(file)
-    rows = _json_lines(file, text) if file.suffix.lower() in JSON_LINES else _delimited(file, text)
+    try:
+        rows = _json_lines(file, text) if file.suffix.lower() in JSON_LINES else _delimited(file, text, indented)
+    except MemoryError:
+        raise UserError(f"{file} does not fit into the memory: use a smaller file") from None
     if not len(rows) or not rows.columns:
         raise UserError(f"{file} has no rows of data")
     return rows
 
 
+def read_records(file: Path) -> tuple[list[Record], list[str]]:
+    """The rows of a file that need not name its columns, without spaces and empty cells at the end; and its lines."""
+    text, delimiter = _stated(_text(file))
+    beginning = [line for line in text[:1_000_000].split("\n") if line.strip()][:SNIFFED]
+    delimiter = delimiter or max(DELIMITERS, key=lambda one: sum(one in line for line in beginning))
+    records = _records(file, text, delimiter)
+    return [(line, [cell.strip() for cell in cells[: _width(cells)]]) for line, cells in records], text.split("\n")
+
+
 def _whole(word: str) -> int | None:
     """The whole number that a word is: 3, 3.0 or 3E+00, but not 3.000, which can be three thousand."""
-    word = word.replace("−", "-")
+    word = word.translate(_SIGNS)
     if plain := re.fullmatch(r"([+-]?\d{1,18})([.,](0|00|0{4,}))?", word):
         return int(plain[1])
     if re.fullmatch(r"[+-]?\d(\.\d+)?[eE]\+0?\d", word) and float(word).is_integer():
@@ -179,7 +241,8 @@ def _whole(word: str) -> int | None:
     return None
 
 
-def _loose(name: str) -> str:
+def loose(name: str) -> str:
+    """The same for names that differ only in case, or in spaces, hyphens and underscores."""
     return re.sub(r"[\s_-]+", "_", unicodedata.normalize("NFKC", name).strip().casefold())
 
 
@@ -193,7 +256,7 @@ def _numbers(cells: Sequence[str], decimal: str) -> NDArray[np.float64]:
 
 
 def _number(cell: str, decimal: str) -> float:
-    word = " ".join(cell.split()).replace("−", "-").lower()
+    word = " ".join(cell.split()).translate(_SIGNS).lower()
     if word in MISSING:
         return np.nan
     if word in ("true", "false"):
@@ -204,28 +267,33 @@ def _number(cell: str, decimal: str) -> float:
 
 
 def _text(file: Path) -> str:
-    try:
-        content = file.read_bytes()
-    except OSError as error:
-        raise UserError(f"cannot read {file}: {error.strerror}") from None
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    encodings = ["utf-16"] if wide else ["utf-8-sig", "cp1252"]
-    for encoding in encodings:
-        with suppress(UnicodeError):
-            if "\0" not in (text := content.decode(encoding)):
-                if encoding == "cp1252":
-                    warn([f"{file} is not UTF-8, so it is read as Windows-1252 (Western European)"])
-                return text.removesuffix("\x1a")
-    raise UserError(f"{file} is not a text file in a known encoding: save it as UTF-8")
+    text = read_text(file, warn=warn)
+    cells = text.count("\n") + max(map(text.count, DELIMITERS)) if len(text) > 10**7 else 0
+    check_memory(5 * len(text) + 30 * cells, f"the cells of {file} need", "file")
+    csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))  # a cell can be a whole book
+    return text
+
+
+class _Digits(str):
+    """A number of JSON, as it is written."""
+
+    __slots__ = ()
 
 
 def _json_lines(file: Path, text: str) -> Rows:
     objects: dict[int, dict[str, Any]] = {}
+    numbers = dict.fromkeys(("parse_int", "parse_float", "parse_constant"), _Digits)
+    decoder = json.JSONDecoder(object_pairs_hook=unique, **numbers)  # type: ignore[arg-type]
     for line, content in enumerate(io.StringIO(text, newline=None), start=1):
-        if not content.strip():
+        if not content.strip() or content.lstrip().startswith(("#", "//")):
             continue
         try:
-            objects[line] = json.loads(content, parse_int=str, parse_float=str, parse_constant=str)
+            try:
+                objects[line] = decoder.decode(content)
+            except json.JSONDecodeError:
+                objects[line] = decoder.decode(strict(content).strip().removesuffix(","))
+        except KeyError as error:
+            raise UserError(f"{file}, line {line} has {error.args[0]!r:.40} twice: write it once") from None
         except (ValueError, RecursionError) as error:
             reason = getattr(error, "msg", "nested too deeply")
             raise UserError(f"{file}, line {line} is not JSON ({reason}): write one object on each line") from None
@@ -233,18 +301,27 @@ def _json_lines(file: Path, text: str) -> Rows:
             raise UserError(f"{file}, line {line} is not a JSON object: write one object on each line")
 
     def cell(value: Any) -> Any:
-        return "" if value is None else json.dumps(value) if isinstance(value, bool) else value
+        if isinstance(value, _Digits | bool):
+            return str(value).lower() if isinstance(value, bool) else str(value)
+        return "" if value is None else value
 
     names = dict.fromkeys(name for one in objects.values() for name in one)
-    return Rows(file, {name: [cell(one.get(name)) for one in objects.values()] for name in names}, list(objects))
+    columns = {name: [cell(one.get(name)) for one in objects.values()] for name in names}
+    others = {name for one in objects.values() for name, value in one.items() if type(value) not in (str, NoneType)}
+    return Rows(file, columns, list(objects), quoted=frozenset(names.keys() - others))
 
 
-def _delimited(file: Path, text: str) -> Rows:
-    csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))  # a cell can be a whole book
-    stated = re.match(r'"?sep=(.)"?[\r\n]', text)  # for Excel
-    text = text[stated.end() - 1 :] if stated else text
-    delimiter = stated[1] if stated else "\t" if file.suffix.lower() == ".tsv" else _delimiter(file, text)
-    records = list(_records(file, text, delimiter))
+def _stated(text: str) -> tuple[str, str]:
+    """The text without the words that tell Excel its delimiter, and this delimiter if there are such words."""
+    stated = re.match(r'"?sep=(.)"?\n', text)
+    return (text[stated.end() - 1 :], stated[1]) if stated else (text, "")
+
+
+def _delimited(file: Path, text: str, indented: bool) -> Rows:
+    text, delimiter = _stated(text)
+    delimiter = delimiter or ("\t" if file.suffix.lower() == ".tsv" else _delimiter(file, text))
+    indented = indented and f"{delimiter} " not in text[:10_000].partition("\n")[0]
+    records = list(_records(file, text, delimiter, indented=indented))
     if not records:
         return Rows(file, {}, [])
     first = _header(records[:SNIFFED])
@@ -271,7 +348,7 @@ def _delimited(file: Path, text: str) -> Rows:
     return Rows(file, columns, [line for line, _ in body], delimiter)
 
 
-def _records(file: Path, text: str, delimiter: str, strict: bool = True) -> Iterator[tuple[int, list[str]]]:
+def _records(file: Path, text: str, delimiter: str, checked: bool = True, indented: bool = False) -> Iterator[Record]:
     """The line and the cells of each row that is not empty."""
     quoting: Any = csv.QUOTE_MINIMAL
     if delimiter == "\t":  # many such files have no quoting, so a quote is just a character
@@ -280,7 +357,8 @@ def _records(file: Path, text: str, delimiter: str, strict: bool = True) -> Iter
         except csv.Error:
             quoting = csv.QUOTE_NONE
     lines = io.StringIO(text, newline=None)
-    reader, line = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=strict, quoting=quoting), 1
+    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=not indented, strict=checked, quoting=quoting)
+    line = 1
     try:
         for cells in reader:
             if any(map(str.strip, cells)):
@@ -294,16 +372,18 @@ def _records(file: Path, text: str, delimiter: str, strict: bool = True) -> Iter
 
 def _is_total(cells: Sequence[str]) -> bool:
     """Whether a row has only numbers and a word such as Total."""
-    words = [_loose(cell).rstrip(":") for cell in cells if cell.strip() and not is_number(cell)]
-    return words in (["total"], ["totals"], ["grand_total"], ["sum"]) and _loose(cells[0]).startswith(words[0])
+    words = [loose(cell).rstrip(":") for cell in cells if cell.strip() and not is_number(cell)]
+    return words in (["total"], ["totals"], ["grand_total"], ["sum"]) and loose(cells[0]).startswith(words[0])
 
 
 def _width(cells: Sequence[str]) -> int:
     """The number of cells without the empty ones at the end."""
+    if cells and cells[-1].strip():
+        return len(cells)
     return next((len(cells) - place for place, cell in enumerate(reversed(cells)) if cell.strip()), 0)
 
 
-def _header(records: Sequence[tuple[int, list[str]]]) -> int:
+def _header(records: Sequence[Record]) -> int:
     """The place of the row with the names. Titles and comments above it have a single cell, or begin with #."""
     if sum(_width(cells) > 1 for _, cells in records) * 2 <= len(records):
         return 0
@@ -316,7 +396,7 @@ def _delimiter(file: Path, text: str) -> str:
     """The one with which the most rows have as many cells as the header; a comma if there is only one column."""
 
     def fitting(delimiter: str) -> int:
-        records = list(islice(_records(file, text[:1_000_000], delimiter, strict=False), SNIFFED))
+        records = list(islice(_records(file, text[:1_000_000], delimiter, checked=False), SNIFFED))
         header = records[_header(records)][1] if records else []
         return sum(len(cells) >= _width(header) >= _width(cells) for _, cells in records) * (_width(header) > 1)
 

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from manyhands.errors import UserError
 from manyhands.measures import LOSS
-from manyhands.system.terminal import warn
-from manyhands.tasks.datasets.parts import TARGETS, check_options, numbered, one_in_ten
+from manyhands.system.terminal import tell, warn
+from manyhands.tasks.datasets.parts import TARGETS, check_options, numbered, one_in_ten, tell_classes
 from manyhands.tasks.datasets.rows import Name, Rows, cells_of, is_number, names_in, names_of, read_rows, where
 from manyhands.tasks.models import build
 from manyhands.tasks.task import Metric, Samples, Task
@@ -50,7 +50,7 @@ class Standardise(nn.Module):
         return x * self.std + self.mean if self.inverse else (x - self.mean) / self.std
 
 
-def table_task(name: str, files: Sequence[Path], model: str, options: Mapping[str, str]) -> Task:
+def table_task(name: str, dataset: str, files: Sequence[Path], model: str, options: Mapping[str, str]) -> Task:
     """The task with this name, from the file for training and any file for the test.
 
     Raises UserError if an option, a column or a cell is wrong.
@@ -65,6 +65,10 @@ def table_task(name: str, files: Sequence[Path], model: str, options: Mapping[st
     inputs = _numbers(tables, "inputs", features, options, "correct it, or leave the column out with skip={}")
     groups = np.array(_names(tables, "groups", group)) if group else None
     train, test = _split(tables)
+    if Path(dataset).expanduser().is_dir():
+        found = [f"{rows.file.name} ({len(rows):,} rows)" for rows in tables]
+        tested = found[1] if len(found) > 1 else "one in ten of these, which it keeps apart"
+        tell(f"{dataset}: the run trains on {found[0]} and tests on {tested}.")
     if "missing" not in options:
         _check_complete(tables, features, inputs, "fill it in, or add the option missing=mean")
     for column in np.array(features)[np.isnan(inputs[train]).all(0)]:
@@ -84,6 +88,7 @@ def table_task(name: str, files: Sequence[Path], model: str, options: Mapping[st
         (targets,), classes = numbered([_names(tables, "targets", target)])
         if len(classes) < 2:
             raise UserError(f"{files[0]}: '{target}' is always '{classes[0]}': choose another column with targets=")
+        tell_classes(dataset, classes, targets[train], targets[test])
         kind, make = {"classes": classes}, partial(_model, model, len(features), len(classes), scaling, None)
     return Task(
         name=name,

@@ -3,6 +3,7 @@
 Either the inputs of each worker are changed, or workers have different natural groups, such as writers or phones.
 """
 
+import io
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -12,7 +13,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from manyhands.bounds import Finite, Positive, Whole
+from manyhands.config.text_files import check_size, read_bytes
 from manyhands.errors import UserError
+from manyhands.tasks.datasets.lists import read_names
 from manyhands.tasks.partition.base import PARTITIONS, FeatureSkew, Indices, Partition
 
 if TYPE_CHECKING:
@@ -117,8 +120,8 @@ class Groups(Partition):
     """Each worker has natural groups of samples, such as writers: group i, counted from 0, goes to worker i mod N.
 
     LEAF's FEMNIST is split like this (Caldas et al. 2018, https://arxiv.org/abs/1812.01097). The groups come from the
-    task, ``Task(..., groups=...)``, or from a file with one group per training sample: lines of text, or a NumPy array
-    (.npy). They are numbered in ascending order.
+    task, ``Task(..., groups=...)``, or from a file with one group per training sample: lines of text, a table, or a
+    NumPy array (.npy). They are numbered in ascending order.
     """
 
     file: str = ""
@@ -143,14 +146,21 @@ def read_groups(file: Path, samples: int) -> Indices:
 
     Raises UserError if the file cannot be read or does not have one group per sample.
     """
+    if file.suffix.lower() == ".npy":
+        return check_groups(_array(file), samples, str(file))
+    names = read_names(file, samples)
+    numbers = {name: number for number, name in enumerate(sorted(set(names)))}
+    return check_groups(np.array([numbers[name] for name in names], np.int64), samples, str(file))
+
+
+def _array(file: Path) -> Any:
+    check_size(file)
     try:
-        found = np.load(file, allow_pickle=False) if file.suffix == ".npy" else file.read_text(encoding="utf-8")
-    except OSError as error:
-        raise UserError(f"cannot read the groups in {file}: {error.strerror}; choose another file") from None
-    except (ValueError, EOFError):
-        raise UserError(f"{file} has no groups: write one line of text or one whole number per sample") from None
-    groups = _lines(found) if isinstance(found, str) else found
-    return check_groups(groups, samples, str(file))
+        return np.load(io.BytesIO(read_bytes(file)), allow_pickle=False)
+    except UserError:
+        raise
+    except Exception:  # NumPy raises many kinds of errors for a damaged header
+        raise UserError(f"{file} has no groups: save one whole number or string per sample with np.save") from None
 
 
 def check_groups(groups: Any, samples: int, where: str) -> Indices:
@@ -172,12 +182,3 @@ def match_groups(groups: Any, test_groups: Any, samples: int) -> Indices:
         raise UserError(f"test_groups needs one group for each of the {samples:,} test samples, and a task with groups")
     numbers = {name: number for number, name in enumerate(np.unique(groups).tolist())}
     return np.array([numbers.get(name, -1) for name in np.asarray(test_groups).tolist()], np.int64)
-
-
-def _lines(text: str) -> Sequence[Any]:
-    """The lines, as numbers if all of them are, so that 10 comes after 9."""
-    words = [line.strip() for line in text.rstrip().splitlines()]
-    try:
-        return [int(word) for word in words]
-    except ValueError:
-        return words
