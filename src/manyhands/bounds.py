@@ -9,6 +9,7 @@ from functools import cache
 from math import inf
 from typing import Annotated, Any, TypeAlias, get_args, get_type_hints
 
+from manyhands import limits
 from manyhands.errors import UserError
 
 LARGEST = 2**63 - 1
@@ -40,15 +41,21 @@ class Bounds:
 
     def __str__(self) -> str:
         if self.least is not None and self.most is not None:
-            return f"from {self.least:g} to {self.most:g}"
-        limits = {"above": self.above, "at least": self.least, "below": self.below, "at most": self.most}
-        return " and ".join(f"{word} {limit:g}" for word, limit in limits.items() if limit is not None) or "finite"
+            return f"from {_written(self.least)} to {_written(self.most)}"
+        ends = {"above": self.above, "at least": self.least, "below": self.below, "at most": self.most}
+        return " and ".join(f"{word} {_written(end)}" for word, end in ends.items() if end is not None) or "finite"
+
+
+def _written(bound: float) -> str:
+    return f"{bound:,}" if isinstance(bound, int) and bound >= 100_000 else f"{bound:g}"
 
 
 Count: TypeAlias = Annotated[int, Bounds(least=1)]
 Few: TypeAlias = Annotated[int, Bounds(least=1, most=10_000)]
 """a count on which the memory that a batch needs depends"""
 Whole: TypeAlias = Annotated[int, Bounds(least=0)]
+LocalEpochs: TypeAlias = Annotated[int, Bounds(least=1, most=limits.LOCAL_EPOCHS.most)]
+LocalSteps: TypeAlias = Annotated[int, Bounds(least=0, most=limits.LOCAL_STEPS.most)]
 Positive: TypeAlias = Annotated[float, Bounds(above=0)]
 NotNegative: TypeAlias = Annotated[float, Bounds(least=0)]
 Finite: TypeAlias = Annotated[float, Bounds()]

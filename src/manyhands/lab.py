@@ -33,6 +33,7 @@ from manyhands.runs.format import OrderRow
 from manyhands.runs.migrations import changed_messages
 from manyhands.strategies.base import DividedModel
 from manyhands.system import terminal
+from manyhands.system.capacity import check_processes
 from manyhands.system.device import read_device, repeatable
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
@@ -149,7 +150,7 @@ def replay(
     if saved.get("model") != layout.to_json():
         raise UserError(f"{folder} has a different model from {experiment.task.name}: use the task of that run")
     if change := revised(saved, revisions_of(specification, experiment.task, experiment.architecture.meta_module)):
-        terminal.warn([f"the replay may end with other weights than {folder}, because {change}"])
+        terminal.warn([f"the replay may end with other weights than {folder}, because {change}"], always=True)
     ranks = range(specification.nodes)
     ends = [0, *(change["outcomes"] for change in changes), len(rows)]
     orders = [
@@ -223,8 +224,11 @@ def _prepare(
     data_dir: Path | None,
     trains: bool = True,
 ) -> AnyExperiment:
+    backend = backend_of(specification.cluster)
+    if backend.starts_processes:
+        check_processes(specification.nodes)
     task = task or load_task(specification.task, data_dir, augment=specification.augment)
-    backend, task = backend_of(specification.cluster), _with_data(task, specification)
+    task = _with_data(task, specification)
     task = _for_other_processes(task) if backend.starts_processes else task
     task = _with_model(task, specification, predicts=kind is not Experiment)
     specification = _for_task(specification, task)

@@ -34,7 +34,28 @@ EDGES = Limit(5_000_000, "edges")
 """of any topology"""
 LOCAL_EPOCHS = Limit(100_000, "local epochs")
 LOCAL_STEPS = Limit(10_000_000, "local steps")
+ITERATIONS = Limit(1_000_000, "iterations")
+"""of the geometric median"""
+BUCKET = Limit(1_000_000_000, "numbers")
+"""of a quantisation, which fills up the last one"""
 COMBINATIONS = Limit(100_000, "combinations")
 """of the lists of one command"""
 FILE_SIZE = Limit(2_000, "MB")
 """of a text, a table, a list of groups, a JSON file or a Python file"""
+LINE = 1_000
+"""characters of an error or a warning; longer ones are shortened"""
+GRAPH_ARGUMENT = 10_000
+"""the largest whole argument of a generator of networkx, unless there are more workers"""
+
+
+def calls_for_a_graph(workers: int) -> int:
+    """After how many calls of functions a generator of networkx is stopped."""
+    return min(1_000_000 + 100 * workers**2, 200_000_000)
+
+
+# ---- for the limits that depend on the memory of the machine
+
+BYTES_OF_A_PROCESS = 50_000_000
+"""the least that a real worker needs for itself, without its model"""
+GROWTH_OF_ROWS = 4
+"""the rows of a run's files need at least so many times their size when they are read"""

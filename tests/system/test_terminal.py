@@ -31,7 +31,7 @@ with terminal.silenced("silent" in sys.argv):
         with terminal.bar("train-images-idx3-ubyte.gz", None, "B") as line:
             line.move(1e6, total=9912422)
             time.sleep(0.6)
-terminal.console().print("[bold]a table[/bold]")
+terminal.console().print("a table", style="bold")
 """
 
 

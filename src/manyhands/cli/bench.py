@@ -209,13 +209,17 @@ def _communication(argv: Sequence[str]) -> int:
         raise UserError("communication is measured between processes: remove --cluster simulated")
 
     from manyhands.bench import communication as measure
+    from manyhands.system.capacity import check_processes
+    from manyhands.system.machine_memory import check_memory
 
     cluster = options.cluster.require(Processes, "this benchmark")
     processes = options.workers or max(2, cluster.hosts)
     cluster.check(processes)
+    check_processes(processes)
     sizes = measure.sizes(
         measure.read_size(options.smallest), measure.read_size(options.largest), options.factor, processes
     )
+    check_memory(processes * max(sizes), f"the messages of {processes} processes need", "--largest")
     title = f"Communication among {processes} processes"
     with benchmark("communication", argv, title, {}, options.output) as (bench, say):
         measure.measure_communication(bench, cluster, options.operations, sizes, processes, options.repeats, say)

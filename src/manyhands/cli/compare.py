@@ -11,7 +11,7 @@ from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import FLAT, BatchSizes, Output, StrategyTexts, TaskName, parse
 from manyhands.cli.startup import import_torch
-from manyhands.config.lists import Lists, changed, combinations, names_of
+from manyhands.config.lists import Lists, changed, check_combinations, combinations, names_of
 from manyhands.config.own_code import split_name
 from manyhands.config.values import Component
 from manyhands.errors import RunError, UserError
@@ -230,7 +230,9 @@ def _job(options: Compare, argv: Sequence[str]) -> str:
 
 
 def check(options: Compare) -> None:
-    """Raise UserError for flags that exclude each other."""
+    """Raise UserError for flags that exclude each other, and for too many runs."""
+    varied = [getattr(options, part.name) for part in fields(Compared)]
+    check_combinations(*(values for values in varied if isinstance(values, tuple)), *options.lists.values())
     if options.alpha and options.partition:
         raise UserError("use --alpha or --partition, not both")
     if (flags := _simulated_only(options)) and "processes" in [split_name(text)[0] for text in options.cluster]:

@@ -59,8 +59,11 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.predict.layouts import LayoutPredictor, rank_layouts
     from manyhands.report.layouts import in_terminal
     from manyhands.system import terminal
+    from manyhands.system.machine_memory import check_memory
     from manyhands.tasks.registry import outline_task
 
+    samples = options.workers * options.batch_size
+    check_memory(16 * samples, f"the positions of the {samples:,} samples in a step need", "--batch-size")
     network, task = parse_network(options.network), outline_task(options.task)
     if task.acting:
         raise UserError(

@@ -64,7 +64,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
         return status
     except (UserError, RunError) as error:
-        print(f"manyhands: error: {' '.join(str(error).split())}", file=sys.stderr)
+        print(terminal.one_line(f"manyhands: error: {error}"), file=sys.stderr)
+        return 2
+    except MemoryError:
+        print("manyhands: error: there is not enough memory: use a smaller job or file", file=sys.stderr)
         return 2
     except SystemExit as end:  # after --help
         return int(end.code or 0)

@@ -1,10 +1,12 @@
 """Lists of values for options, as in ``--lr 0.01 0.1 --strategy.period 2 8``, and their combinations."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import is_dataclass, replace
 from itertools import product
+from math import prod
 from typing import Any, TypeVar
 
+from manyhands import limits
 from manyhands.config.options import Option, options_of, read_texts
 from manyhands.config.values import is_list
 
@@ -15,7 +17,14 @@ Lists = Mapping[str, Sequence[Any]]
 
 def combinations(lists: Lists) -> list[dict[str, Any]]:
     """Every way to choose one value for each option; the last option changes fastest."""
+    check_combinations(*lists.values())
     return [dict(zip(lists, values, strict=True)) for values in product(*lists.values())]
+
+
+def check_combinations(*lists: Sized) -> None:
+    """Raise UserError if the lists have too many combinations; an empty one stands for a default."""
+    count = prod(max(1, len(values)) for values in lists)
+    limits.COMBINATIONS.check(count, f"the lists of values have {count:,} combinations", "use shorter lists")
 
 
 def changed(owner: T, settings: Mapping[str, Any], prefix: str = "") -> T:

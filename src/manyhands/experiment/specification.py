@@ -9,6 +9,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args
 
+from manyhands import limits
 from manyhands.bounds import LARGEST, Bounds, Count, Finite, NotNegative, Positive, Whole, check_bounds
 from manyhands.config.json_files import check_type, make
 from manyhands.config.options import options_of
@@ -127,6 +128,8 @@ class Specification(Training, Variables):
                 default = (self.mesh.data or max(1, default // self.mesh.holders)) * self.mesh.holders
             object.__setattr__(self, "workers", default)
         check_bounds(self, "--")
+        limits.WORKERS.check(self.size, f"the run has {self.size:,} workers", "use fewer")
+        limits.SERVERS.check(self.strategy.servers, f"the run has {self.strategy.servers:,} servers", "use fewer")
         self._check_evaluations()
         if self.epochs is not None and self.rounds is not None:
             raise UserError("use --epochs or --rounds, not both")

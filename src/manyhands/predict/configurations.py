@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import Any
 
+from manyhands.config.lists import check_combinations
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
@@ -153,8 +154,10 @@ def grid(
     batch_sizes: Iterable[int],
 ) -> list[Configuration]:
     """All combinations, without duplicates. ``single`` always has one worker, and this worker is never slow."""
+    lists = list(networks), list(batch_sizes), list(strategies), list(workers)
+    check_combinations(*lists)
     configurations = {}
-    for network, batch_size, strategy, count in product(networks, batch_sizes, strategies, workers):
+    for network, batch_size, strategy, count in product(*lists):
         alone = isinstance(strategy, Single)
         one = Configuration(
             strategy=strategy,

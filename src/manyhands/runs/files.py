@@ -26,6 +26,7 @@ from manyhands.runs.format import (
     WorkersRow,
 )
 from manyhands.runs.migrations import Kind, NewerFormatError, migrated
+from manyhands.system.capacity import check_rows
 
 _BASE64 = re.compile("[A-Za-z0-9+/]+=*")
 
@@ -36,6 +37,11 @@ _QUANTITIES = (
     *("worst_decile", "spread", "personal_accuracy", "personalisation_gain"),
 )
 """columns of the history that are always present after reading"""
+_COUNTED = ("seconds", "epoch", "round", "completed", "step", "exchange", "samples", "environment_steps", "bytes")
+_SHARES = ("test_accuracy", "validation_accuracy", "worst_decile", "spread", "personal_accuracy")
+_BOUNDS = dict.fromkeys((*_COUNTED, "consensus"), Bounds(least=0)) | dict.fromkeys(_SHARES, Bounds(least=0, most=1))
+MOST_NAMED = 10
+"""damaged lines of a file that a problem names"""
 LAST_BYTES = 16_384
 """how much of the end of a history is searched for its last row"""
 MOST_STATE_BYTES = 16_000_000
@@ -43,7 +49,10 @@ MOST_STATE_BYTES = 16_000_000
 
 
 def read_history(file: Path, problems: list[str]) -> list[Json]:
-    """The complete rows of the history; quantities that are missing or not finite numbers are None."""
+    """The complete rows of the history; quantities that are missing or impossible are None.
+
+    Raises UserError if the file is too large for this machine.
+    """
     try:
         rows = _read_rows(file, history_row, problems)
     except OSError:
@@ -62,26 +71,49 @@ def read_optional_rows(file: Path, convert: Callable[[Json], Json], problems: li
         return []
     except OSError:
         problems.append(f"{file.name} cannot be read")
-        return []
+    except UserError:
+        problems.append(f"{file.name} is too large for this machine and ignored")
+    return []
 
 
 def _read_rows(file: Path, convert: Callable[[Json], Json], problems: list[str]) -> list[Json]:
     """The complete lines of a file; ``problems`` names the damaged ones."""
-    rows, damaged = [], []
+    check_rows(file)
+    rows, damaged, impossible = [], [], []
     for number, line in enumerate(file.read_bytes().split(b"\n")[:-1], start=1):
         try:
-            rows.append(convert(parse_json(line)))
+            rows.append(row := convert(stored := parse_json(line)))
         except UserError:
             damaged.append(str(number))
+            continue
+        lost = [key for key, value in stored.items() if value is not None and row.get(key, value) is None]
+        impossible += [f"{key:.40} cannot be {stored[key]!r:.30} in line {number}" for key in lost]
     if damaged:
-        lines_are = f"lines {', '.join(damaged)} are" if len(damaged) > 1 else f"line {damaged[0]} is"
+        listed = ", ".join(damaged[:MOST_NAMED]) + _and_more(len(damaged) - MOST_NAMED)
+        lines_are = f"lines {listed} are" if len(damaged) > 1 else f"line {listed} is"
         problems.append(f"{file.name}: {lines_are} damaged and ignored")
+    if impossible:
+        these_are = f"this value{_and_more(len(impossible) - 1)} {'are' if len(impossible) > 1 else 'is'}"
+        problems.append(f"{file.name}: {impossible[0]}; {these_are} ignored")
     return rows
 
 
+def _and_more(count: int) -> str:
+    return f" and {count:,} more" if count > 0 else ""
+
+
 def history_row(row: Json) -> Json:
-    measured = [key for key in row if key.startswith(("test_", "environment_"))]
-    return {**row, **{key: finite(row.get(key)) for key in (*_QUANTITIES, *measured)}}
+    """A row with None for each known field that is missing, or has a value that it cannot have."""
+    checked = {key: value if _is_possible(key, value) else None for key, value in row.items()}
+    return checked | {key: checked.get(key) for key in _QUANTITIES}
+
+
+def _is_possible(key: str, value: Any) -> bool:
+    if key in ("figures", "logged"):
+        return isinstance(value, dict)
+    if key in _QUANTITIES or key in _BOUNDS or key.startswith(("test_", "validation_")):
+        return finite(value) is not None and (key not in _BOUNDS or value in _BOUNDS[key])
+    return True
 
 
 def clients_row(row: Json) -> Json:

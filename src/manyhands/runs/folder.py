@@ -20,6 +20,7 @@ from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
 from manyhands.system import locks
+from manyhands.system.capacity import check_rows
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -203,6 +204,7 @@ class RunFolder:
 
     def read_rows(self, name: str, kind: Any = Json) -> list[dict[str, Any]]:
         """All complete rows so far; none without the file. Raises UserError if one is damaged."""
+        check_rows(self.path / name)
         return read_json_lines(self.path / name, kind) if (self.path / name).exists() else []
 
     def cut_rows(self, name: str, rows: int) -> None:

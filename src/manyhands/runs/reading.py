@@ -1,7 +1,7 @@
 """Reads the folders of runs and studies, for tables, charts and reports. Nothing here writes or imports torch.
 
 A run may still be going on, or may have stopped or been damaged. Everything readable is returned, and ``problems``
-names the rest. Only an unusable ``run.json`` raises UserError.
+names the rest. Only an unusable ``run.json``, or a history that is too large, raises UserError.
 """
 
 import math
@@ -92,6 +92,11 @@ class RunView:
     def evaluations(self) -> list[Json]:
         """The rows of the history and those of evaluations within epochs, in their order."""
         return list(merge(self.early, self.history, key=lambda row: finite(row.get("completed")) or 0))
+
+    @property
+    def ignored(self) -> list[str]:
+        """The ``problems`` about what is there, but cannot be used."""
+        return [problem for problem in self.problems if problem.endswith("ignored")]
 
     @property
     def name(self) -> str:

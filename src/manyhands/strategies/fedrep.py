@@ -1,7 +1,8 @@
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
-from manyhands.bounds import Whole
+from manyhands import limits
+from manyhands.bounds import Bounds, Whole
 from manyhands.strategies.base import register
 from manyhands.strategies.fedper import Personal, last_layers
 
@@ -22,7 +23,7 @@ class FedRep(Personal):
 
     layers: Whole = 1
     """number of last linear layers that stay with the clients"""
-    head_epochs: Whole = 1
+    head_epochs: Annotated[int, Bounds(least=0, most=limits.LOCAL_EPOCHS.most)] = 1
     """passes of a client over its samples in a round to train its own layers; the paper mostly takes 10"""
 
     paper = "Collins et al. 2021, Exploiting Shared Representations for Personalized Federated Learning"

@@ -3,16 +3,16 @@
 networkx is imported inside functions, because that takes a while. torch installs it.
 """
 
-import inspect
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from difflib import get_close_matches
 from functools import cached_property
 from typing import Any
 
+from manyhands import limits
 from manyhands.bounds import Count, Whole
 from manyhands.errors import UserError
+from manyhands.strategies.graph_generators import generate
 from manyhands.strategies.topology import TOPOLOGIES, Topology
 
 Arc = tuple[int, int]
@@ -31,6 +31,8 @@ class Graph(Topology):
 
     def check(self, size: int) -> None:
         super().check(size)
+        subject = f"topology {self.label} is a list of edges among {size:,} workers"
+        limits.GRAPH_WORKERS.check(size, subject, "use ring, torus or exponential")
         outgoing, incoming = self._links(size)
         for links in (outgoing, incoming):
             unreached = set(range(size)) - _reachable(links)
@@ -155,6 +157,7 @@ class RandomRegular(Graph):
         import networkx
 
         self._check_degree(size)
+        self._check_edges(self.degree * size // 2, size)
         dense = 2 * self.degree >= size  # drawing a dense graph takes very long: draw its complement
         degree = size - 1 - self.degree if dense else self.degree
         for attempt in range(1000):
@@ -190,38 +193,9 @@ class Networkx(Graph):
     """keep the direction of the edges; otherwise all edges are undirected"""
 
     def arcs(self, size: int) -> list[Arc]:
-        graph = self._generate(size)
-        if len(graph) != size:
-            raise UserError(f"topology {self.label} has {len(graph)} nodes, which does not fit {size} workers")
+        arguments = [_argument(text, size) for text in self.arguments]
+        graph = generate(self.generator, arguments, self.seed, size, f"topology {self.label}")
         return _arcs_of(graph, both_ways=not (self.directed and graph.is_directed()))
-
-    def _generate(self, size: int) -> Any:
-        import networkx
-
-        generators = {
-            name: function
-            for name, function in vars(networkx.generators).items()
-            if inspect.isfunction(function) and function.__module__.startswith("networkx.generators.")
-        }
-        if self.generator not in generators:
-            close = get_close_matches(self.generator, generators, 1)
-            hint = f"perhaps you meant {close[0]}" if close else "see its list of graph generators"
-            raise UserError(f"topology {self.label}: networkx has no generator '{self.generator}'; {hint}")
-        generator = generators[self.generator]
-        parameters = inspect.signature(generator).parameters
-        options = {"seed": self.seed} if "seed" in parameters else {}
-        try:
-            graph = generator(*(_argument(text, size) for text in self.arguments), **options)
-        except Exception as error:  # generators raise all kinds of errors for wrong arguments
-            names = [name for name, each in parameters.items() if each.kind == each.POSITIONAL_OR_KEYWORD]
-            reason = (str(error) or type(error).__name__).splitlines()[0]
-            raise UserError(
-                f"topology {self.label} failed for {size} workers: {self.generator} takes {', '.join(names)}; "
-                f"write n for the number of workers ({reason})"
-            ) from None
-        if not isinstance(graph, networkx.Graph):
-            raise UserError(f"topology {self.label}: {self.generator} does not return a single graph")
-        return graph
 
 
 def _argument(text: str, size: int) -> Any:

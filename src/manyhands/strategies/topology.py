@@ -12,9 +12,11 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands import limits
 from manyhands.bounds import Whole
 from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
+from manyhands.system.machine_memory import check_memory
 
 T = TypeVar("T")
 Matrix = NDArray[np.float64]
@@ -80,6 +82,8 @@ class Topology(Value):
 
     def matrix(self, size: int, step: int = 0) -> Matrix:
         """W, float64 [size, size]: row i holds the weights with which worker i averages."""
+        purpose = f"the eigenvalues of topology {self.label} with {size:,} workers need"
+        check_memory(2 * 8 * size**2, purpose, "number of --workers, or ring, torus or exponential")
         rows = np.zeros((size, size))
         for rank in range(size):
             mixing = self.mixing(rank, size, step)
@@ -106,6 +110,10 @@ class Topology(Value):
         """The topology as text, shortened to fit into a message."""
         text = str(self)
         return text if len(text) <= 60 else f"{text[:57]}..."
+
+    def _check_edges(self, edges: int, size: int) -> None:
+        subject = f"topology {self.label} has {edges:,} edges with {size:,} workers"
+        limits.EDGES.check(edges, subject, "use a sparser graph or fewer workers")
 
     def _sends_to(self, rank: int, size: int, phase: int) -> Iterable[int]:
         """The neighbours in any order; they may repeat and contain the worker itself."""
@@ -188,6 +196,9 @@ class _Circulant(Topology):
         """The distances to the workers that a worker sends to, along each dimension of the grid."""
         raise NotImplementedError
 
+    def balanced(self, size: int) -> bool:
+        return True
+
     def spectral_gap(self, size: int) -> float:
         spectra = []
         for step in range(self.period(size)):
@@ -263,6 +274,10 @@ class Star(Topology):
 @dataclass(frozen=True)
 class Complete(_Circulant):
     """Every worker talks to every other."""
+
+    def check(self, size: int) -> None:
+        super().check(size)
+        self._check_edges(size * (size - 1) // 2, size)
 
     def hops(self, size: int, phase: int) -> list[tuple[int]]:
         return [(hop,) for hop in range(1, size)]

@@ -19,6 +19,7 @@ from manyhands.runs.format import StudyRecord, identity
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import side_by_side, usual_jobs
+from manyhands.system.capacity import most_processes
 from manyhands.tasks.registry import load_task, plain_name
 from manyhands.tasks.task import Task
 
@@ -73,7 +74,7 @@ def run_study(
         tell(line)
     while left := [run for run in runs if run.is_free()]:
         with watching(len(left)) as display:
-            _train_all(left, jobs, display)
+            _train_all(left, jobs and min(jobs, most_processes()), display)
     if busy := sum(run.folder.is_busy() for run in runs):
         some = "1 run" if busy == 1 else f"{busy} runs"
         tell(f"other commands are working on {some}: run this one again when they have finished")

@@ -5,13 +5,16 @@ cursor (TERM=dumb), or while `silenced`. NO_COLOR switches off colours and style
 """
 
 import os
+import re
 import sys
 import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from math import isfinite
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
+
+from manyhands import limits
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -28,10 +31,28 @@ Gauge = Callable[[], float]
 
 
 def console(*, stderr: bool = False) -> "Console":
-    """A console for tables and text on standard output, or on standard error."""
+    """A console for tables and text on standard output, or on standard error. It reads no text as markup."""
     from rich.console import Console
 
-    return Console(stderr=stderr, color_system=None if os.environ.get("NO_COLOR") else "auto", highlight=False)
+    colours: Literal["auto"] | None = None if os.environ.get("NO_COLOR") else "auto"
+    return Console(stderr=stderr, color_system=colours, highlight=False, markup=False, emoji=False)
+
+
+def printable(text: str) -> str:
+    """The text with question marks for the characters that would control the terminal, except new lines and tabs."""
+    return re.sub("[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]", "?", text)
+
+
+def one_line(message: str) -> str:
+    """A message as one line of bounded length. It keeps both ends, which say what is wrong and what to do."""
+    words = message.split()
+    if len(message) > limits.LINE:
+        words = [_shortened(word, limits.LINE // 5) for word in words]
+    return printable(_shortened(" ".join(words), limits.LINE))
+
+
+def _shortened(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length // 2 - 1]}…{text[-(length // 2) :]}"
 
 
 def is_watched() -> bool:
@@ -42,7 +63,7 @@ def is_watched() -> bool:
 def wrapped(text: str, indent: str = "", hanging: str | None = None) -> str:
     """Text in lines of 80 columns; ``hanging`` is the indent of all lines but the first, by default the same."""
     return textwrap.fill(
-        text,
+        printable(text),
         COLUMNS,
         initial_indent=indent,
         subsequent_indent=indent if hanging is None else hanging,
@@ -150,21 +171,21 @@ def bar(what: str, total: float | None, unit: str, gauge: Gauge | None = None) -
         yield line
 
 
-def tell(line: str) -> None:
-    """Print a line on standard error, above the bars; nothing while `silenced`."""
+def tell(line: str, *, always: bool = False) -> None:
+    """Print a line on standard error, above the bars; nothing while `silenced`, unless ``always``."""
     from rich.text import Text
 
-    if _screen.silent:
+    if _screen.silent and not always:
         return
 
     shown = _screen.console
-    (shown or console(stderr=True)).print(Text(line), soft_wrap=shown is None)
+    (shown or console(stderr=True)).print(Text(printable(line)), soft_wrap=shown is None)
 
 
-def warn(warnings: Iterable[str]) -> None:
+def warn(warnings: Iterable[str], *, always: bool = False) -> None:
     """Print each warning on standard error, as `tell` does."""
     for warning in warnings:
-        tell(f"manyhands: warning: {warning}")
+        tell(one_line(f"manyhands: warning: {warning}"), always=always)
 
 
 class _Screen:

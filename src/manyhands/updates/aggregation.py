@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from math import ceil, floor, log2
 from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
 
-from manyhands import seeds
+from manyhands import limits, seeds
 from manyhands.bounds import Bounds, Count, Positive, Whole
 from manyhands.config.values import Family, Value
 from manyhands.errors import UserError
@@ -277,7 +277,7 @@ class GeometricMedian(Aggregation):
     tolerates attackers with less than half of the samples, but no NaN.
     """
 
-    iterations: Count = 100
+    iterations: Annotated[int, Bounds(least=1, most=limits.ITERATIONS.most)] = 100
     """number of Weiszfeld steps; the paper uses few, because each needs a round of secure aggregation there"""
     smoothing: Positive = 1e-6
     """ν, the smallest distance to divide by"""

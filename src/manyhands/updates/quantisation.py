@@ -4,13 +4,15 @@ from dataclasses import dataclass
 from math import pi, sqrt
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands.bounds import Bounds, Count
+from manyhands import limits
+from manyhands.bounds import Bounds
 from manyhands.updates.compression import COMPRESSIONS, AllCombine, AllReduce, Compression, Stream
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
 
+Bucket = Annotated[int, Bounds(least=1, most=limits.BUCKET.most)]
 MAX_LEVELS = 2**15 - 1
 """the most levels of QSGD, so that a signed level fits into 16 bits"""
 
@@ -51,7 +53,7 @@ class Int8(Compression):
     Each bucket of numbers has its own scale: n + 4 ⌈n / bucket⌉ bytes.
     """
 
-    bucket: Count = 512
+    bucket: Bucket = 512
     """how many numbers share a scale"""
 
     paper = "Gupta et al. 2015, Deep Learning with Limited Numerical Precision"
@@ -84,7 +86,7 @@ class E3M0(Compression):
     bucket of numbers. This takes 4 ⌈n / 8⌉ + 4 ⌈n / bucket⌉ bytes.
     """
 
-    bucket: Count = 512
+    bucket: Bucket = 512
     """how many numbers share a scale"""
 
     paper = "Douillard et al. 2025, Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch"
@@ -134,7 +136,7 @@ class QSGD(Compression):
 
     levels: Annotated[int, Bounds(least=1, most=MAX_LEVELS)]
     """above zero; 7 levels take 4 bits per number, 127 take 8"""
-    bucket: Count = 512
+    bucket: Bucket = 512
     """how many numbers share a norm"""
 
     paper = "Alistarh et al. 2017, QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding"
