@@ -203,5 +203,5 @@ def test_a_class_without_samples_or_report_is_shown_as_such(fake: ModuleType, tm
     evaluation["report"] = {"0": {}}
     fake.write_json(folder / "evaluation.json", evaluation)
     _, classes = run_figures(RunView.read(folder), "run")
-    assert classes.chart.rows[3] == ["3", "–", "–", "–", "–", "–"]
+    assert classes.chart.rows[3][:2] == ["3", "–"]
     assert len(classes.chart.spec["datasets"]["bars"]) == 9

@@ -53,3 +53,9 @@ def test_the_train_job_of_the_manual_has_shared_memory_and_one_copy_of_the_data(
     assert mounted["/dev/shm"] == {"emptyDir": {"medium": "Memory"}}
     arguments = job["trainer"]["args"]
     assert "persistentVolumeClaim" in mounted[arguments[arguments.index("--data-dir") + 1].removesuffix("/data")]
+
+
+@pytest.mark.parametrize("name", ["😀", "é: #[x", "a\x7f\x85\u2028\ufeffb", '"\\'])
+def test_yaml_gives_back_any_name(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    job = yaml.safe_load(printed("kubernetes", capsys, "--out", name))
+    assert job["spec"]["template"]["spec"]["containers"][0]["command"][-1] == name

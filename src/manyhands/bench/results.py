@@ -4,8 +4,6 @@ The folder of a benchmark holds ``result.json`` with everything, each table as `
 folders in ``runs/``. `manyhands.report` makes the page and the charts from ``result.json``.
 """
 
-import csv
-import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, asdict, dataclass, field, replace
@@ -15,6 +13,7 @@ from pathlib import Path
 from statistics import quantiles
 from typing import Any
 
+from manyhands.config.csv_text import csv_text
 from manyhands.errors import UserError
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, disk_errors
@@ -138,9 +137,7 @@ class ResultTable:
                 header += [f"{column.key}_low{unit}", f"{column.key}_high{unit}", f"{column.key}_n"]
                 spreads = [cell if isinstance(cell, Spread) else None for cell in cells]
                 columns += [[one and getattr(one, name) for one in spreads] for name in ("low", "high", "n")]
-        text = io.StringIO()
-        csv.writer(text, lineterminator="\n").writerows([header, *zip(*columns, strict=True)])
-        return text.getvalue()
+        return csv_text([header, *zip(*columns, strict=True)])
 
 
 @dataclass(kw_only=True)

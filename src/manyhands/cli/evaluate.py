@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.cli.flags import AsJson, DataDir, parse
+from manyhands.system import terminal
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -38,7 +39,6 @@ def run(argv: Sequence[str]) -> int:
 
     from manyhands import lab
     from manyhands.report.numbers import measured
-    from manyhands.system import terminal
 
     with terminal.bar("evaluating", 1.0, "") as line:
         evaluation = lab.evaluate(options.run, data_dir=options.data_dir, progress=line.move, trust=options.trust)
@@ -68,10 +68,10 @@ def _table(evaluation: "Evaluation") -> "Table":
     table.add_column("class")
     for column in ("accuracy", "precision", "F1", "samples"):
         table.add_column(column, justify="right")
-    for name, scores in evaluation.report().items():
-        mean = name in ("macro", "weighted")
-        if name == "macro":
+    names = [*evaluation.classes, "macro mean", "weighted mean"]
+    for place, (name, scores) in enumerate(zip(names, evaluation.report().values(), strict=True)):
+        if place == len(evaluation.classes):
             table.add_section()
         shares = (percent(scores[key]) for key in ("recall", "precision", "f1"))
-        table.add_row(f"{name} mean" if mean else name, *shares, f"{scores['support']:,}")
+        table.add_row(terminal.printable(str(name)), *shares, f"{scores['support']:,}")
     return table

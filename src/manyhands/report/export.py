@@ -1,8 +1,6 @@
 """Tables as files for papers and programs, and a summary as JSON."""
 
-import csv
 import errno
-import io
 import json
 import os
 import tempfile
@@ -10,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from manyhands.config.csv_text import csv_text
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.report import tidy
@@ -70,6 +69,14 @@ def write_texts(files: dict[str, str], folder: Path) -> list[Path]:
     return [write_file(folder / name, text) for name, text in files.items()]
 
 
+def check_writable(file: Path) -> None:
+    """Raise UserError if `write_file` would fail; for commands that work for minutes before they write."""
+    nearest = next(place for place in (file, *file.absolute().parents) if place.exists())
+    is_of_the_right_kind = not file.is_dir() if nearest == file else nearest.is_dir()
+    if not is_of_the_right_kind or not os.access(nearest, os.W_OK):
+        raise UserError(f"cannot write {file}: choose a file in a folder in which you can write")
+
+
 def write_file(file: Path, content: str | bytes) -> Path:
     """Write the whole file or nothing, and its folder if necessary. Raises UserError if that is impossible.
 
@@ -103,11 +110,7 @@ def to_csv(table: Table) -> str:
 
 
 def _csv(header: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    box = io.StringIO()
-    writer = csv.writer(box, lineterminator="\n")
-    writer.writerow(header)
-    writer.writerows([_plain(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
-    return box.getvalue()
+    return csv_text([header, *([_plain(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)])
 
 
 def to_markdown(table: Table) -> str:

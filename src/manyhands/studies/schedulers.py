@@ -1,6 +1,7 @@
 """Job files with which a scheduler shares out a study: each of its tasks runs the same command."""
 
 import json
+import re
 import shlex
 from collections.abc import Sequence
 from typing import Literal
@@ -56,4 +57,10 @@ def job_file(scheduler: Scheduler, command: Sequence[str], runs: int) -> str:
     tasks = min(runs, MOST)
     if scheduler == "slurm":
         return SLURM.format(tasks=tasks, command=shlex.join(command))
-    return KUBERNETES.format(tasks=tasks, retries=10 * tasks, command=json.dumps(list(command)))
+    return KUBERNETES.format(tasks=tasks, retries=10 * tasks, command=_as_yaml(command))
+
+
+def _as_yaml(words: Sequence[str]) -> str:
+    """A list in JSON that is YAML, too: YAML has no surrogate pairs, and some characters need an escape in it."""
+    text = json.dumps(list(words), ensure_ascii=False)
+    return re.sub("[\x7f-\x9f\u2028\u2029\ud800-\udfff\ufeff-\uffff]", lambda found: f"\\u{ord(found[0]):04x}", text)

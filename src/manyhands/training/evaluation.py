@@ -168,11 +168,19 @@ class Evaluation:
         }
 
     def report(self) -> dict[str, dict[str, float]]:
-        """The scores by class name, and their means: ``macro`` is unweighted, ``weighted`` is by support."""
+        """The scores of each class by name, and then their means: ``macro`` is unweighted, ``weighted`` by support.
+
+        A class whose name is taken has another key: ``macro (class)``.
+        """
         scores = self.scores()
         support = scores["support"]
-        rows = {name: {key: float(scores[key][i]) for key in scores} for i, name in enumerate(self.classes)}
-        for mean, weights in (("macro", None), ("weighted", support)):
+        means, rows = {"macro": None, "weighted": support}, dict[str, dict[str, float]]()
+        for place, own in enumerate(self.classes):
+            name = own
+            while name in means or name in rows or (name != own and name in self.classes):
+                name = f"{name} (class)"
+            rows[name] = {key: float(scores[key][place]) for key in scores}
+        for mean, weights in means.items():
             shares = ("precision", "recall", "f1")
             rows[mean] = {key: float(np.average(scores[key], weights=weights)) for key in shares}
         return {name: row | {"support": int(row.get("support", support.sum()))} for name, row in rows.items()}

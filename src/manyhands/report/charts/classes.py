@@ -164,8 +164,8 @@ def accuracy_figures(run: RunView, key: str) -> list[Figure]:
         bars([Segment(name=name, value=value) for name, value in drawn], metric, each="Class"),
         header=("Class", "Accuracy", "Precision", "Recall", "F1", "Samples"),
         rows=[
-            [name, metric.write(value), *_reported(run.evaluation.get("report", {}), name)]
-            for name, value in zip(classes, accuracies, strict=True)
+            [name, metric.write(value), *scores]
+            for name, value, scores in zip(classes, accuracies, _scores(run.evaluation["confusion"]), strict=True)
         ],
     )
     return [Figure(key=f"{key}_per_class_accuracy", title="Accuracy of each class", caption=caption, chart=chart)]
@@ -181,8 +181,11 @@ def _accuracies(series: Series) -> list[float | None]:
     return [None if (mean := estimate(column)) is None else mean.mean for column in columns]
 
 
-def _reported(report: dict[str, dict[str, float]], name: str) -> list[str]:
-    """Precision, recall, F1 and support of a class, as far as the classification report has them."""
-    known = report.get(name, {})
-    scores = [numbers.percent(known.get(key), 1) for key in ("precision", "recall", "f1")]
-    return [*scores, f"{known['support']:,.0f}" if "support" in known else numbers.NONE]
+def _scores(confusion: Sequence[Sequence[int]]) -> list[list[str]]:
+    """Precision, recall, F1 and support of each class, by place: a name can also be that of a mean in ``report``."""
+    rows = []
+    for place, (row, column) in enumerate(zip(confusion, zip(*confusion, strict=True), strict=True)):
+        right, support, predicted = row[place], sum(row), sum(column)
+        shares = right / max(predicted, 1), right / max(support, 1), 2 * right / max(predicted + support, 1)
+        rows.append([*(numbers.percent(share, 1) for share in shares), f"{support:,}"])
+    return rows
