@@ -8,6 +8,8 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.predict import calibrate, probes, validate
 
+SMALL = ["--task", "mnist-mini/logistic", "--batch-size", "8", "--strategy", "gossip", "--workers", "2"]
+
 
 @pytest.fixture(autouse=True)
 def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -20,6 +22,11 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["--batch-size", "64"], "--batch-size needs 2 values, one for each profile or task, not 1"),
         (["--repeats", "1"], "--repeats must be at least 2"),
         (["--profile", "none.json", "--batch-size", "64"], "none.json is missing"),
+        ([*SMALL, "--cpus", "0.25", "--stragglers", "1:3"], "--slow 1:3 with --cpus 0.25 gives a host 0.0833 of a"),
+        ([*SMALL, "--cpus", "1.5"], "--cpus is a share of one core, so it must be at most 1, not 1.5"),
+        ([*SMALL, "--cpus", "0.15", "--slow", "none"], "--cpus must be at least 0.2"),
+        ([*SMALL, "--batch-size", "500"], "a calibration trains with --batch-size 500, but it has only 6,000 samples"),
+        ([*SMALL, "--document", "."], "cannot write .: choose a file in a folder in which you can write"),
     ],
 )
 def test_what_cannot_be_is_said_in_one_line(

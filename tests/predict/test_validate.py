@@ -33,3 +33,18 @@ def test_every_factor_is_crossed_and_slow_cells_take_fewer_steps(tmp_path: Path)
     assert steps["2Mbit/s", ""] < steps["1Gbit/s", ""]
     assert cases[-1].strategy == "single"
     assert cases[-1].nodes == 1
+
+
+def test_cases_have_no_more_steps_than_the_samples_allow(tmp_path: Path) -> None:
+    """Otherwise they would be refused after the calibration."""
+    path = tmp_path / "profile.json"
+    write_profile(replace(DeviceProfile.load("nominal"), network=NETWORK), path)
+    design = Design(
+        tasks=[ProfiledTask(task=quick_task("mnist-mini/logistic", samples=100), profile=path, batch_size=10)],
+        strategies=["all-reduce"],
+        workers=[2],
+        networks=["1Gbit/s"],
+        stragglers=[],
+        options=Processes(hosts=1, cpus=0.3, threads=1),
+    )
+    assert [case.steps for case, _ in design.cases()] == [4, 10]

@@ -61,7 +61,9 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.experiment.cluster import Processes
     from manyhands.predict.calibrate import calibrate, stages, write_profile
     from manyhands.progress import counting
+    from manyhands.report.export import check_writable
 
+    check_writable(out)
     if options.hosts:
         network = rate_of(options.network, "--network")
         cluster = Processes(hosts=2, network=network, cpus=options.cpus or 1.0, threads=options.threads)

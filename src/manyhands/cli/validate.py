@@ -80,9 +80,12 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.clusters.emulated_hosts.hosts import check_machine
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.predict.accuracy import report, write_document
-    from manyhands.predict.calibrate import calibrate, quick_task, stages, write_profile
+    from manyhands.predict.calibrate import calibrate, prepare_calibration, quick_task, stages, write_profile
     from manyhands.predict.validate import Design, ProfiledTask, validate
+    from manyhands.report.export import check_writable
 
+    if options.document:
+        check_writable(options.document)
     given = [DeviceProfile.load(str(path)) for path in options.profile]
     tasks = [profile.task for profile in given] or list(options.task)
     loaded = [quick_task(task, options.output.data_dir) for task in tasks]
@@ -99,6 +102,9 @@ def run(argv: Sequence[str]) -> int:
         options=hosts,
     )
     design.check()
+    pair = replace(hosts, hosts=2)
+    for one in [] if given else design.tasks:
+        prepare_calibration(one.task, pair, _sizes_around(one.batch_size))
     check_machine()
     conditions = {
         "hosts": f"emulated, each with {options.cpus:g} of a core and one thread",
@@ -114,8 +120,7 @@ def run(argv: Sequence[str]) -> int:
             if given:
                 profile = given[number]
             else:
-                sizes = (max(1, batch_size // 2), batch_size, 2 * batch_size)
-                pair = Processes(hosts=2, network=options.calibration_network, cpus=options.cpus, threads=1)
+                sizes = _sizes_around(batch_size)
 
                 def tell(stage: object, task: str = task) -> None:
                     say(f"calibrating {task}: {stage}")
@@ -134,3 +139,8 @@ def run(argv: Sequence[str]) -> int:
         if options.document:
             write_document(options.document, bench.result, outcomes, dict(zip(tasks, profiles, strict=True)))
     return show_benchmark(bench.path, options.output)
+
+
+def _sizes_around(batch_size: int) -> tuple[int, ...]:
+    """The batch sizes of a calibration."""
+    return max(1, batch_size // 2), batch_size, 2 * batch_size

@@ -223,6 +223,7 @@ def write_document(path: Path, result: Result, outcomes: Sequence[Outcome], prof
     try:
         before = path.read_text(encoding="utf-8") if path.exists() else ""
         found = re.search(f"{re.escape(BEGIN)}\n(.*?)\n{re.escape(END)}", before, re.DOTALL)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(_document(result, outcomes, profiles, found[1] if found else PLACEHOLDER), encoding="utf-8")
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; name another file with --document") from None

@@ -54,19 +54,9 @@ def calibrate(
     """Measure this machine, or hosts emulated on it, and their link. This needs only two processes.
 
     Steps are measured with a whole core and, if the hosts have only a share of a core, also with that share. Raises
-    UserError for fewer than two batch sizes, or hosts with less than a fifth of a core.
+    UserError before it measures anything, see `prepare_calibration`.
     """
-    if len(set(batch_sizes)) < 2 or min(batch_sizes) < 1:
-        given = " ".join(map(str, batch_sizes))
-        raise UserError(f"--batch-size needs two sizes or more, each at least 1, to fit a + b · batch; not {given}")
-    if cluster.hosts and cluster.cpus < MIN_CPUS:
-        raise UserError(
-            f"--cpus must be at least {MIN_CPUS:g}, because half of it is measured, too; not {cluster.cpus:g}"
-        )
-    specification = Specification(
-        task=task, strategy=AllReduce(), cluster=cluster, workers=2, batch_size=max(batch_sizes), device="cpu"
-    )
-    experiment = lab.prepare(specification, quick_task(task, data_dir))
+    experiment = prepare_calibration(quick_task(task, data_dir), cluster, batch_sizes)
     runtime = Runtime(experiment, choose_hardware(experiment))
     with ProcessPool(2, cluster) as pool:
         rounds = []
@@ -88,6 +78,35 @@ def calibrate(
         profile = _profile(experiment, cluster, share, link, steps, messages, reduces, overlaps)
         profile = replace(profile, compression=compression)
         return _add_trainings(profile, experiment, rounds, middle(batch_sizes), share, pool.options)
+
+
+def prepare_calibration(task: Task, cluster: Processes, batch_sizes: Sequence[int]) -> Experiment:
+    """Raises UserError for fewer than two batch sizes, too large ones, or an impossible share of a core."""
+    if len(set(batch_sizes)) < 2 or min(batch_sizes) < 1:
+        given = " ".join(map(str, batch_sizes))
+        raise UserError(f"--batch-size needs two sizes or more, each at least 1, to fit a + b · batch; not {given}")
+    if cluster.hosts and cluster.cpus < MIN_CPUS:
+        raise UserError(
+            f"--cpus must be at least {MIN_CPUS:g}, because half of it is measured, too; not {cluster.cpus:g}"
+        )
+    check_share(cluster.cpus)
+    specification = Specification(
+        task=task.name, strategy=AllReduce(), cluster=cluster, workers=2, batch_size=max(batch_sizes), device="cpu"
+    )
+    experiment = lab.prepare(specification, task)
+    batch, samples = middle(batch_sizes), len(experiment.task.train)
+    if not task.acting and 2 * batch * TRAINING_STEPS > samples:
+        raise UserError(
+            f"a calibration trains with --batch-size {batch}, but it has only {samples:,} samples of {task.name}: "
+            f"use at most {samples // (2 * TRAINING_STEPS)}"
+        )
+    return experiment
+
+
+def check_share(cpus: float) -> None:
+    """Raise UserError if predictions cannot have hosts with so many cores."""
+    if cpus > 1:
+        raise UserError(f"--cpus is a share of one core, so it must be at most 1, not {cpus:g}")
 
 
 def stages() -> list[str]:

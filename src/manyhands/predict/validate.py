@@ -17,17 +17,20 @@ from typing import Any
 
 from manyhands import lab
 from manyhands.bench.results import Progress
+from manyhands.clusters.emulated_hosts.cgroups import MIN_CPUS
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.config.lists import check_combinations
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.predict import probes
-from manyhands.predict.calibrate import as_simulated
+from manyhands.predict.calibrate import as_simulated, check_share
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.base import parse_strategy
+from manyhands.system.cores import available_cores
 from manyhands.tasks.task import Task
 
 EPOCHS = 2
@@ -148,16 +151,28 @@ class Design:
         for case, task in self._combinations():
             seconds = predict_step(case, task, self.options).seconds
             steps = min(max(2 * ceil(SECONDS / EPOCHS / seconds / 2), STEPS[0]), STEPS[1])
+            if not task.task.acting:
+                steps = min(steps, len(task.task.train) // (2 * case.workers * case.batch_size) * 2)
             cases.append((replace(case, steps=steps), task))
         return cases
 
     def check(self) -> None:
-        """Raise UserError if a case is impossible, or if a profile, where there is one already, does not fit."""
+        """Raise UserError if a case is impossible, or if a profile, where there is one already, does not fit.
+
+        A calibration takes minutes, so this needs none. It predicts each strategy once, on the nominal device.
+        """
+        check_combinations(self.tasks, self.strategies, self.workers, self.networks, ("", *self.stragglers))
+        check_share(self.options.cpus)
+        predicted = set()
         for case, task in self._combinations():
             cluster = replace(self.options, hosts=case.nodes, network=case.network, slow=case.stragglers)
             lab.outline(case.specification(cluster), task.task)
+            _check_cores(cluster)
             if task.profile != Path():
                 assert task.step_seconds > 0
+            if (case.task, case.strategy) not in predicted:
+                predicted.add((case.task, case.strategy))
+                dry_run(lab.outline(case.specification(Simulated()), task.task))
 
     def _combinations(self) -> Iterator[tuple[Case, ProfiledTask]]:
         middle = self.networks[len(self.networks) // 2]
@@ -176,6 +191,22 @@ class Design:
                     steps=STEPS[0],
                 ),
                 task,
+            )
+
+
+def _check_cores(cluster: Processes) -> None:
+    """Raise UserError if a host would get less or more of the cores than an emulated one can have."""
+    cores = available_cores()
+    cpus = cluster.cpus or min(1.0, cores / cluster.hosts)
+    if cpus < MIN_CPUS:
+        raise UserError(
+            f"each of {cluster.hosts} hosts would get {cpus:.3g} of a core, but needs {MIN_CPUS:g}: raise --cpus"
+        )
+    for rank, factor in cluster.slow_factors().items():
+        if not MIN_CPUS <= cpus / factor <= cores:
+            raise UserError(
+                f"--slow {rank}:{factor:g} with --cpus {cpus:.3g} gives a host {cpus / factor:.3g} of a core, but it "
+                f"can have {MIN_CPUS:g} to {cores}: change one of them"
             )
 
 
