@@ -184,3 +184,27 @@ def test_numbers_that_are_none_are_left_out(run: Path) -> None:
     (run / "history.jsonl").write_text(json.dumps(ROWS[0] | {"test_loss": math.inf}) + "\n")
     [point] = Content.of(RunView.read(run)).points
     assert "test_loss" not in point.numbers
+
+
+@pytest.mark.slow
+def test_mlflow_takes_any_folder_and_class_and_a_deleted_experiment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("mlflow")
+    from mlflow.tracking import MlflowClient
+
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", uri := f"sqlite:///{tmp_path / 'mlflow.db'}")
+    runs = [write_run(tmp_path / name / "run") for name in ("Ann's runs", "Ann_s runs")]
+    classes = [".", "..", "", "a//b/", "c+", "c#", "c_", "x" * 300]
+    shares = [number / 10 for number in range(len(classes))]
+    evaluation = {"accuracy": 0.7, "classes": classes, "confusion": [[1] * 8] * 8, "per_class_accuracy": shares}
+    (runs[0] / "evaluation.json").write_text(json.dumps(evaluation))
+    export_runs([*runs, runs[0]], "mlflow", tmp_path)
+    client = MlflowClient(tracking_uri=uri)
+    experiment = client.get_experiment_by_name("manyhands").experiment_id
+    assert len(client.search_runs([experiment])) == 2
+    client.delete_experiment(experiment)
+    export_runs(runs[:1], "mlflow", tmp_path)
+    [found] = client.search_runs([experiment])
+    assert sorted(value for key, value in found.data.metrics.items() if key.startswith("class_")) == shares
+    assert found.data.metrics["class_accuracy/c_"] == 0.6
