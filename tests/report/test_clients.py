@@ -435,3 +435,14 @@ def test_the_summary_says_whose_clients_did_not_count(fake: ModuleType, tmp_path
     rows = summary_rows([RunView.read(tmp_path / name) for name in "abc"])
     assert "Not all replies counted: fedavg got 9 replies in time, 5 late." in sentences(rows)
     assert not any("Not all replies" in sentence for sentence in sentences(rows[1:]))
+
+
+@pytest.mark.parametrize(("clients", "tenths"), [(9, False), (10, True)])
+def test_fewer_than_ten_clients_have_no_tenth(
+    fake: ModuleType, tmp_path: Path, rows_of: RowsOf, clients: int, tenths: bool
+) -> None:
+    folder = fake.with_clients(fake.write_run(tmp_path / "a", "fedavg"), clients)
+    figures = of_study(rows_of(tmp_path))
+    assert ["tenth" in figures[key].title for key in ("fairness", "worst_decile_by_round")] == [tenths] * 2
+    assert ("Worst 10 %" in figures["fairness"].chart.header) == tenths
+    assert ("Worst 10 %" in of_run(folder)["run_fairness"].chart.alt) == tenths

@@ -1,5 +1,6 @@
 """What a study varies decides what its report shows."""
 
+import re
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 import pytest
 
 from manyhands.report.contents import Contents
+from manyhands.report.page import write_page
 from manyhands.report.pdf import usual_figures
 
 
@@ -69,3 +71,16 @@ def test_a_comparison_of_strategies_is_no_sweep(study: Path) -> None:
     contents = Contents.read([study])
     assert contents.sweeps == []
     assert {"train_loss_by_epoch", "time_shares"} <= {one.key for one in usual_figures(contents)}
+
+
+def test_a_sweep_over_workers_has_one_table(fake: ModuleType, tmp_path: Path) -> None:
+    fake.write_run(tmp_path / "single", "single")
+    for workers in (2, 4):
+        fake.write_run(tmp_path / str(workers), "gossip", workers=workers)
+    contents = Contents.read([tmp_path])
+    page = write_page(contents, tmp_path / "report.html").read_text(encoding="utf-8")
+    tables = [table for table in re.findall("<table.*?</table>", page, re.DOTALL) if ">Training loss<" in table]
+    (table,) = [table for table in tables if ">Efficiency<" in table]
+    assert table.startswith('<table class="summary">')
+    for _, *times, _, _, loss, accuracy in contents.sweeps[0].table.rows:
+        assert all(f"<td>{cell}</td>" in table for cell in (*times, loss, accuracy))

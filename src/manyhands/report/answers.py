@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
+from manyhands.report.charts.sweeps import wide_columns
 from manyhands.report.differences import Quantity, gap, may_be_chance, quantities
 from manyhands.report.headline import headline, notes
 from manyhands.report.ranking import Groups, rank
@@ -53,8 +54,13 @@ class Answers:
 
     @property
     def columns(self) -> tuple[Column, ...]:
-        """Those of the table."""
+        """Those of the table in a terminal."""
         return (sweep_columns if self.varies_workers else columns)(self.target, self.headline)
+
+    @property
+    def wide_columns(self) -> tuple[Column, ...]:
+        """Those of the table on a page. If the workers vary, it is the table of that sweep, too."""
+        return (wide_columns if self.varies_workers else columns)(self.target, self.headline)
 
     @property
     def shown(self) -> list[Row]:

@@ -1,6 +1,6 @@
 """Numbers of the clients of federated learning, for tables, charts and sentences: fairness, and replies in time."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,8 +15,9 @@ TESTED = "Each client is tested on its own share of the test set."
 LEAST = 10
 """test samples per client; with fewer, a single one changes the accuracy of a client by more than 10 points"""
 FAIRNESS = (
-    f"{TESTED} Worst and best: means over the worst and the best tenth of the clients. By chance: what the worst tenth "
-    "would have if the model were equally accurate for all clients, because each has few test samples. "
+    f"{TESTED} Worst and best: means over the worst and the best tenth of the clients, or the one such client if "
+    "there are fewer than ten. By chance: what the worst would have if the model were equally accurate for all "
+    "clients, because each has few test samples. "
     "Spread: √(Σ (aᵢ − ā)² / n), the standard deviation over the n clients. These figures are missing if clients have "
     f"fewer than {LEAST} test samples on average."
 )
@@ -55,6 +56,11 @@ def fairness(series: Series) -> Fairness | None:
         personal=series.estimate(lambda run: final(run, "personal_accuracy")),
         gain=series.estimate(lambda run: final(run, "personalisation_gain")),
     )
+
+
+def has_tenths(runs: Iterable[RunView]) -> bool:
+    """Whether some run has ten clients. With fewer, the worst tenth is just the worst client."""
+    return any(len(accuracies(run)) >= 10 for run in runs)
 
 
 def accuracies(run: RunView) -> list[float]:

@@ -57,6 +57,8 @@ class SweepPart:
     task: str
     table: Table
     figures: Sequence[Figure]
+    shows_table: bool
+    """False if the first table of the report has the same numbers"""
 
 
 def read_run(folder: Path) -> RunView:
@@ -161,7 +163,9 @@ class Contents:
             if sweep := Sweep.of(rows):
                 table = replace(sweep.table, key=f"{prefix}sweep", title=": ".join(filter(None, [sweep.title, where])))
                 figures = placed(sweep.figures, prefix, where)
-                parts.append(SweepPart(task=rows[0].series.task, table=table, figures=figures))
+                series = sweep.rows[0].series
+                is_first = any(one.varies_workers and one.task == series.data_and_model for one in self.answers)
+                parts.append(SweepPart(task=series.task, table=table, figures=figures, shows_table=not is_first))
         return parts
 
     @cached_property

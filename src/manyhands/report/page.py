@@ -88,7 +88,7 @@ def render(contents: Contents) -> str:
     sections = {heading: left for heading, figures in contents.sections.items() if (left := others(figures))}
     of_runs = [others(figures) for figures in contents.of_runs]
     times = [one for one in contents.times if one.crossed]
-    measured = {column.heading: column for one in openings for column in one.answers.columns if column.meaning}
+    measured = {column.heading: column for one in openings for column in one.answers.wide_columns if column.meaning}
     play = playable(rows)
     filmed = [film.run.folder for one in openings for film in one.films]
     others_of = {run.folder: row.series for row in rows for run in row.series.runs if run.folder not in filmed}

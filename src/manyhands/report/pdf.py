@@ -16,6 +16,7 @@ from manyhands.report.answers import Answers
 from manyhands.report.charts import asked_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.learning import figure_name, judged, logged, tested
+from manyhands.report.charts.sweeps import WORDS as SWEEP_WORDS
 from manyhands.report.contents import Contents
 from manyhands.report.export import write_file
 from manyhands.report.paper import WIDTH, convert, draw, find, read_width
@@ -131,17 +132,21 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
             {
                 "task": one.task,
                 "sentence": one.sentence,
-                "notes": [" ".join([f"{one.circumstances}." if one.circumstances else "", *_spread(one), *one.notes])],
+                "notes": [
+                    " ".join([f"{one.circumstances}." if one.circumstances else "", *_explained(one), *one.notes])
+                ],
                 "commands": [[name, _wrapped(text)] for name, _, text in one.repeating.rows if text],
                 "repeating": one.repeating.words,
-                "header": [column.heading for column in one.columns],
+                "header": [column.heading for column in one.wide_columns],
                 "rows": [_cells(row, one) for row in one.rows],
                 "apart": [{"reason": reason, "rows": [_cells(row, one) for row in rows]} for reason, rows in one.apart],
             }
             for one in contents.answers
         ],
         "sentences": [*contents.problems, *unfinished(runs), *by_network, *(sentences(contents.rows) if runs else [])],
-        "sweeps": [_table(part.table) | {"figures": shown(part.figures)} for part in contents.sweeps],
+        "sweeps": [
+            _table(part.table) | {"figures": shown(part.figures), "shown": part.shows_table} for part in contents.sweeps
+        ],
         "tables": [
             _table(one) for one in [*([contents.networks.table] if contents.networks else []), *contents.comparisons]
         ],
@@ -166,8 +171,10 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
     }
 
 
-def _spread(answers: Answers) -> list[str]:
-    return [SPREAD] if any(len(row.series.runs) > 1 for row in answers.shown) else []
+def _explained(answers: Answers) -> list[str]:
+    """What the columns mean, where that is not plain."""
+    seeds = [SPREAD] if any(len(row.series.runs) > 1 for row in answers.shown) else []
+    return [*seeds, SWEEP_WORDS] if answers.varies_workers else seeds
 
 
 def _figure(figure: Figure, owner: str) -> Json:
@@ -227,7 +234,7 @@ def _facts(runs: Sequence[RunView]) -> list[tuple[str, str]]:
 
 def _cells(row: Row, answers: Answers) -> list[str]:
     """The texts of a row, with its settings, and its number of seeds if the first row has another one."""
-    name, *others = (column.text(row) for column in answers.columns)
+    name, *others = (column.text(row) for column in answers.wide_columns)
     seeds = len(row.series.runs)
     told = [text for text in settings(row.series) if text not in name]
     told += [] if seeds == len(answers.shown[0].series.runs) else [numbers.count(seeds, "seed")]

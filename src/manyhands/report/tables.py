@@ -13,7 +13,7 @@ from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, Interval, estimate
 from manyhands.system.terminal import COLUMNS as WIDTH
-from manyhands.system.terminal import wrapped
+from manyhands.system.terminal import printable, wrapped
 
 if TYPE_CHECKING:
     import rich.console
@@ -65,9 +65,11 @@ def _table(
 
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, padding=(0, gap, 0, 0))
     for place, name in enumerate(header):
-        table.add_column(Text(name), justify="left" if place < left else "right", no_wrap=place > 0, overflow="fold")
+        table.add_column(
+            Text(printable(name)), justify="left" if place < left else "right", no_wrap=place > 0, overflow="fold"
+        )
     for row in rows:
-        table.add_row(*(Text(cell) if isinstance(cell, str) else cell for cell in row))
+        table.add_row(*(Text(printable(cell)) if isinstance(cell, str) else cell for cell in row))
     return table
 
 
@@ -206,7 +208,8 @@ def time_text(row: Row) -> str:
     return row.time.text(numbers.duration) if row.time else row.missed
 
 
-def _on_one_clock(text: Callable[[Row], str]) -> Callable[[Row], str]:
+def on_one_clock(text: Callable[[Row], str]) -> Callable[[Row], str]:
+    """The text of a time, which a row must not show in a table of another clock."""
     return lambda row: numbers.NONE if row.other_clock else text(row)
 
 
@@ -223,7 +226,7 @@ def _to_target(goal: str, name: str) -> tuple[Column, ...]:
         Column(
             f"Time to {goal}",
             f"time to\n{goal}",
-            _on_one_clock(time_text),
+            on_one_clock(time_text),
             f"Time on the cluster’s clock until the test {name} first reached {goal}; for a run that stops there and "
             f"has validation data, on these. {MEASURED} "
             "A simulated clock follows a model of devices and network; a real clock is measured.",
@@ -253,7 +256,7 @@ _TOTALS = (
     Column(
         "Time",
         "time",
-        _on_one_clock(lambda row: numbers.duration(row.seconds)),
+        on_one_clock(lambda row: numbers.duration(row.seconds)),
         "Time on the cluster’s clock until the end.",
     ),
     Column(
@@ -381,7 +384,7 @@ def terminal_table(
     groups = [(title, rows), *((f"Not ranked: {reason}", own) for reason, own in apart)]
     shown = [row for _, own in groups for row in own]
     chosen = chosen or columns(shown[0].target, shown[0].series.headline)
-    cells = {row: [Text(_in_two_lines(column, row)) for column in chosen] for row in shown}
+    cells = {row: [Text(printable(_in_two_lines(column, row))) for column in chosen] for row in shown}
     for row, (strategy, *_) in cells.items():
         if row.status:
             strategy.append(f" ({row.status})", style="yellow")

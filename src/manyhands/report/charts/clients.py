@@ -8,7 +8,7 @@ from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import BLUE, GREY, RED, Bin, Figure, Line, Point, Segment, bars, histogram, lines
-from manyhands.report.charts.learning import ACCURACY, GAIN, LOSS, ROUND, WORST, curves
+from manyhands.report.charts.learning import ACCURACY, GAIN, LOSS, ROUND, curves, worst
 from manyhands.report.charts.per_worker import MOST_LINES, per_worker
 from manyhands.report.clients import (
     FAIRNESS,
@@ -19,6 +19,7 @@ from manyhands.report.clients import (
     by_chance,
     counted,
     fairness,
+    has_tenths,
     in_words,
     own_accuracies,
     telling,
@@ -38,6 +39,8 @@ def client_figures(series: Sequence[Series]) -> list[Figure]:
     known = {one: found for one in series if (found := fairness(one)) is not None}
     if not known:
         return []
+    tenths = has_tenths(run for one in known for run in one.runs)
+    low, high = _ends(tenths)
     segments = [
         Segment(
             name=one.label,
@@ -45,7 +48,7 @@ def client_figures(series: Sequence[Series]) -> list[Figure]:
             value=found.best.mean,
             text=f"{numbers.percent(found.worst.mean, 1)} to {numbers.percent(found.best.mean, 1)}",
             marks={"mean over the clients": found.mean.mean}
-            | ({"worst 10 % by chance": found.by_chance.mean} if found.by_chance else {}),
+            | ({f"{low.lower()} by chance": found.by_chance.mean} if found.by_chance else {}),
         )
         for one, found in known.items()
         if found.worst and found.best
@@ -55,7 +58,7 @@ def client_figures(series: Sequence[Series]) -> list[Figure]:
     quantities = ("mean", "worst", "by_chance", "best", "spread", "personal", "gain")
     chart = replace(
         bars(segments, ACCURACY),
-        header=("Series", "Clients", "Mean", "Worst 10 %", "By chance", "Best 10 %", "Spread", "Own weights", "Gain"),
+        header=("Series", "Clients", "Mean", low, "By chance", high, "Spread", "Own weights", "Gain"),
         rows=[
             [one.label, f"{found.clients:,}", *(numbers.percent(getattr(found, name)) for name in quantities)]
             for one, found in known.items()
@@ -64,13 +67,17 @@ def client_figures(series: Sequence[Series]) -> list[Figure]:
     return [
         Figure(
             key="fairness",
-            title="Accuracy of the clients, from the worst tenth to the best",
+            title=f"Accuracy of the clients, from the worst{' tenth' * tenths} to the best",
             caption=f"{FAIRNESS} {GAIN_WORDS}",
             chart=chart,
         ),
-        *curves([one for one, found in known.items() if found.worst], WORST, ROUND),
+        *curves([one for one, found in known.items() if found.worst], worst(list(known)), ROUND),
         *curves(series, GAIN, ROUND),
     ]
+
+
+def _ends(tenths: bool) -> tuple[str, str]:
+    return ("Worst 10 %", "Best 10 %") if tenths else ("Worst client", "Best client")
 
 
 def client_run_figures(run: RunView, key: str) -> list[Figure]:
@@ -118,15 +125,16 @@ def _distribution(run: RunView, key: str) -> Figure:
         for place, count in enumerate(counts)
         if count
     ]
-    measures = {"Mean over the clients": _mean, "Worst 10 %": worst_decile, "Best 10 %": best_decile, "Spread": spread}
+    low, high = _ends(has_tenths([run]))
+    measures = {"Mean over the clients": _mean, low: worst_decile, high: best_decile, "Spread": spread}
     shown = list(measures.items()) if enough else list(measures.items())[:1]
     table = [[name, numbers.percent(of(values)), numbers.percent(of(own))] for name, of in shown]
     if enough:
-        table.insert(2, ["Worst 10 % by chance", numbers.percent(by_chance(run)), numbers.NONE])
-    worst, best = (numbers.percent(of(telling(run)), 1) for of in (worst_decile, best_decile))
+        table.insert(2, [f"{low} by chance", numbers.percent(by_chance(run)), numbers.NONE])
+    least, most = (numbers.percent(of(telling(run)), 1) for of in (worst_decile, best_decile))
     chart = replace(
         histogram(bins, Axis(title="accuracy", unit="share"), Axis(title="clients")),
-        alt=f"Histogram of the final accuracy of {len(values):,} clients: worst tenth {worst}, best tenth {best}.",
+        alt=f"Histogram of the final accuracy of {len(values):,} clients. {low}: {least}, {high.lower()}: {most}.",
         header=("", "The run’s model", "Own weights of the clients that trained last"),
         rows=[*table, ["Clients", f"{len(values):,}", f"{len(own):,}"]],
     )

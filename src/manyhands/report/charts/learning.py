@@ -14,7 +14,7 @@ from manyhands import measures
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, Point, lines
-from manyhands.report.clients import GAIN_WORDS, TESTED
+from manyhands.report.clients import GAIN_WORDS, TESTED, has_tenths
 from manyhands.report.series import INK, Bands, Series, in_text, prefixes
 from manyhands.report.target import data_of, goal
 from manyhands.runs.quantities import noted, quantities
@@ -106,6 +106,13 @@ def tested(series: Sequence[Series]) -> list[Axis]:
     return [first] if headline == measures.LOSS else [first, LOSS]
 
 
+def worst(series: Sequence[Series]) -> Axis:
+    """The accuracy at the worst clients."""
+    if has_tenths(run for one in series for run in one.runs):
+        return WORST
+    return replace(WORST, title="Accuracy at the worst client", about=TESTED)
+
+
 def judged(series: Sequence[Series]) -> Axis:
     """The headline on the data on which these series reach their target."""
     test = tested(series)[0]
@@ -117,7 +124,7 @@ def recorded(series: Sequence[Series]) -> dict[str, Axis]:
     """All quantities of which some run has a value, by the beginning of a figure's name: ``accuracy``, ``drift``."""
     rows = [row for one in series for run in one.runs for row in run.evaluations]
     keys = dict.fromkeys(key for row in rows for key, value in quantities(row).items() if value is not None)
-    known = _KNOWN | {axis.key: axis for axis in tested(series)}
+    known = _KNOWN | {axis.key: axis for axis in (*tested(series), worst(series))}
     about = {key: _COUNTED for row in rows for key in noted(row, "figures")}
     about |= {key: _LOGGED for row in rows for key in noted(row, "logged")}
     axes = [known.get(key) or _axis(key, known, about.get(key, "")) for key in keys]

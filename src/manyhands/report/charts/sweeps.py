@@ -11,13 +11,14 @@ from statistics import fmean
 from manyhands.config.json_files import Json, flatten
 from manyhands.config.units import bytes_per_second
 from manyhands.errors import UserError
+from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, lines
 from manyhands.report.charts.learning import curves, over_seeds, spread_words, tested, training
 from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
 from manyhands.report.series import Series, prefixes, styles
-from manyhands.report.tables import Row, Table
+from manyhands.report.tables import Column, Row, Table, on_one_clock, sweep_columns
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
@@ -42,7 +43,7 @@ EFFECTIVE = Axis(
     about="Bytes that a worker sent, divided by the time of its exposed and hidden communication.",
 )
 WORDS = (
-    "Speedup per epoch: T₁ / Tₙ, the time of one worker divided by that of n workers for the same epochs. It does not "
+    "Speedup: T₁ / Tₙ, the time of one worker divided by that of n workers for the same epochs. It does not "
     "say how well they learn. Efficiency: T₁ / (n · Tₙ). Compute, communication and waiting for others: means over the "
     "workers, per epoch, without communication that computation hides. Training loss: mean over the last epoch or "
     "round that was evaluated."
@@ -125,15 +126,13 @@ class Sweep:
         headline = self.rows[0].series.headline
         columns: dict[str, Callable[[Row], str]] = {
             "Strategy": lambda row: row.series.label,
-            "Time per epoch": lambda row: numbers.duration(row.series.estimate(_epoch_time)),
+            _EPOCH.heading: _EPOCH.text,
             "Speedup per epoch": lambda row: numbers.times(row.throughput),
             "Efficiency": lambda row: numbers.percent(row.efficiency, 0),
-            "Compute": lambda row: _per_epoch(row, "compute", "acting", "compression"),
+            _COMPUTE.heading: _COMPUTE.text,
             "Communication": lambda row: _per_epoch(row, "exposed_communication"),
             "Waiting": lambda row: _per_epoch(row, "waiting"),
-            "Training loss": lambda row: numbers.plain(
-                row.series.estimate(partial(reading.final, quantity="train_loss"))
-            ),
+            _TRAINING_LOSS.heading: _TRAINING_LOSS.text,
             f"Final test {headline.name}": lambda row: numbers.measured(headline, row.score),
         }
         return Table(
@@ -143,6 +142,40 @@ class Sweep:
             header=list(columns),
             rows=[[text(row) for text in columns.values()] for row in self.rows],
         )
+
+
+# ---- the one table of runs that differ in their workers
+
+_EPOCH = Column(
+    EPOCH_TIME.title,
+    "",
+    on_one_clock(lambda row: numbers.duration(row.series.estimate(_epoch_time))),
+    EPOCH_TIME.about,
+)
+_COMPUTE = Column(
+    "Compute",
+    "",
+    on_one_clock(lambda row: _per_epoch(row, "compute", "acting", "compression")),
+    "Time per epoch in which a worker computes, as a mean over the workers.",
+)
+_NOT_COMPUTING = Column(
+    "Communicating or waiting",
+    "",
+    on_one_clock(lambda row: _per_epoch(row, "exposed_communication", "waiting")),
+    "The same for waiting for others, and for communication that computation does not hide.",
+)
+_TRAINING_LOSS = Column(
+    "Training loss",
+    "",
+    lambda row: numbers.plain(row.series.estimate(partial(reading.final, quantity="train_loss"))),
+    "Mean over the last epoch or round that was evaluated.",
+)
+
+
+def wide_columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
+    """The `sweep_columns` for a page, which has room for the times per epoch and the training loss."""
+    strategy, workers, _, speedup, efficiency, _, *results = sweep_columns(target, headline)
+    return (strategy, workers, _EPOCH, speedup, efficiency, _COMPUTE, _NOT_COMPUTING, _TRAINING_LOSS, *results)
 
 
 # ---- what is varied

@@ -89,7 +89,7 @@
 
 #for one in report.sweeps [
   = #one.title
-  #numbers(one)
+  #if one.shown { numbers(one) }
   #pictures(one.figures)
 ]
 
