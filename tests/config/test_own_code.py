@@ -280,3 +280,19 @@ def test_names_and_options() -> None:
     assert split_name("iid") == ("iid", "")
     assert split_name("pipeline:schedule=own.py:Mine") == ("pipeline", "schedule=own.py:Mine")
     assert name_of_class(LocalSGD) == "local-sgd"
+
+
+def test_a_strategy_of_a_module_that_was_never_imported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """As ``runpy.run_path`` and ``importlib.util.module_from_spec`` make them."""
+    names: dict[str, Any] = {"__name__": "never_imported"}
+    lines = [
+        "from dataclasses import dataclass",
+        "from manyhands import register",
+        "from manyhands.strategies import LocalSGD",
+    ]
+    lines += ["@register('homeless')", "@dataclass(frozen=True, kw_only=True)", "class Homeless(LocalSGD):"]
+    exec("\n".join([*lines, "    share: float = 0.5"]), names)
+    assert main(["train", "--strategy", "homeless", "--help"]) == 0
+    assert "--strategy.share" in capsys.readouterr().out
+    tiny = ["--task", "mnist-mini/logistic", "--samples", "64", "--epochs", "1", "--workers", "2"]
+    assert main(["train", *tiny, "--strategy", "homeless:share=0.2", "--out", str(tmp_path / "run")]) == 0

@@ -84,7 +84,7 @@ def field_docs(kind: type) -> dict[str, str]:
 def _own_docs(kind: type) -> dict[str, str]:
     try:
         source = inspect.getsource(sys.modules[kind.__module__]) if is_dataclass(kind) else ""
-    except (OSError, TypeError):
+    except (OSError, TypeError, KeyError):
         return {}
     # Parse only the fields, which precede the methods: inspect takes ten times as long to find a class.
     start = re.search(rf"^class {kind.__name__}\b", source, re.MULTILINE)

@@ -339,7 +339,7 @@ class _Typed:
         if isinstance(value, ModuleType):
             self.modules += [value] if getattr(value, "__file__", None) and _is_yours(value.__name__) else []
         elif isinstance(value, type | FunctionType):
-            if value.__module__ != self.module:
+            if value.__module__ not in (self.module, None):  # None: made for a class outside of sys.modules
                 self.imported += [value] if _is_yours(value.__module__) else []
             elif isinstance(value, type):
                 self._add_class(value)
