@@ -1,6 +1,7 @@
 """``manyhands report``: where pages and figures go."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -81,3 +82,23 @@ def test_one_folder_keeps_its_page_and_several_have_theirs_here(
     assert capsys.readouterr().out == f"{finished.parent / 'report.html'}\n"
     assert main(["report", str(finished), str(finished.parent)]) == 0
     assert capsys.readouterr().out == "report.html\n"
+
+
+def test_tables_say_where_the_others_are(finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["report", str(finished), "--out", str(tmp_path / "page.html"), "--tables"]) == 0
+    assert capsys.readouterr().err == "--all-tables also writes a file for each table and figure\n"
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("seconds", -1.5), ("seconds", float("nan")), ("completed", "1"), ("test_accuracy", 7), ("figures", [1])],
+)
+def test_an_impossible_value_in_the_history_gives_a_line(
+    key: str, value: object, finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = shutil.copytree(finished, tmp_path / "run")
+    first, last = map(json.loads, (run / "history.jsonl").read_text().splitlines())
+    (run / "history.jsonl").write_text(f"{json.dumps(first)}\n{json.dumps(last | {key: value})}\n")
+    assert main(["report", str(run)]) == 0
+    said = f"{run}: history.jsonl: {key} cannot be {value!r} in line 2; this value is ignored"
+    assert capsys.readouterr().err == f"manyhands: warning: {said}\n"

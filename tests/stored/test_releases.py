@@ -142,7 +142,7 @@ def test_a_corrected_run_is_repeated_and_retimed_with_a_warning(
     stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole = stored(FIRST, "all-reduce+uneven/whole")
-    for command in (["train", "--from", str(whole)], ["retime", str(whole), "--network", "10G"]):
+    for command in (["train", "--from", str(whole), "--quiet"], ["retime", str(whole), "--network", "10G"]):
         assert main([*command, "--out", str(tmp_path / command[0])]) == 0
         assert capsys.readouterr().err.count("manyhands now ends an epoch after one pass") == 1
 

@@ -86,6 +86,7 @@ def test_with_skewed_data_strategies_outside_the_search_keep_all_at_their_defaul
     skewed = {"base": FIRST, "partitions": (Dirichlet(0.3),)}
     searched, other = (Grid(strategies=one, **skewed).specifications() for one in ((FedAvg(),), (FedAvg(), Scaffold())))
     assert [run.lr for run in with_known_rates(searched)] == [0.1, 0.05]  # half of the rate for iid data
+    assert "For skewed data, they are halved: 0.05 for fedavg." in about_known_rates(with_known_rates(searched))
     assert [run.lr for run in with_known_rates(other)] == [None] * 3
     assert about_known_rates(with_known_rates(other)) == ""
 

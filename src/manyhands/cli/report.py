@@ -98,6 +98,11 @@ def run(argv: Sequence[str]) -> int:
         }
         if figures:
             files["figures"] += write_texts({"captions.txt": captions(figures)}, folder)
+    problems = [*contents.problems, *(f"{run.folder}: {text}" for run in contents.runs for text in run.ignored)]
+    if problems:
+        terminal.warn([problems[0] + (f"; the page names {len(problems) - 1:,} more" if problems[1:] else "")])
+    if options.tables and not options.all_tables and contents.runs:
+        terminal.tell("--all-tables also writes a file for each table and figure")
     return _show(page, files, options)
 
 

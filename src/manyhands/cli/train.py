@@ -145,7 +145,7 @@ def _warn_if_revised(original: Path, folder: Path) -> None:
         now = RunFolder(folder).read_run().get("source", {}).get("revisions", ())
         if change := revised(read_record(original, "run", RunRecord), now):
             original = original.parent if original.name == "run.json" else original
-            terminal.warn([f"the results may differ from those of {original}, because {change}"])
+            terminal.warn([f"the results may differ from those of {original}, because {change}"], always=True)
 
 
 @contextmanager

@@ -176,10 +176,13 @@ def about_known_rates(runs: Sequence[Specification]) -> str:
         for run in runs
     )
     where = "" if searched else "with 8 workers, batches of 16 and iid data, "
+    skewed = [run for run in runs if run.partition != FIRST.partition and run.chosen_optimizer.name == "sgd"]
+    named = ["workers"] if len({run.workers for run in skewed}) > 1 else []
+    halved = dict.fromkeys(f"{run.lr:g} for {label(run, named)}" for run in skewed)
     return (
         f"Learning rates: {'' if searched else 'derived '}from a search {where}for the fastest way to 95\u00a0% "
         "validation accuracy, with other seeds (benchmarks/learning_rates.py)."
-    )
+    ) + (f" For skewed data, they are halved: {', '.join(halved)}. Set yours with --lr." if halved else "")
 
 
 def until_first_target(run: Specification, *, evenly: bool) -> Specification:
