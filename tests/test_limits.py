@@ -125,8 +125,8 @@ def test_processes_need_cores_and_memory(monkeypatch: pytest.MonkeyPatch) -> Non
     capacity.check_processes(128)
     with pytest.raises(UserError, match="this needs 5,000 processes on 2 cores, but the limit is 64 processes per"):
         capacity.check_processes(5000)
-    monkeypatch.setattr(machine_memory, "memory_gib", lambda: 2.0)
-    with pytest.raises(UserError, match="128 processes need at least 6 GiB of memory, but this machine has 2 GiB"):
+    monkeypatch.setattr(machine_memory, "memory_gib", lambda: 1.0)
+    with pytest.raises(UserError, match="128 processes need at least 2 GiB of memory, but this machine has 1 GiB"):
         capacity.check_processes(128)
 
 

@@ -55,7 +55,7 @@ def calls_for_a_graph(workers: int) -> int:
 
 # ---- for the limits that depend on the memory of the machine
 
-BYTES_OF_A_PROCESS = 50_000_000
+BYTES_OF_A_PROCESS = 20_000_000
 """the least that a real worker needs for itself, without its model"""
 GROWTH_OF_ROWS = 4
 """the rows of a run's files need at least so many times their size when they are read"""
