@@ -433,8 +433,9 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0) -> Iterator[EmulatedGPU]:
         patch.setattr(torch.backends.mps, "is_available", lambda: kind == "mps")
         patch.setattr(torch.accelerator, "synchronize", lambda device=None: gpu.wait("synchronizes"))
         patch.setattr(torch, "Generator", Generator)
-        patch.setattr(Executor, "submit", Executor._at_once)  # the emulation belongs to this thread
-        patch.setattr(wire, "in_thread", lambda work: work())
+        if kind == "cuda":  # the emulation belongs to this thread; Apple's GPU is never used by another one
+            patch.setattr(Executor, "submit", Executor._at_once)
+            patch.setattr(wire, "in_thread", lambda work: work())
         stack.callback(torch.set_num_threads, torch.get_num_threads())
         torch.set_num_threads(1)  # tests have small tensors
         torch._C._set_only_lift_cpu_tensors(True)  # type: ignore[attr-defined]  # torch.tensor(…, device=…) is a copy

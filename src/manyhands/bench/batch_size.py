@@ -22,8 +22,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.strategies import Single
 from manyhands.system.cores import available_cores
 from manyhands.system.device import repeatable, synchronize
+from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.task import Task
-from manyhands.training.memory import keep_freed_memory
 from manyhands.training.specimen import cost_of
 
 BATCH_SIZES = (8, 32, 128, 512, 2048)

@@ -2,13 +2,12 @@
 
 import importlib
 import os
-import signal
 import sys
 from collections.abc import Sequence
 
 from manyhands import __version__
 from manyhands.errors import RunError, UserError
-from manyhands.system import terminal
+from manyhands.system import signals, terminal
 
 GROUPS = {
     "train": {
@@ -51,13 +50,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     words, ended = list(sys.argv[1:] if argv is None else argv), False
 
-    def terminate(*_: object) -> None:
+    def terminate() -> None:
         nonlocal ended
         ended = True
         raise KeyboardInterrupt
 
-    if argv is None:  # schedulers of clusters end programs like this
-        signal.signal(signal.SIGTERM, terminate)
+    if argv is None:  # this is a program of its own
+        signals.on_termination(terminate)
+        terminal.accept_all_characters()
     try:
         with terminal.silenced(not {"--quiet", "--json"}.isdisjoint(words)):
             status = _run(words)
@@ -74,7 +74,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt as stop:
         print(f"manyhands: interrupted{f'; {stop}' if str(stop) else ''}", file=sys.stderr)
         return 143 if ended else 130
-    except BrokenPipeError:  # e.g. manyhands strategies | head
+    except OSError as error:
+        if not terminal.is_closed_pipe(error):
+            raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the flush at exit must not fail again
         return 0
 

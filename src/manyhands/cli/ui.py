@@ -1,6 +1,5 @@
 """``manyhands ui``: a local page about a folder of runs."""
 
-import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -13,6 +12,7 @@ from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.cli.train import how_to_resume
 from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification
+from manyhands.system import shell
 
 if TYPE_CHECKING:
     from manyhands.ui.form import Form
@@ -52,7 +52,7 @@ def run(argv: Sequence[str]) -> int:
         open_browser=not options.no_browser and sys.stdout.isatty(),
     )
     for job in interrupted:
-        again = f"continue with: {shlex.join(['manyhands', *job.words])}" if job.folder.exists() else ""
+        again = f"continue with: {shell.join(['manyhands', *job.words])}" if job.folder.exists() else ""
         told = how_to_resume(str(job.folder)) if job.words[0] == "train" else again
         print("; ".join(filter(None, [f"stopped {job.id}", told])), file=sys.stderr)
     return 0

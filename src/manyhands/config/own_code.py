@@ -25,12 +25,15 @@ from manyhands.errors import RunError, UserError
 _CHANGED = "__manyhands_changed__"
 """attribute of the modules made here: when their file last changed; such a module may be replaced by another one"""
 
+DRIVE = r"(?:[A-Za-z]:(?=[\\/]))?"
+"""a pattern for the ``C:`` with which a path may begin; any other colon ends the path"""
+
 T = TypeVar("T")
 
 
 def split_name(text: str) -> tuple[str, str]:
     """The name and the options of ``gossip:every=2`` or ``FILE.py:NAME:every=2``."""
-    match = re.fullmatch(r"([^:]*\.py:\w*|[^:]*):?(.*)", text.strip(), re.DOTALL)
+    match = re.fullmatch(rf"({DRIVE}[^:]*\.py:\w*|[^:]*):?(.*)", text.strip(), re.DOTALL)
     assert match
     return match[1], match[2]
 

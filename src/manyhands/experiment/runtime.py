@@ -1,6 +1,5 @@
 """An experiment on the hardware of this process. A cluster gets its learners and nodes from it."""
 
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -17,6 +16,7 @@ from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace, limit_for
 from manyhands.optim.optimizers import decay_mask
 from manyhands.system.cores import available_cores
+from manyhands.system.forks import can_fork
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Items
@@ -75,7 +75,7 @@ class Runtime:
         task, spec = self.task, self.experiment.specification
         seconds = task.traits.item_seconds if task.traits and isinstance(task.train, Items) else 0.0
         slow = seconds * spec.batch_size > SLOW_BATCH and seconds * len(task.train) * spec.total > SLOW_RUN
-        return slow and sys.platform == "linux" and available_cores() > 1 and not holds_open_files(task.train)
+        return slow and can_fork() and available_cores() > 1 and not holds_open_files(task.train)
 
     def make_reader(self, workers: int) -> Reader | None:
         """What reads ahead for this number of workers in this process; None if nothing does. Close it at the end."""

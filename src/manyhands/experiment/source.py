@@ -194,7 +194,8 @@ def _own_name(code: Code) -> str:
     file = _file(code)
     if not file or is_installed(file):
         return ""
-    return f"{file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file}:{code.__qualname__}"
+    shown = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
+    return f"{shown.as_posix()}:{code.__qualname__}"
 
 
 def _digests(codes: Iterable[Code]) -> dict[str, str]:

@@ -5,7 +5,6 @@ RELATIVE shows its hours. The exporter needs only the package ``tensorboard``, n
 """
 
 import io
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 from manyhands.export import Content
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
+from manyhands.system import shell
 
 FILE = "events.out.tfevents.manyhands"
 """TensorBoard reads all files with ``tfevents`` in their name"""
@@ -28,7 +28,7 @@ def export(runs: Sequence[RunView], folder: Path) -> str:
     """See `export_runs`."""
     for run in runs:
         RunFolder(run.folder).write_bytes(FILE, encode(Content.of(run), run))
-    return shlex.join(["tensorboard", "--logdir", str(folder)])
+    return shell.join(["tensorboard", "--logdir", str(folder)])
 
 
 def encode(content: Content, run: RunView) -> bytes:

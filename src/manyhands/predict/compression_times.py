@@ -10,6 +10,7 @@ from torch import Tensor
 
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.clusters.simulated.profile import SIZES
+from manyhands.system.cores import processor_seconds
 from manyhands.updates.compression import COMPRESSIONS, Coder, Compression, UseKind
 
 Times = dict[str, dict[str, list[float]]]
@@ -67,7 +68,7 @@ def _shortest(use: Callable[[], object], repeats: int, pause: float) -> float:
     seconds = []
     for _ in range(repeats):
         time.sleep(pause)
-        start = time.process_time()
+        start = processor_seconds()
         use()
-        seconds.append(time.process_time() - start)
+        seconds.append(processor_seconds() - start)
     return float(f"{min(seconds):.3g}")

@@ -25,6 +25,7 @@ from manyhands.config.units import format_rate
 from manyhands.experiment.cluster import PERIOD_NS
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
+from manyhands.system.cores import processor_seconds
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
 from manyhands.training.specimen import cost_of
@@ -86,26 +87,26 @@ def _batches(node: Node, size: int) -> Callable[[], Batch]:
 
 def _steps(learner: Learner, node: Node, draw: Callable[[], Batch], block: float) -> tuple[float, list[float]]:
     """A block of steps: wall-clock seconds of the mean step, and processor seconds of each step."""
-    start, marks = time.perf_counter(), [time.process_time()]
+    start, marks = time.perf_counter(), [processor_seconds()]
     while time.perf_counter() < start + block or len(marks) < 4:
         gradient, _ = learner.gradient(node.weights, draw(), node.rank)
         node.step(gradient)
-        marks.append(time.process_time())
+        marks.append(processor_seconds())
     return (time.perf_counter() - start) / (len(marks) - 1), [after - before for before, after in pairwise(marks)]
 
 
 def _block(learner: Learner, node: Node, draw: Callable[[], Batch], block: float) -> dict[str, float]:
     step, each = _steps(learner, node, draw, block)
-    marks = [time.process_time()]
+    marks = [processor_seconds()]
     for _ in range(max(2, len(each) // 4)):
         gradient = torch.zeros_like(node.parameters)
         learner.collect(gradient)
         loss = learner.batch_loss(draw(), node.rank)
-        marks.append(time.process_time())
+        marks.append(processor_seconds())
         loss.backward()  # type: ignore[no-untyped-call]
-        marks.append(time.process_time())
+        marks.append(processor_seconds())
         node.step(gradient)
-        marks.append(time.process_time())
+        marks.append(processor_seconds())
     spans = [after - before for before, after in pairwise(marks)]
     parts = {name: median(spans[place::3]) for place, name in enumerate(("forward", "backward", "optimizer"))}
     return {"step": step, **parts, "jitter": stdev(map(log, each))}
@@ -125,7 +126,7 @@ def time_messages(place: ProcessRank, sizes: Sequence[int], repeats: int) -> lis
             tensor = torch.zeros(max(1, size // 4))
             if place.rank == 0:
                 time.sleep(PAUSE)
-            used, start = time.process_time(), time.perf_counter()
+            used, start = processor_seconds(), time.perf_counter()
             if place.rank == 0:
                 wire.send(1, Kind.DATA, tensor)
                 sent = time.perf_counter()
@@ -138,7 +139,7 @@ def time_messages(place: ProcessRank, sizes: Sequence[int], repeats: int) -> lis
             if repeat >= 0:
                 result["one_way"].append((time.perf_counter() - start) / 2)
                 result["send"].append(sent - start)
-                result["cpu"].append(time.process_time() - used)
+                result["cpu"].append(processor_seconds() - used)
     return results
 
 
@@ -154,11 +155,11 @@ def time_all_reduce(place: ProcessRank, sizes: Sequence[int], repeats: int) -> l
             tensor = torch.zeros(max(1, size // 4))
             dist.barrier()
             time.sleep(PAUSE)
-            used, start = time.process_time(), time.perf_counter()
+            used, start = processor_seconds(), time.perf_counter()
             dist.all_reduce(tensor)
             if repeat >= 0:
                 result["spans"].append((start, time.perf_counter()))
-                result["cpu"].append(time.process_time() - used)
+                result["cpu"].append(processor_seconds() - used)
     return results
 
 

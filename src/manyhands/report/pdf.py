@@ -1,7 +1,6 @@
 """The report as one PDF, for coursework: the answer, its table, figures, benchmarks, and how it was run."""
 
 import json
-import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from importlib.resources import files
@@ -28,6 +27,7 @@ from manyhands.report.summary import sentences
 from manyhands.report.tables import Row, Table
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView, StudyView
+from manyhands.system import shell
 
 FIGURES = (
     *("accuracy_by_time", "accuracy_by_round", "accuracy_by_epoch", "train_loss_by_epoch", "accuracy_by_bytes"),
@@ -211,7 +211,7 @@ def _commands(contents: Contents) -> list[str]:
 
 def _wrapped(command: str) -> str:
     """A long command on several lines, which a shell still reads as one."""
-    words = list(map(shlex.quote, shlex.split(command)))
+    words = shell.quoted_words(command)
     starts = [place for place, word in enumerate(words) if word.startswith("--")][1:]
     first, *options = (" ".join(words[start:end]) for start, end in pairwise([0, *starts, len(words)]))
     lines = [first]
@@ -220,7 +220,7 @@ def _wrapped(command: str) -> str:
             lines[-1] += f" {option}"
         else:
             lines.append(f"    {option}")
-    return " \\\n".join(lines)
+    return shell.join_lines(lines)
 
 
 def _facts(runs: Sequence[RunView]) -> list[tuple[str, str]]:

@@ -1,6 +1,5 @@
 """What a reader needs to repeat a row of the table: the device, the rate and period, and the command."""
 
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import is_dataclass
 from typing import Any
@@ -13,6 +12,7 @@ from manyhands.report.series import Series
 from manyhands.report.tables import Row
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView
+from manyhands.system import shell
 
 DEVICES = {"nominal": "an invented CPU core (30\u00a0GFLOP/s)", "a100": "an A100 from its data sheet"}
 """the profiles that come with the package"""
@@ -58,7 +58,7 @@ def command(run: RunView) -> str:
     foreign = own_code(record) or str(specification["task"]).startswith("custom/") or "retimed_of" in record
     if not words or foreign or not record.get("command") or any(".py" in word for word in words):
         return commands.repeating(record, run.folder)
-    return shlex.join(["manyhands", "train", *words])
+    return shell.join(["manyhands", "train", *words])
 
 
 def _words(kind: type[Any], stored: Json, prefix: str = "") -> Iterator[str]:

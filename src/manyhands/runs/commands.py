@@ -9,10 +9,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from manyhands.system import shell
+
 
 def repeating(record: Mapping[str, Any], folder: Path) -> str:
     """The command that repeats a run, from its ``run.json``; empty if its code was typed into a notebook."""
-    return shlex.join(["manyhands", "train", "--from", str(folder)]) if record.get("command") else ""
+    return shell.join(["manyhands", "train", "--from", str(folder)]) if record.get("command") else ""
 
 
 def quoted(record: Mapping[str, Any]) -> str:
@@ -22,4 +24,4 @@ def quoted(record: Mapping[str, Any]) -> str:
     except ValueError:
         return ""
     harmless = words[:1] == ["manyhands"] and not any(word == "--trust" or ".py" in word for word in words)
-    return shlex.join(words) if harmless else ""
+    return shell.join(words) if harmless else ""

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands import seeds
 from manyhands.runs.folder import RunFolder, disk_errors
+from manyhands.system.files import when_closed
 from manyhands.tasks.models.pretrained import library, name_classes, quietly
 from manyhands.tasks.task import Task
 from manyhands.training.learner import Learner
@@ -70,9 +71,9 @@ def _staged(folder: RunFolder) -> Iterator[Path]:
             for file in sorted(files, key=lambda file: (file.name in CONFIGS, file.parent == scratch)):
                 target = folder.path / file.relative_to(scratch)
                 target.parent.mkdir(exist_ok=True)
-                with file.open("rb") as handle:
+                with file.open("r+b") as handle:  # Windows refuses to flush a file that is only open for reading
                     os.fsync(handle.fileno())
-                file.replace(target)
+                when_closed(os.replace, file, target)
         finally:
             shutil.rmtree(scratch, ignore_errors=True)
 
@@ -131,7 +132,7 @@ def _save_adapters(scratch: Path, task: Task, state: Mapping[str, Tensor], own_b
         config = json.loads(file.read_bytes()) | {"base_model_name_or_path": str(own_base), "revision": None}
         if isinstance(config.get("init_lora_weights"), str):  # such as PiSSA, which would change the base again
             config["init_lora_weights"] = True
-        file.write_text(json.dumps(config, indent=2))
+        file.write_text(json.dumps(config, indent=2), encoding="utf-8")
     base.save_pretrained(scratch / BASE)
 
 

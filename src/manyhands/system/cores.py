@@ -1,16 +1,26 @@
-"""The processor cores of this process."""
+"""The processor: its name, the cores of this process, and the time that it has used."""
 
 import os
+import platform
+import subprocess
+import sys
+import time
 from contextlib import suppress
+from functools import cache
 from math import ceil, inf
 from pathlib import Path
 
 
+def own_cores() -> list[int]:
+    """The numbers of the cores on which this process may run."""
+    return sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else list(range(os.cpu_count() or 1))
+
+
 def available_cores() -> int:
     """The number of processor cores that this process may use, also in a container that gets only some of them."""
-    found = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    found = len(own_cores())
     with suppress(OSError):
-        limit = quota(Path("/proc/self/cgroup").read_text())
+        limit = quota(Path("/proc/self/cgroup").read_text("utf-8"))
         found = min(found, ceil(limit)) if limit < inf else found
     return found
 
@@ -30,9 +40,38 @@ def quota(groups: str, mounted: Path = Path("/sys/fs/cgroup")) -> float:
             with suppress(OSError, ValueError):
                 if controllers:  # the first version of control groups
                     folder = mounted / "cpu" / group
-                    allowed, period = ((folder / f"cpu.cfs_{name}_us").read_text() for name in ("quota", "period"))
+                    allowed, period = ((folder / f"cpu.cfs_{name}_us").read_bytes() for name in ("quota", "period"))
                 else:
-                    allowed, period = (mounted / group / "cpu.max").read_text().split()
+                    allowed, period = (mounted / group / "cpu.max").read_bytes().split()
                 if float(allowed) > 0:
                     least = min(least, float(allowed) / float(period))
     return least
+
+
+def processor_seconds() -> float:
+    """A clock for the processor time of short computations.
+
+    Windows counts that time in steps of 16 ms, which is longer than most training steps. There, this is the real time.
+    """
+    return time.perf_counter() if sys.platform == "win32" else time.process_time()
+
+
+@cache
+def processor_name() -> str:
+    """Such as ``AMD EPYC 7B13`` or ``Apple M2``."""
+    with suppress(OSError, subprocess.SubprocessError):
+        if sys.platform == "darwin":
+            command = ["/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string"]
+            return subprocess.run(command, capture_output=True, encoding="utf-8", timeout=5, check=True).stdout.strip()
+        for line in Path("/proc/cpuinfo").read_text("utf-8").splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.processor() or platform.machine()
+
+
+def machine_name() -> str:
+    """A text that only the processes of one machine have in common, also if they are in containers."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text("utf-8")
+    except OSError:
+        return platform.node()

@@ -73,6 +73,11 @@ def faster_device(seconds: Callable[[torch.device], float], at_once: int, nodes:
     return (gpu if on_gpu < on_cpu else CPU), why
 
 
+def allows_threads(device: torch.device) -> bool:
+    """Whether two threads may use a device at the same time. On Apple's GPU, that can end the process."""
+    return device.type != "mps"
+
+
 def synchronize(device: torch.device) -> None:
     """Wait until an accelerator has finished its work."""
     if device.type != "cpu":

@@ -3,9 +3,12 @@
 import gc
 import os
 import pickle
+import signal
 import sys
 import warnings
 from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
@@ -16,9 +19,14 @@ import torch
 from manyhands.errors import RunError
 
 
+def can_fork() -> bool:
+    """Whether this system copies processes safely. Windows cannot, and the libraries of macOS may crash in a copy."""
+    return sys.platform == "linux"
+
+
 def why_no_fork() -> str:
     """Why this process cannot be copied, if it cannot."""
-    if not sys.platform.startswith("linux"):
+    if not can_fork():
         return "only Linux copies processes safely"
     if torch.cuda.is_available():
         return "processes that are copied cannot use PyTorch if this machine has a GPU"
@@ -51,6 +59,24 @@ def _run(
         other.close()
     serve(pipe, *arguments)
     os._exit(0)  # without writing what the other process had buffered
+
+
+def pool_of_copies(count: int, begin: Callable[..., None], *arguments: Any) -> ProcessPoolExecutor:
+    """A pool of copies of this process, each of which calls ``begin(*arguments)`` first."""
+    return ProcessPoolExecutor(count, get_context("fork"), begin, arguments)
+
+
+def stand_apart(cores: Sequence[int]) -> None:
+    """In a copy: run only on these cores, and let Ctrl-C come only from `interrupt`, so that it comes once."""
+    os.setpgrp()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # shells make commands in the background ignore it
+    os.sched_setaffinity(0, cores)
+
+
+def interrupt(copy: BaseProcess | None = None) -> None:
+    """Do what Ctrl-C does, to a copy or else to this process."""
+    with suppress(ProcessLookupError):
+        os.kill((copy and copy.pid) or os.getpid(), signal.SIGINT)
 
 
 def portable(error: BaseException | None) -> BaseException | None:

@@ -4,6 +4,8 @@ All bars share one display. Bars are not drawn if standard error is not a termin
 cursor (TERM=dumb), or while `silenced`. NO_COLOR switches off colours and styles (https://no-color.org).
 """
 
+import errno
+import io
 import os
 import re
 import sys
@@ -57,7 +59,27 @@ def _shortened(text: str, length: int) -> str:
 
 def is_watched() -> bool:
     """Whether bars are drawn."""
-    return sys.stderr.isatty() and os.environ.get("TERM") not in (None, "", "dumb", "unknown") and not _screen.silent
+    kind = os.environ.get("TERM", "console" if sys.platform == "win32" else "")  # Windows does not set it
+    return sys.stderr.isatty() and kind not in ("", "dumb", "unknown") and not _screen.silent
+
+
+def accept_all_characters() -> None:
+    """Let this program print any text, such as ``ε``, whatever the encoding of its output is.
+
+    On Windows, pipes and files get UTF-8 instead of the code page of the language, unless the user chooses an encoding.
+    A character that an encoding lacks becomes ``?``.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            chosen = sys.platform != "win32" or "PYTHONIOENCODING" in os.environ
+            encoding = stream.encoding if chosen else "utf-8"
+            stream.reconfigure(encoding=encoding, errors=stream.errors if encoding == "utf-8" else "replace")
+
+
+def is_closed_pipe(error: OSError) -> bool:
+    """Whether an error says that nobody reads the output any more, as in ``manyhands strategies | head``."""
+    on_windows = sys.platform == "win32" and error.errno == errno.EINVAL and error.filename is None
+    return on_windows or isinstance(error, BrokenPipeError)
 
 
 def wrapped(text: str, indent: str = "", hanging: str | None = None) -> str:

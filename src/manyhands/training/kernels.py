@@ -239,6 +239,8 @@ def library() -> ctypes.CDLL:
         library = ctypes.CDLL(str(path))  # it releases the interpreter's lock during a call
     except OSError as error:
         raise NoKernel(f"the kernels cannot be loaded: {error}") from None
+    if not hasattr(library, "manyhands_gradient"):  # some compilers for Windows hide all functions
+        raise NoKernel("the kernels cannot be loaded: their compiler has exported no functions")
     number, address, real = ctypes.c_int64, ctypes.c_void_p, ctypes.c_float
     network, model, batches = (address, number, number), (address, address, number), (address, address, address, number)
     vectors, arena = (address, address, address, address), (address, number)

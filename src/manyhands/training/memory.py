@@ -1,7 +1,5 @@
 """How much memory a training step needs besides the weights: what a forward pass keeps for the backward pass."""
 
-import ctypes
-import platform
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -72,16 +70,3 @@ class _FusedAttention(TorchFunctionMode):
             fused = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
             return fused(*arguments[:3], 0.0, options.get("is_causal", False))[0]
         return function(*arguments, **options)
-
-
-def keep_freed_memory() -> None:
-    """Make the C library keep freed memory for the next step instead of returning it to the system.
-
-    A training step allocates and frees the same vectors again and again. glibc returns large ones to the system each
-    time, so every step has to get new pages: 57,000 page faults, a sixth of the time, in a round of ten LeNet-5
-    clients. With other C libraries this does nothing.
-    """
-    if platform.libc_ver()[0] == "glibc":
-        libc, trim_threshold, mmap_threshold = ctypes.CDLL(None), -1, -3
-        libc.mallopt(trim_threshold, 2**30)
-        libc.mallopt(mmap_threshold, 2**30)

@@ -7,10 +7,9 @@ import io
 import multiprocessing
 import os
 import pickle
-import signal
 import threading
 import warnings
-from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from types import FunctionType, ModuleType
 from typing import Any
@@ -21,6 +20,9 @@ from torch import Tensor
 
 from manyhands import seeds
 from manyhands.errors import RunError
+from manyhands.system.forks import pool_of_copies
+from manyhands.system.processes import end_with_parent
+from manyhands.system.signals import ignore_interrupts
 from manyhands.tasks.sources import Indices, Source
 
 _source: Source | None = None
@@ -34,7 +36,7 @@ class Reader:
         self._source, self._most = source, most
         self._expected: dict[tuple[int, bytes], Future[bytes]] = {}
         self._lock = threading.Lock()
-        self._pool = ProcessPoolExecutor(processes, multiprocessing.get_context("fork"), _begin, (source,))
+        self._pool = pool_of_copies(processes, _begin, source)
         own = multiprocessing.current_process()
         daemon, own.daemon = own.daemon, False  # a daemon may have no children, because they could outlive it
         try:
@@ -77,16 +79,9 @@ def _begin(source: Source) -> None:
     global _source
     _source = source
     seeds.GLOBAL = threading.RLock()  # the other process held it
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes, and the run ends this one
+    ignore_interrupts()
     torch.set_num_threads(1)
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-
-    def end_with_parent() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
+    end_with_parent()
 
 
 def _read(places: Indices, seed: int) -> bytes:

@@ -1,7 +1,6 @@
 """A form for the options of a command, made from its dataclass, and the command that the filled-in form stands for."""
 
 import re
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass
 from typing import Any, Literal, get_args, get_origin
@@ -10,6 +9,7 @@ from manyhands.config.json_files import Json
 from manyhands.config.options import Option, alternatives, first_line, options_of, read_texts
 from manyhands.config.values import Family, is_list, is_value
 from manyhands.errors import UserError
+from manyhands.system import shell
 
 _FLAG = re.compile(r"--[a-z][\w.-]*")
 
@@ -25,7 +25,7 @@ class Reading:
 
     @property
     def command(self) -> str:
-        return shlex.join(["manyhands", *self.words])
+        return shell.join(["manyhands", *self.words])
 
 
 @dataclass(frozen=True, kw_only=True)

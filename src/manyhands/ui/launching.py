@@ -1,20 +1,18 @@
 """Runs and studies that are started from the page, each with its own command, as in a terminal."""
 
-import os
-import signal
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Literal
+from typing import Literal
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.runs.folder import new_run_path
+from manyhands.system import shell
+from manyhands.system.processes import Background
 from manyhands.ui.form import Reading
 
 TOLD = 4_000  # bytes at the end of a command's output that the page shows
@@ -31,15 +29,14 @@ class Job:
     id: str
     words: tuple[str, ...]
     folder: Path
-    process: subprocess.Popen[bytes]
-    output: IO[bytes]
+    process: Background
     new: bool  # whether it creates the folder
     since: float = field(default_factory=time.time)
     interrupted: bool = False
 
     @property
     def state(self) -> State:
-        if self.process.poll() is not None:
+        if self.process.status is not None:
             return "ended"
         begun = any((self.folder / name).exists() for name in ("run.json", "study.json"))
         return "running" if begun else "starting"
@@ -47,14 +44,12 @@ class Job:
     @property
     def said(self) -> str:
         """The end of its output."""
-        self.output.flush()
-        size = os.fstat(self.output.fileno()).st_size
-        return os.pread(self.output.fileno(), TOLD, max(0, size - TOLD)).decode(errors="replace").strip()
+        return self.process.last_output(TOLD).strip()
 
     @property
     def error(self) -> str | None:
         """Why it failed, in one line; None if it is running, has succeeded or was interrupted."""
-        status = self.process.poll()
+        status = self.process.status
         if status in (None, 0) or self.interrupted:
             return None
         lines = [line for line in self.said.splitlines() if line.strip()]
@@ -64,9 +59,9 @@ class Job:
     def to_json(self) -> Json:
         return {
             "id": self.id,
-            "command": " ".join(["manyhands", *self.words]),
+            "command": shell.join(["manyhands", *self.words]),
             "state": self.state,
-            "status": self.process.poll(),
+            "status": self.process.status,
             "interrupted": self.interrupted,
             "error": self.error,
             "said": self.said,
@@ -74,10 +69,9 @@ class Job:
 
     def interrupt(self) -> None:
         """Like Ctrl-C: the run stops and can be resumed."""
-        if self.process.poll() is None:
+        if self.process.status is None:
             self.interrupted = True
-            with suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGINT)
+            self.process.interrupt()
 
 
 @dataclass(eq=False)
@@ -135,12 +129,7 @@ class Launcher:
             job.interrupt()
         deadline = time.monotonic() + PATIENCE
         for job in left:
-            try:
-                job.process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                with suppress(ProcessLookupError):
-                    os.killpg(job.process.pid, signal.SIGKILL)
-                job.process.wait()
+            job.process.finish(max(0.0, deadline - time.monotonic()))
         return left
 
     def tidy(self) -> None:
@@ -154,14 +143,7 @@ class Launcher:
         return folder.relative_to(self.root).as_posix()
 
     def _run(self, folder: Path, words: Sequence[str], *, new: bool) -> Job:
-        output = tempfile.TemporaryFile()  # noqa: SIM115 - it stays open as long as the job
-        process = subprocess.Popen(
-            [sys.executable, "-m", "manyhands", *words],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            process_group=0,  # so that Ctrl-C in this terminal does not reach it
-        )
+        process = Background([sys.executable, "-m", "manyhands", *words])
         id_ = self._id(folder)
-        self.jobs[id_] = Job(id=id_, words=tuple(words), folder=folder, process=process, output=output, new=new)
+        self.jobs[id_] = Job(id=id_, words=tuple(words), folder=folder, process=process, new=new)
         return self.jobs[id_]

@@ -32,6 +32,7 @@ from manyhands.report.charts.figure import THEME
 from manyhands.report.page import renderer, write_report
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import RunRecord
+from manyhands.system.network import LOOPBACK, listen
 from manyhands.ui.form import Form
 from manyhands.ui.index import Index, OutsideError
 from manyhands.ui.launching import Job, Launcher
@@ -44,7 +45,6 @@ T = TypeVar("T")
 PAGES = {"/": "list", "/run": "run", "/compare": "compare", "/new": "new"}
 TYPES = {"js": "text/javascript", "css": "text/css"}
 MOST_SENT = 65_536  # bytes in the body of a request
-LOOPBACK = "127.0.0.1"
 PORTS = 50  # that are tried one after another if the first is in use
 ALONE = (
     "sandbox allow-scripts; default-src 'none'; script-src 'unsafe-inline' 'unsafe-eval'; style-src 'unsafe-inline'; "
@@ -299,17 +299,11 @@ def bind(port: int) -> socket.socket:
     """A socket on the loopback interface, at this port or the next free one; 0 means any free port."""
     candidates = range(port, min(port + PORTS, 65536)) if port else [0]
     for candidate in candidates:
-        bound = socket.socket()
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            bound.bind((LOOPBACK, candidate))
-            bound.listen()
+            return listen(candidate)
         except OSError as error:
-            bound.close()
             if error.errno != errno.EADDRINUSE:
                 raise UserError(f"cannot use --port {candidate} ({error.strerror}): choose another one, or 0") from None
-        else:
-            return bound
     raise UserError(f"--port {port} and the next {PORTS - 1} ports are in use: choose another one, or 0")
 
 

@@ -4,7 +4,6 @@ https://docs.kernel.org/scheduler/sched-bwc.html and https://docs.kernel.org/adm
 """
 
 import contextlib
-import fcntl
 import itertools
 import os
 import subprocess
@@ -114,7 +113,7 @@ class ControlGroups:
     def _make(self, hierarchy: Hierarchy, group: Path, count: int, cpus: float) -> None:
         group.mkdir()
         self._locks.append(os.open(group, os.O_RDONLY))
-        fcntl.flock(self._locks[-1], fcntl.LOCK_EX)  # shows that the owner is alive
+        _lock(self._locks[-1], wait=True)  # shows that the owner is alive
         if hierarchy.version == 2:
             (group / "cgroup.subtree_control").write_text("+cpu +cpuset")
         if "cpu" in hierarchy.controllers:  # other processes of the machine must not slow down the hosts
@@ -188,7 +187,14 @@ def _remove_abandoned(folder: Path) -> None:
         with contextlib.suppress(OSError):
             number = os.open(group, os.O_RDONLY)
             try:
-                fcntl.flock(number, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _lock(number, wait=False)
                 cleanup.clear(str(group))
             finally:
                 os.close(number)
+
+
+def _lock(folder: int, *, wait: bool) -> None:
+    """Lock an open folder; raises OSError if another process has the lock, unless this one may ``wait``."""
+    import fcntl  # Windows lacks it, but imports this module
+
+    fcntl.flock(folder, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))

@@ -37,7 +37,7 @@ from manyhands.experiment.writer import Run
 from manyhands.runs.folder import RunFolder
 from manyhands.system.cores import available_cores
 from manyhands.system.device import read_device, repeatable
-from manyhands.training.memory import keep_freed_memory
+from manyhands.system.machine_memory import keep_freed_memory
 
 LOOPBACK = "127.0.0.1"
 BACKEND = "gloo"

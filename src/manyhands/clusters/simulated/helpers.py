@@ -5,7 +5,6 @@ they share its data. They hold only the clients that they compute, in memory tha
 """
 
 import pickle
-import signal
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -21,6 +20,7 @@ from manyhands.clusters.shipment import Shipment
 from manyhands.errors import RunError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system.forks import fork, portable
+from manyhands.system.signals import end_when_terminated, ignore_interrupts
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import ClientSteps, Learner
 
@@ -98,8 +98,8 @@ def _train(
 
 def _serve(pipe: Connection, learner: Learner, places: Tensor) -> None:
     """Answer until the simulation closes its end of the pipe, which also happens when it dies."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes, and the simulation ends this one
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    ignore_interrupts()
+    end_when_terminated()
     torch.set_num_threads(1)
     while True:
         try:

@@ -1,0 +1,37 @@
+"""Files that other programs may have open.
+
+Windows cannot replace, move or delete a file while it is open or mapped into memory, nor a folder with such a file.
+The live page, a virus scanner or a backup opens our files at any time, but only for a moment.
+"""
+
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+T = TypeVar("T")
+
+PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+"""seconds between the attempts"""
+
+
+def when_closed(change: Callable[..., T], *paths: Path | str) -> T:
+    """``change(*paths)``, such as `os.replace` or `shutil.rmtree`; on Windows, try again while a file is open."""
+    for pause in PAUSES if sys.platform == "win32" else ():
+        try:
+            return change(*paths)
+        except PermissionError:
+            time.sleep(pause)
+    return change(*paths)
+
+
+def read_tensors(file: Path) -> dict[str, "Tensor"]:
+    """The tensors of a safetensors file, which can be replaced or deleted while they are in use."""
+    from safetensors.torch import load_file
+
+    mapped = load_file(file)
+    return {name: tensor.clone() for name, tensor in mapped.items()} if sys.platform == "win32" else mapped

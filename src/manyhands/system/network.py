@@ -1,0 +1,64 @@
+"""The network interfaces of this machine, and how torch.distributed connects processes on it."""
+
+import os
+import socket
+import sys
+
+LOOPBACK = "127.0.0.1"
+
+
+def interfaces() -> list[str]:
+    """Their names, as Gloo knows them. On Windows, those of `socket.if_nameindex` are others."""
+    import psutil
+
+    return list(psutil.net_if_addrs())
+
+
+def loopback_interface() -> str:
+    """``lo`` on Linux, ``lo0`` on macOS, and ``Loopback Pseudo-Interface 1`` on Windows."""
+    import psutil
+
+    found = psutil.net_if_addrs().items()
+    return next((name for name, addresses in found if LOOPBACK in (one.address for one in addresses)), "lo")
+
+
+def listen(port: int) -> socket.socket:
+    """A socket that listens on loopback only; 0 is any free port. Raises OSError, also if the port is in use."""
+    listener = socket.socket()
+    try:
+        if sys.platform != "win32":  # for a port that was just closed; Windows would also give away one that is in use
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((LOOPBACK, port))
+        listener.listen(128)
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+def store_has_libuv() -> bool:
+    """What a ``TCPStore`` needs as ``use_libuv``. On Windows, torch is built without, but its default is the same."""
+    return sys.platform != "win32"
+
+
+def gloo_needs_exact_lengths() -> bool:
+    """Whether Gloo can receive a message only into a tensor of the same length.
+
+    Its transport on Linux, TCP, fills as much of a longer tensor as was sent. That of macOS and Windows, libuv, waits
+    until the tensor is full.
+    """
+    return os.environ.get("GLOO_DEVICE_TRANSPORT", "TCP" if sys.platform == "linux" else "UV") != "TCP"
+
+
+def why_no_gloo() -> str:
+    """Why Gloo cannot connect the processes of this machine, if it cannot. Some builds for Windows lack a transport."""
+    import torch.distributed as dist
+
+    if not (dist.is_available() and dist.is_gloo_available()):
+        return "this torch is built without Gloo"
+    if sys.platform == "win32":
+        try:
+            dist.ProcessGroupGloo.create_device(interface=loopback_interface())
+        except RuntimeError as error:
+            return f"Gloo does not work in this torch for Windows ({str(error).partition(chr(10))[0]})"
+    return ""

@@ -1,0 +1,115 @@
+"""How other processes start and end."""
+
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from multiprocessing import connection
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from multiprocessing.context import ForkServerContext, SpawnContext  # Windows lacks the first
+
+MOST_PIPES = 60
+"""that Windows can wait for at once"""
+
+
+def starter(imported: list[str]) -> "ForkServerContext | SpawnContext":
+    """What starts worker processes. On Linux they are copies of a server process that has ``imported`` these modules.
+
+    The server starts with the first process and ends with the program. Windows cannot copy a process, and the libraries
+    of macOS cannot be used in a copy. There, each process imports the modules itself.
+    """
+    if sys.platform != "linux":
+        return multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(imported)
+    return context
+
+
+def end_with_parent() -> None:
+    """End this process when the one that has started it ends, even if that one is killed."""
+    parent = multiprocessing.parent_process()
+    assert parent is not None
+
+    def watch() -> None:
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def wait_for_any(pipes: Sequence[connection.Connection], seconds: float) -> None:
+    """Wait for so many seconds at most; less if there is something to read in one of the pipes."""
+    connection.wait(pipes[:MOST_PIPES] if sys.platform == "win32" else pipes, seconds)
+
+
+def cause_of_end(code: int | None) -> str:
+    """An exit code of `multiprocessing` in words."""
+    if code is not None and code < 0:
+        with suppress(ValueError):  # real-time signals have no names
+            return f"killed by {signal.Signals(-code).name}"
+    return f"exit status {code}"
+
+
+class Background:
+    """A command that runs without a terminal, so that Ctrl-C in ours does not reach it. Its output is kept."""
+
+    def __init__(self, words: Sequence[str]) -> None:
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - it stays open as long as this object
+        if sys.platform == "win32":
+            apart: dict[str, Any] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+        else:
+            apart = {"process_group": 0}
+        self._process = subprocess.Popen(
+            words, stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT, **apart
+        )
+
+    @property
+    def status(self) -> int | None:
+        """Its exit status; None while it runs."""
+        return self._process.poll()
+
+    def last_output(self, most: int) -> str:
+        """So many bytes at the end of what it has written. This does not move the place at which it writes."""
+        start = max(0, os.fstat(self._output.fileno()).st_size - most)
+        if sys.platform == "win32":  # there, the file has a name, and can be opened again as a temporary one
+            with open(self._output.name, "rb", opener=lambda name, how: os.open(name, how | os.O_TEMPORARY)) as file:
+                file.seek(start)
+                content = file.read(most)
+        else:
+            content = os.pread(self._output.fileno(), most, start)
+        return content.decode(errors="replace")
+
+    def interrupt(self) -> None:
+        """As Ctrl-C in its own terminal would."""
+        if sys.platform == "win32":
+            try:
+                self._process.send_signal(signal.CTRL_BREAK_EVENT)
+            except OSError:  # this program has no console
+                self._kill()
+        else:
+            with suppress(ProcessLookupError, PermissionError):  # macOS raises the second if it has just ended
+                os.killpg(self._process.pid, signal.SIGINT)
+
+    def finish(self, seconds: float) -> None:
+        """Wait for its end. After so many seconds, kill it and all processes that it has started."""
+        try:
+            self._process.wait(seconds)
+        except subprocess.TimeoutExpired:
+            self._kill()
+            self._process.wait()
+
+    def _kill(self) -> None:
+        import psutil
+
+        with suppress(psutil.Error):
+            first = psutil.Process(self._process.pid)
+            for process in [first, *first.children(recursive=True)]:
+                with suppress(psutil.Error):
+                    process.kill()

@@ -1,0 +1,85 @@
+"""Ctrl-C, and the signals with which other programs end this one.
+
+Schedulers of clusters send SIGTERM. Windows has no such request, and ends a process at once. There, a program can only
+send Ctrl-Break, which counts as Ctrl-C.
+"""
+
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+PERIOD = 0.1
+"""seconds between two looks at whether a program that was asked to end can do so"""
+
+
+def on_termination(end: Callable[[], None]) -> None:
+    """Call a function in the main thread when another program asks this one to end. Ctrl-Break interrupts it."""
+    signal.signal(signal.SIGTERM, lambda *_: end())
+    if sys.platform == "win32":
+        signal.signal(signal.SIGBREAK, signal.default_int_handler)
+
+
+@contextmanager
+def termination_postponed(seconds: float, state: Callable[[], object], *, repeated: bool = False) -> Iterator[None]:
+    """In this block, the function of `on_termination` waits until ``state`` changes, but at most so many seconds.
+
+    A second request ends the waiting, unless requests are ``repeated``, as when a launcher passes on what all get.
+    """
+    end = signal.getsignal(signal.SIGTERM)
+    if sys.platform == "win32" or not callable(end):  # or this is no program of its own
+        yield
+        return
+    deadline, before = 0.0, None
+
+    def ask(*_: Any) -> None:
+        nonlocal deadline, before
+        deadline, before = time.monotonic() + seconds, state()
+        signal.signal(signal.SIGTERM, signal.SIG_IGN if repeated else end)
+        signal.signal(signal.SIGALRM, look)
+        signal.setitimer(signal.ITIMER_REAL, PERIOD, PERIOD)
+
+    def look(*arguments: Any) -> None:
+        if state() != before or time.monotonic() > deadline:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            end(*arguments)
+
+    signal.signal(signal.SIGTERM, ask)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGTERM, end)
+
+
+def ignore_interrupts() -> None:
+    """For a process that another one ends: terminals send Ctrl-C to all processes of a command."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    if sys.platform == "win32":
+        signal.signal(signal.SIGBREAK, signal.SIG_IGN)
+
+
+def end_when_terminated() -> None:
+    """Undo `on_termination`, in a copy of the process that has called it."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+@contextmanager
+def interrupts_blocked() -> Iterator[None]:
+    """Processes that start in this block ignore Ctrl-C and SIGTERM, even while they import; but not on Windows.
+
+    This process handles both for them, although terminals and Slurm also send them to every process.
+    """
+    if sys.platform == "win32":
+        yield
+        return
+    from multiprocessing import resource_tracker
+
+    resource_tracker.ensure_running()  # otherwise the first start would do it, and unblock the signal
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
