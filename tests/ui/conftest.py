@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -32,6 +33,8 @@ def fake() -> ModuleType:
 @pytest.fixture
 def root(fake: ModuleType, tmp_path: Path) -> Path:
     """A study, runs of every condition, a damaged one, one with a wicked name, and links that lead out."""
+    if sys.platform == "win32":
+        pytest.skip("Windows allows neither such names nor, for most users, links")
     folder = tmp_path / "runs"
     fake.six_strategies(folder / "six", seeds=1)
     fake.write_run(folder / "done", "gossip", seed=3)

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from manyhands.cli.ui import forms
-from manyhands.ui.server import LOOPBACK, Application, Server, bind
+from manyhands.system.network import LOOPBACK
+from manyhands.ui.server import Application, Server, bind
 from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.xdist_group("browser")

@@ -59,6 +59,7 @@ def test_only_what_changed_is_read_again(index: Index, root: Path, monkeypatch: 
     assert index.runs["going"]["score"][0] == 0.5
 
 
+@pytest.mark.unix
 def test_a_pipe_is_not_read(root: Path) -> None:
     """Nobody writes into it, so reading it would take forever."""
     for name in ("run.json", "history.jsonl"):

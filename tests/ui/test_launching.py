@@ -1,5 +1,6 @@
 """Commands started from the page: where their results go, what is said of them, and how they end."""
 
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -11,7 +12,7 @@ from manyhands.errors import UserError
 from manyhands.ui import launching
 from manyhands.ui.form import Reading
 from manyhands.ui.launching import Job, Launcher
-from waiting import until
+from waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -27,19 +28,19 @@ def reading() -> Reading:
 @pytest.fixture
 def pretend(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     """Let this program run instead of manyhands; its folder is the last of its arguments."""
-    real = launching.subprocess.Popen
+    real = subprocess.Popen
 
     def instead(program: str) -> None:
         def start(words: list[str], **options: object) -> object:
             return real([sys.executable, "-c", f"import sys, time, pathlib\n{program}", *words[3:]], **options)
 
-        monkeypatch.setattr(launching.subprocess, "Popen", start)
+        monkeypatch.setattr(subprocess, "Popen", start)
 
     return instead
 
 
 def ended(job: Job) -> Job:
-    job.process.wait()
+    job.process.finish(PATIENCE)
     return job
 
 
@@ -134,6 +135,7 @@ def test_a_study_of_another_terminal_is_continued_there(launcher: Launcher, tmp_
         launcher.resume(folder)
 
 
+@pytest.mark.unix
 def test_processes_that_ignore_signals_are_killed_at_the_end(
     launcher: Launcher, reading: Reading, pretend: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,4 +145,4 @@ def test_processes_that_ignore_signals_are_killed_at_the_end(
     job = launcher.start(reading)
     assert until(lambda: "deaf" in job.said)
     assert launcher.stop_all() == [job]
-    assert job.process.returncode == -9
+    assert job.process.status == -9

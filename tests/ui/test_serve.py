@@ -17,7 +17,8 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
-from manyhands.ui.server import LOOPBACK, bind
+from manyhands.system.network import LOOPBACK
+from manyhands.ui.server import bind
 
 COMMAND = [sys.executable, "-m", "manyhands", "ui", "runs", "--no-browser", "--allow-launch"]
 
@@ -74,6 +75,7 @@ def server(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.unix
 def test_it_says_where_it_is_and_ctrl_c_stops_what_it_started(server: subprocess.Popen[str], tmp_path: Path) -> None:
     assert server.stdout is not None
     passed = server.stdout.readline()

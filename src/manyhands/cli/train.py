@@ -2,10 +2,7 @@
 
 import json
 import os
-import signal
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -21,7 +18,8 @@ from manyhands.export import Tool, check_tools
 from manyhands.runs.folder import RunFolder, new_run_path, read_record
 from manyhands.runs.format import RunRecord
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.system import terminal
+from manyhands.system import shell, terminal
+from manyhands.system.signals import termination_postponed
 
 PROG = "manyhands train"
 DESCRIPTION = """Train one model with one strategy, on simulated workers or on real processes.
@@ -116,7 +114,7 @@ def _train(
     if RunFolder(out).is_finished() and not (output.quiet or output.json):
         print(f"{out} is finished already")
     with (
-        _patient(RunFolder(out), training.grace),
+        termination_postponed(training.grace, RunFolder(out).checkpoints),
         terminal.silenced(not _speaks(specification)),
         watching(1) as watcher,
         watcher.run(specification.strategy.name, specification) as observer,
@@ -148,35 +146,6 @@ def _warn_if_revised(original: Path, folder: Path) -> None:
             terminal.warn([f"the results may differ from those of {original}, because {change}"], always=True)
 
 
-@contextmanager
-def _patient(run: RunFolder, grace: float) -> Iterator[None]:
-    """SIGTERM ends the training at its next checkpoint, or after so many seconds. A second SIGTERM ends it at once."""
-    end = signal.getsignal(signal.SIGTERM)
-    if not callable(end):  # this is no program of its own
-        yield
-        return
-    period, last, before = 0.1, time.monotonic(), run.checkpoints()
-
-    def ask(*_: Any) -> None:
-        nonlocal last, before
-        last, before = time.monotonic() + grace, run.checkpoints()
-        signal.signal(signal.SIGTERM, end)
-        signal.signal(signal.SIGALRM, look)
-        signal.setitimer(signal.ITIMER_REAL, period, period)
-
-    def look(*arguments: Any) -> None:
-        if run.checkpoints() != before or time.monotonic() > last:
-            signal.setitimer(signal.ITIMER_REAL, 0)
-            end(*arguments)
-
-    signal.signal(signal.SIGTERM, ask)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGTERM, end)
-
-
 def _speaks(specification: Specification) -> bool:
     """Whether this process shows the progress; under torchrun only the lead does."""
     from manyhands.clusters.processes.worker_process import ProcessRank
@@ -191,7 +160,8 @@ def how_to_resume(folder: str) -> str:
     run = RunFolder(Path(folder))
     if not folder or not run.checkpoints():
         return ""
-    return f"continue with: manyhands train --resume {folder}{' --trust' if own_code(run.read_run()) else ''}"
+    trust = ["--trust"] if own_code(run.read_run()) else []
+    return f"continue with: {shell.join(['manyhands', 'train', '--resume', folder, *trust])}"
 
 
 def _told(change: Mapping[str, Any]) -> str:

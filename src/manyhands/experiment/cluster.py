@@ -1,6 +1,5 @@
 """The options of each kind of cluster. Nothing here imports torch; the code of a cluster is its backend."""
 
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from math import inf
@@ -11,6 +10,7 @@ from manyhands.config.units import bytes_per_second, format_rate, nanoseconds
 from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
+from manyhands.system.network import interface_names
 
 C = TypeVar("C", bound="Cluster")
 
@@ -181,7 +181,7 @@ class Processes(Cluster):
             raise UserError(f"--cluster.hosts {self.hosts} is more than the {nodes} nodes: each host needs a node")
         if beyond := [rank for rank in self.slow_factors() if rank >= nodes]:
             raise UserError(f"--cluster.slow names node {beyond[0]}, but the nodes are 0 to {nodes - 1}")
-        interfaces = [name for _, name in socket.if_nameindex()]
+        interfaces = interface_names()
         if self.interface and self.interface not in interfaces:
             raise UserError(f"--cluster.interface must be {' or '.join(interfaces)}, not '{self.interface}'")
 

@@ -7,7 +7,6 @@ only ``mlflow-skinny``, which is MLflow without its viewer. Its usage reports ar
 import logging
 import os
 import re
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count
 from pathlib import Path
@@ -23,6 +22,7 @@ from mlflow.tracking import MlflowClient
 from manyhands.errors import UserError
 from manyhands.export import Content
 from manyhands.runs.reading import RunView
+from manyhands.system import shell
 
 STORE, ARTIFACTS = "mlflow.db", "mlflow-artifacts"  # next to the runs
 FOLDER = "manyhands.folder"  # the tag that identifies a run
@@ -48,7 +48,7 @@ def export(runs: Sequence[RunView], folder: Path) -> str:
     except MlflowException as error:
         raise UserError(f"MLflow at {uri} reports an error: {str(error).splitlines()[0]}") from None
     served = uri.startswith(("http:", "https:", "databricks"))
-    return uri if served else shlex.join(["mlflow", "ui", "--backend-store-uri", uri])
+    return uri if served else shell.join(["mlflow", "ui", "--backend-store-uri", uri])
 
 
 def _write(client: MlflowClient, run: RunView, place: str | None) -> None:

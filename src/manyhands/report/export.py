@@ -18,6 +18,7 @@ from manyhands.report.tables import Table
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
+from manyhands.system.files import when_closed
 
 SUMMARY = "test_summary.json"
 
@@ -94,7 +95,7 @@ def write_file(file: Path, content: str | bytes) -> Path:
             with os.fdopen(handle, "wb") as scratch:
                 scratch.write(data)
             os.chmod(name, 0o644)
-            os.replace(name, target)
+            when_closed(os.replace, name, target)
         except BaseException:
             Path(name).unlink(missing_ok=True)
             raise

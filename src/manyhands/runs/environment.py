@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import __version__
-from manyhands.system.cores import available_cores
+from manyhands.system.cores import available_cores, processor_name
 from manyhands.system.machine_memory import memory_gib
+from manyhands.system.network import why_no_gloo
 
 
 def versions() -> dict[str, str]:
@@ -36,7 +37,7 @@ def hardware() -> dict[str, Any]:
     elif torch.backends.mps.is_available():
         accelerator = "Apple MPS"
     return {
-        "cpu": _cpu_name(),
+        "cpu": processor_name(),
         "cores": available_cores(),
         "instructions": torch.backends.cpu.get_cpu_capability(),
         "memory_gib": memory_gib(),
@@ -54,7 +55,7 @@ def backends() -> dict[str, bool]:
     return {
         "cuda": torch.cuda.is_available(),
         "mps": torch.backends.mps.is_available(),
-        "gloo": distributed and dist.is_gloo_available(),
+        "gloo": not why_no_gloo(),
         "nccl": distributed and dist.is_nccl_available(),
         "mpi": distributed and dist.is_mpi_available(),
     }
@@ -71,18 +72,7 @@ def revision() -> str | None:
         return None
     command = ["git", "-C", str(source), "describe", "--always", "--dirty", "--abbrev=12"]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=5, check=True)
+        done = subprocess.run(command, capture_output=True, encoding="utf-8", timeout=5, check=True)
     except (OSError, subprocess.SubprocessError):
         return None
     return done.stdout.strip() or None
-
-
-@cache
-def _cpu_name() -> str:
-    try:
-        for line in Path("/proc/cpuinfo").read_text().splitlines():
-            if line.startswith("model name"):
-                return line.partition(":")[2].strip()
-    except OSError:
-        pass
-    return platform.processor() or platform.machine()

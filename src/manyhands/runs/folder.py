@@ -21,6 +21,7 @@ from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
 from manyhands.system import locks
 from manyhands.system.capacity import check_rows
+from manyhands.system.files import read_tensors, when_closed
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -100,9 +101,9 @@ class RunFolder:
         with self._changing():
             for entry in sorted(self.path.iterdir(), key=lambda entry: entry.name == "run.json"):
                 if entry.is_dir() and not entry.is_symlink():
-                    shutil.rmtree(entry)
+                    when_closed(shutil.rmtree, entry)
                 elif not locks.is_claim(entry.name):
-                    entry.unlink()
+                    when_closed(os.unlink, entry)
 
     def discard(self) -> None:
         """Delete the folder and everything in it, as far as possible. Only for the command that has begun it."""
@@ -175,7 +176,7 @@ class RunFolder:
                     file.write(data)
                     file.flush()
                     os.fsync(file.fileno())
-                scratch.replace(target)
+                when_closed(os.replace, scratch, target)
             except BaseException:
                 scratch.unlink(missing_ok=True)
                 raise
@@ -195,12 +196,12 @@ class RunFolder:
         """Rename a file or checkpoint that cannot be read, so that nothing replaces it; returns its new path."""
         aside = free_path(path.with_name(f"damaged-{path.name}"))
         with self._changing():
-            return path.rename(aside)
+            return when_closed(Path.rename, path, aside)
 
     def append_row(self, name: str, row: dict[str, Any]) -> None:
         """Add a line to a file of JSON lines."""
-        with self._changing(), (self.path / name).open("a") as file:
-            file.write(json.dumps(row) + "\n")
+        with self._changing(), (self.path / name).open("ab") as file:
+            file.write((json.dumps(row) + "\n").encode())
 
     def read_rows(self, name: str, kind: Any = Json) -> list[dict[str, Any]]:
         """All complete rows so far; none without the file. Raises UserError if one is damaged."""
@@ -225,11 +226,10 @@ class RunFolder:
     def read_model(self) -> dict[str, "Tensor"]:
         """The named tensors of the final model; raises UserError if they are missing or damaged."""
         from safetensors import SafetensorError
-        from safetensors.torch import load_file
 
         path = self.path / "model.safetensors"
         try:
-            return load_file(path)
+            return read_tensors(path)
         except FileNotFoundError:
             if self.is_finished():
                 raise UserError(f"{path} is missing: train the run again with --from {self.path}") from None
@@ -253,14 +253,14 @@ class RunFolder:
                 state = _compact(data | {"checksum": _checksum(data, tensors)})
                 RunFolder(scratch).write_bytes("state.json", state)
                 shutil.rmtree(folder / name, ignore_errors=True)
-                scratch.replace(folder / name)
+                when_closed(os.replace, scratch, folder / name)
             except BaseException:
                 shutil.rmtree(scratch, ignore_errors=True)
                 raise
             kept = [path.name for path in self.checkpoints() if path.name <= name][-CHECKPOINTS:]
             for other in folder.iterdir():
                 if other.name not in kept and re.fullmatch(r"\d+|\.\d+\.new", other.name):
-                    shutil.rmtree(other)
+                    when_closed(shutil.rmtree, other)
 
     def checkpoints(self) -> list[Path]:
         """The complete checkpoints, the newest last."""

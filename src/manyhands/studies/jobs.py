@@ -3,9 +3,6 @@
 The processes are copies of this one, so they share its data. What a run computes does not depend on its neighbours.
 """
 
-import os
-import re
-import signal
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from math import nan
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,8 +17,9 @@ import torch
 from manyhands.errors import RunError
 from manyhands.experiment.recorder import Follower, Observer, Row, RunProgress, Starter
 from manyhands.system import terminal
-from manyhands.system.cores import available_cores
-from manyhands.system.forks import fork, portable, why_no_fork
+from manyhands.system.cores import available_cores, own_cores
+from manyhands.system.forks import fork, interrupt, portable, stand_apart, why_no_fork
+from manyhands.system.machine_memory import free_memory
 
 MEMORY = 2**30
 """bytes that should be free for each run"""
@@ -33,17 +30,13 @@ Run = Callable[[Observer | None], None]
 """trains, and shows the progress to an observer"""
 
 
-def usual_jobs(runs: int) -> int:
-    """How many runs to compute side by side: one per core, if there are several and the memory allows it."""
-    if why_no_fork():
+def count_jobs(runs: int, wanted: int | None) -> int:
+    """How many runs to compute side by side: as many as ``wanted``, or else one per core if the memory allows it."""
+    if why := why_no_fork():
+        if min(runs, wanted or 1) > 1:
+            terminal.warn([f"--jobs {wanted} has no effect, because {why}: the runs come one after another"])
         return 1
-    return max(1, min(runs, available_cores(), _free_memory() // MEMORY))
-
-
-def _free_memory() -> int:
-    """The bytes that Linux could give to new processes."""
-    found = re.search(r"MemAvailable:\s+(\d+) kB", Path("/proc/meminfo").read_text())
-    return 1024 * int(found[1]) if found else 0
+    return max(1, min(runs, wanted or min(available_cores(), free_memory() // MEMORY)))
 
 
 def side_by_side(
@@ -54,7 +47,7 @@ def side_by_side(
     Ctrl-C interrupts all runs, so that each saves what it has. If the process of a run dies, that run raises RunError
     inside ``shown``, and the other processes go on.
     """
-    cores = sorted(os.sched_getaffinity(0))
+    cores = own_cores()
     helpers: list[_Helper] = []
     for place in range(jobs):
         helpers.append(_Helper(runs, cores[place::jobs] or cores, helpers))
@@ -122,8 +115,7 @@ class _Helper:
 
     def interrupt(self) -> None:
         """As Ctrl-C does."""
-        with suppress(ProcessLookupError):
-            os.kill(self._process.pid or 0, signal.SIGINT)
+        interrupt(self._process)
 
     def close(self) -> None:
         self._pipe.close()
@@ -154,7 +146,7 @@ class _Teller:
             try:
                 self.tell("progress", progress())
             except OSError:  # nobody watches any more, so the command has died
-                os.kill(os.getpid(), signal.SIGINT)
+                interrupt()
                 return
 
     @contextmanager
@@ -167,9 +159,7 @@ class _Teller:
 
 def _serve(pipe: Connection, runs: Sequence[Run], cores: Sequence[int]) -> None:
     """Train the runs whose numbers arrive, until the other end is closed."""
-    os.setpgrp()  # so that Ctrl-C reaches only the command, which then interrupts this process once
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # shells make commands in the background ignore it
-    os.sched_setaffinity(0, cores)
+    stand_apart(cores)
     torch.set_num_threads(1)  # a copy that uses several hangs if this process has done so before
     with terminal.silenced(), suppress(EOFError, KeyboardInterrupt):
         while True:

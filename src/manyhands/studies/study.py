@@ -18,7 +18,7 @@ from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
 from manyhands.runs.format import StudyRecord, identity
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, labels
-from manyhands.studies.jobs import side_by_side, usual_jobs
+from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.system.capacity import most_processes
 from manyhands.tasks.registry import load_task, plain_name
 from manyhands.tasks.task import Task
@@ -118,7 +118,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
 def _train_all(runs: "list[_Run]", jobs: int | None, display: Display) -> None:
     """Train the simulated runs side by side, if there is room for several, and all others one after another."""
     simulated = [run for run in runs if run.planned.specification.cluster.clock == "simulated"]
-    jobs = usual_jobs(len(simulated)) if jobs is None else min(jobs, len(simulated))
+    jobs = count_jobs(len(simulated), jobs)
     if jobs >= 2:
         side_by_side([run.train for run in simulated], jobs, [partial(run.shown, display) for run in simulated])
         runs = [run for run in runs if run not in simulated]

@@ -7,7 +7,7 @@ import sys
 LOOPBACK = "127.0.0.1"
 
 
-def interfaces() -> list[str]:
+def interface_names() -> list[str]:
     """Their names, as Gloo knows them. On Windows, those of `socket.if_nameindex` are others."""
     import psutil
 

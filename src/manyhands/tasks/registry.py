@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.config.own_code import errors_name_the_line, file_of, run_file
+from manyhands.config.own_code import DRIVE, errors_name_the_line, file_of, run_file
 from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
@@ -38,8 +38,11 @@ if TYPE_CHECKING:
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in ones; ``gym:NAME`` is one of Gymnasium"""
 GYM, HUB = "gym:", "hf:"
-_OWN_DATA = re.compile(r"[^:]+/hf:.*|[^:]+\.(csv|tsv|jsonl|ndjson)/[\w-]+(:.*)?", re.IGNORECASE | re.DOTALL)
+_OWN_DATA = re.compile(rf"{DRIVE}[^:]+(/hf:.*|\.(csv|tsv|jsonl|ndjson)/[\w-]+(:.*)?)", re.IGNORECASE | re.DOTALL)
 """names of tasks that mean the same with and without ``hf:`` in front"""
+_BEFORE_OPTIONS = re.compile(rf"^({DRIVE}[^:]*):?(.*)", re.DOTALL)
+_PRETRAINED = re.compile(rf"({DRIVE}[^:]*)/(hf:{DRIVE}[^:]+):?(.*)", re.DOTALL)
+"""the data, the model and the options"""
 
 
 def load_task(name: str, data_dir: Path | None = None, augment: bool = False) -> Task:
@@ -190,9 +193,9 @@ def _data_task(name: str, data_dir: Path | None) -> Task:
 def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
     """Dataset, model and options of a built-in task; raises UserError with the known names if one is unknown."""
     prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * bool(_OWN_DATA.fullmatch(name)))
-    left, _, rest = name.removeprefix(prefix).partition(":")
+    left, rest = _BEFORE_OPTIONS.findall(name.removeprefix(prefix))[0]
     dataset, _, model = left.rpartition("/") if prefix else left.partition("/")
-    if pretrained := prefix == HUB and re.fullmatch(r"([^:]*)/(hf:[^:]+):?(.*)", name.removeprefix(HUB), re.DOTALL):
+    if pretrained := prefix == HUB and _PRETRAINED.fullmatch(name.removeprefix(HUB)):
         dataset, model, rest = pretrained.groups()
     images, texts = dataset in CARDS or prefix == HUB, dataset in TEXTS or prefix == HUB
     if not (acts(name) or pretrained or (images and model in MODEL_NAMES) or (texts and model in TEXT)):

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from datetime import timedelta
+from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -22,7 +24,7 @@ from manyhands.clusters.processes.wire import (
     _describe,
     _encode,
 )
-from manyhands.clusters.processes.worker_process import loopback_interface
+from manyhands.system.network import loopback_interface
 
 LIMIT = timedelta(seconds=120)
 ECHO = """
@@ -30,12 +32,19 @@ import sys
 from datetime import timedelta
 import torch
 import torch.distributed as dist
+from manyhands.clusters.processes import wire as module
 from manyhands.clusters.processes.wire import Kind, Wire
 torch.set_num_threads(1)
 store = dist.TCPStore("127.0.0.1", int(sys.argv[1]), timeout=timedelta(seconds=120))
 dist.init_process_group("gloo", store=store, rank=1, world_size=2, timeout=timedelta(seconds=120))
-wire = Wire(1, torch.device("cpu"))
+ends = []
+for exact in (False, True):
+    module.gloo_needs_exact_lengths = lambda: exact
+    ends.append(wire := Wire(1, torch.device("cpu")))
 while (header := wire.receive_header(0)).kind != Kind.CLOSE:
+    if header.kind == Kind.CONTINUE:
+        wire = ends[header.tag]
+        continue
     wire.send(0, header.kind, *wire.receive_tensors(header), progress=header.progress)
     wire.flush()
 """
@@ -48,19 +57,33 @@ DTYPES = [
 
 
 @pytest.fixture(scope="module")
-def wire() -> Iterator[Wire]:
-    """The end of rank 0, in this process, of a connection with a process that sends everything back."""
+def wires() -> Iterator[dict[bool, Wire]]:
+    """The ends of rank 0, in this process, of a connection with a process that sends everything back.
+
+    The key says whether an end uses exact lengths, as it must on macOS and Windows.
+    """
     os.environ["GLOO_SOCKET_IFNAME"] = loopback_interface()
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=LIMIT)
     echo = subprocess.Popen([sys.executable, "-c", ECHO, str(store.port)])
     try:
         dist.init_process_group("gloo", store=store, rank=0, world_size=2, timeout=LIMIT)
-        yield Wire(0, torch.device("cpu"))
+        ends = {}
+        for exact in (False, True):
+            with mock.patch("manyhands.clusters.processes.wire.gloo_needs_exact_lengths", return_value=exact):
+                ends[exact] = Wire(0, torch.device("cpu"))
+        yield ends
         dist.destroy_process_group()
     finally:
         echo.kill()
         echo.wait()
         del os.environ["GLOO_SOCKET_IFNAME"]
+
+
+@pytest.fixture(params=[pytest.param(False, marks=pytest.mark.linux), True], ids=["tcp", "libuv"])
+def wire(wires: dict[bool, Wire], request: pytest.FixtureRequest) -> Wire:
+    """One of the ends. The other process learns from an empty message which one it is."""
+    wires[True].send(1, Kind.CONTINUE, tag=int(request.param))
+    return wires[request.param]
 
 
 def there_and_back(wire: Wire, *tensors: Tensor, progress: float = 0.0) -> tuple[Tensor, ...]:
@@ -140,8 +163,28 @@ def test_not_a_number_and_infinity_cross_bit_for_bit(wire: Wire) -> None:
     assert torch.equal(sent.view(torch.int32), received.view(torch.int32))
 
 
-def test_a_peer_that_goes_away_is_named(wire: Wire) -> None:
+@pytest.mark.parametrize("wire", [True], ids=["libuv"], indirect=True)
+@pytest.mark.parametrize("sizes", [[], [0], [1], [3, 0, 2], [1] * 40, [SMALL // 4], [SMALL // 4 + 1, 5]], ids=sum)
+def test_libuv_receives_exactly_as_much_as_was_sent(wire: Wire, sizes: list[int]) -> None:
+    """Otherwise it would wait for the rest. The other process sends back the same pieces that it gets."""
+
+    def lengths(*calls: Any) -> list[int]:
+        return [call.args[0].nbytes for each in calls for call in each.call_args_list]
+
+    sent = tuple(map(torch.randn, sizes))
+    with (
+        mock.patch.object(dist, "isend", wraps=dist.isend) as isend,
+        mock.patch.object(dist, "irecv", wraps=dist.irecv) as irecv,
+        mock.patch.object(dist, "recv", wraps=dist.recv) as recv,
+    ):
+        assert_same(sent, there_and_back(wire, *sent))
+    assert lengths(irecv, recv) == lengths(isend) != []
+
+
+@pytest.mark.linux  # libuv does not notice it; the launcher does
+def test_a_peer_that_goes_away_is_named(wires: dict[bool, Wire]) -> None:
     """The last test of this file: it closes the other end."""
+    wire = wires[True]
     wire.send(1, Kind.CLOSE)
     with pytest.raises(PeerLost, match=r"^node 0 waits for node 1: .+") as loss:
         wire.receive_header(1)

@@ -1,20 +1,15 @@
 """Starts worker processes and keeps them for several calls, because starting processes takes time."""
 
 import contextlib
-import multiprocessing
 import os
-import signal
 import socket
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from math import nan
-from multiprocessing import connection, resource_tracker
 from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerContext, SpawnContext
 from multiprocessing.process import BaseProcess
 from typing import Any
 
@@ -24,7 +19,6 @@ from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.clusters.processes import program
 from manyhands.clusters.processes.store import read_progress
 from manyhands.clusters.processes.worker_process import (
-    LOOPBACK,
     Call,
     Failure,
     options_of,
@@ -41,6 +35,9 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.members import Members
 from manyhands.experiment.recorder import Follower, Observer, RunProgress, Starter
 from manyhands.runs.folder import ORDER, RunFolder
+from manyhands.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
+from manyhands.system.processes import cause_of_end, starter, wait_for_any
+from manyhands.system.signals import interrupts_blocked
 
 GRACE = 5.0
 """seconds for processes to end by themselves after one has failed"""
@@ -86,6 +83,8 @@ class ProcessPool:
 
     def __init__(self, nodes: int, options: Processes) -> None:
         options.check(nodes)
+        if why := why_no_gloo():
+            raise UserError(f"--cluster processes is impossible: {why}; use --cluster simulated, or another torch")
         self.nodes, self.options = nodes, options
         self._workers: list[_Worker] = []
         self._resources = ExitStack()
@@ -98,10 +97,15 @@ class ProcessPool:
     def __enter__(self) -> "ProcessPool":
         options = self.options
         with ExitStack() as stack:
-            listener = stack.enter_context(_listening_socket(options.port))
+            listener = stack.enter_context(_listen(options.port))
             self._port = listener.getsockname()[1]
             self._store = TCPStore(
-                LOOPBACK, self._port, is_master=True, wait_for_workers=False, master_listen_fd=os.dup(listener.fileno())
+                LOOPBACK,
+                self._port,
+                is_master=True,
+                wait_for_workers=False,
+                master_listen_fd=listener.dup().detach(),
+                use_libuv=store_has_libuv(),
             )
             stack.callback(self.__dict__.pop, "_store")
             if options.hosts:
@@ -285,7 +289,7 @@ class ProcessPool:
 
     def _start(self, rank: int, call: Call | None) -> _Worker:
         """Start a process; if it takes part in the first call, it gets it as an argument."""
-        context = _context()
+        context = starter(IMPORTED)
         ours, theirs = context.Pipe()
         host = self.hosts.host(rank % self.hosts.count) if self.hosts else None
         process = context.Process(
@@ -294,7 +298,7 @@ class ProcessPool:
             name=f"manyhands-node-{rank}",
             daemon=True,
         )
-        with _interrupts_blocked(), program.hidden() if self._imported is None else contextlib.nullcontext():
+        with interrupts_blocked(), program.hidden() if self._imported is None else contextlib.nullcontext():
             process.start()
         theirs.close()
         return _Worker(process, ours, [])
@@ -316,7 +320,7 @@ class ProcessPool:
                 deadline = deadline or time.monotonic() + GRACE
                 _blame(workers, codes, died, time.monotonic() > deadline)
             pipes = [worker.pipe for worker in workers if not worker.results and not worker.failure]
-            connection.wait(pipes, 0 if died else PERIOD)
+            wait_for_any(pipes, 0 if died else PERIOD)
             if died:
                 time.sleep(PERIOD)
 
@@ -330,18 +334,6 @@ class ProcessPool:
             worker.pipe.close()
 
 
-def _context() -> ForkServerContext | SpawnContext:
-    """How processes start. On Linux they are copies of a server process that has already imported what they need.
-
-    The server starts with the first pool and ends with the program. The libraries of macOS cannot be used in a copy.
-    """
-    if sys.platform == "darwin":
-        return multiprocessing.get_context("spawn")
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(IMPORTED)
-    return context
-
-
 def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], late: bool) -> None:
     """Raise RunError if it is clear why a call failed."""
     failures = sorted((worker.failure for worker in workers if worker.failure), key=lambda failure: failure.when)
@@ -350,7 +342,7 @@ def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], lat
         raise RunError(own[0])
     silent = [rank for rank in died if not workers[rank].failure]
     if silent:
-        raise Killed(f"node {silent[0]} died ({_cause(codes[silent[0]])}){STOPPED}")
+        raise Killed(f"node {silent[0]} died ({cause_of_end(codes[silent[0]])}){STOPPED}")
     if None not in codes or late:
         # Everybody only reports a lost peer. A node that is still running then does not respond; without one, the
         # nodes have waited for each other.
@@ -367,33 +359,9 @@ def _tell(news: str, folder: RunFolder, observer: Observer | None) -> None:
         observer.start(record | {"warnings": [news]}, resumed=False)
 
 
-def _cause(code: int | None) -> str:
-    if code is not None and code < 0:
-        return f"killed by {signal.Signals(-code).name}"
-    return f"exit status {code}"
-
-
-@contextlib.contextmanager
-def _listening_socket(port: int) -> Iterator[socket.socket]:
-    """A socket that listens on loopback only; one that torch opens itself would listen on every interface."""
-    with socket.socket() as listener:
-        try:
-            listener.bind((LOOPBACK, port))
-        except OSError as error:
-            raise UserError(f"--cluster.port {port} cannot be used ({error.strerror}): choose another, or 0") from None
-        listener.listen(128)
-        yield listener
-
-
-@contextlib.contextmanager
-def _interrupts_blocked() -> Iterator[None]:
-    """Processes that start in this block ignore Ctrl-C and SIGTERM, even while they import.
-
-    The launcher handles both for them, although terminals and Slurm also send them to every process.
-    """
-    resource_tracker.ensure_running()  # otherwise the first start would do it, and unblock the signal
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
+def _listen(port: int) -> socket.socket:
+    """A socket for the store; one that torch opens itself would listen on every interface."""
     try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        return listen(port)
+    except OSError as error:
+        raise UserError(f"--cluster.port {port} cannot be used ({error.strerror}): choose another, or 0") from None

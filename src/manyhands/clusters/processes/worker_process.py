@@ -2,9 +2,7 @@
 
 import gc
 import json
-import multiprocessing
 import os
-import socket
 import sys
 import threading
 import time
@@ -38,8 +36,10 @@ from manyhands.runs.folder import RunFolder
 from manyhands.system.cores import available_cores
 from manyhands.system.device import read_device, repeatable
 from manyhands.system.machine_memory import keep_freed_memory
+from manyhands.system.network import LOOPBACK, loopback_interface, store_has_libuv
+from manyhands.system.processes import end_with_parent
+from manyhands.system.signals import ignore_interrupts
 
-LOOPBACK = "127.0.0.1"
 BACKEND = "gloo"
 """connects all processes, and takes tensors from the processor's memory; see `wire.nccl_group` for GPUs"""
 
@@ -112,18 +112,20 @@ def serve(
     so it takes no bandwidth from emulated links.
     """
     gc.freeze()  # a full collection would visit all objects of the imported modules, on the clock of a run
-    die_with_launcher()
+    end_with_parent()
+    ignore_interrupts()
     if find_spec("tqdm"):  # its usual lock would be reported as leaked when the launcher ends this process
         import_module("tqdm").tqdm.set_lock(threading.RLock())
     os.environ.clear()
     os.environ.update(environment)
-    store = TCPStore(LOOPBACK, port, timeout=timedelta(seconds=pool.timeout))
+    store = TCPStore(LOOPBACK, port, use_libuv=store_has_libuv(), timeout=timedelta(seconds=pool.timeout))
     os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE if host else pool.interface or loopback_interface()
     if host:
         host.enter()
     while True:
         if call:
-            pipe.send(_execute(call, ProcessRank.on_hosts(rank, call.world, pool.hosts), store, pipe))
+            result = _execute(call, ProcessRank.on_hosts(rank, call.world, pool.hosts), store, pipe)
+            pipe.send(result)  # keep it: Windows frees shared memory that the launcher has not opened yet
         try:
             call = pipe.recv()
         except EOFError:
@@ -223,20 +225,3 @@ def set_threads(options: Processes, place: ProcessRank) -> None:
 
 def options_of(specification: Specification) -> Processes:
     return specification.cluster.require(Processes)
-
-
-def loopback_interface() -> str:
-    names = [name for _, name in socket.if_nameindex()]
-    return "lo" if "lo" in names else "lo0"
-
-
-def die_with_launcher() -> None:
-    """End this process when the launcher ends, even if the launcher is killed."""
-    launcher = multiprocessing.parent_process()
-    assert launcher is not None
-
-    def watch() -> None:
-        launcher.join()
-        os._exit(1)
-
-    threading.Thread(target=watch, daemon=True).start()
