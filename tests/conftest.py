@@ -6,6 +6,7 @@ interrupts; some tests send interrupts, so this is undone here.
 """
 
 import gc
+import io
 import os
 import shutil
 import signal
@@ -29,6 +30,17 @@ settings.register_profile("patient", deadline=None, max_examples=50)
 settings.load_profile("patient")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if sys.platform == "win32":  # tests read and write UTF-8; tests/system checks that the package does not rely on this
+    os.environ["PYTHONUTF8"] = "1"
+    io.text_encoding = lambda encoding, stacklevel=2: encoding or "utf-8"
+
+SYSTEMS = {"linux": ("Linux", sys.platform == "linux"), "unix": ("Linux or macOS", sys.platform != "win32")}
+"""by marker: what a test needs, and whether it is here"""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for marker, (needs, _) in SYSTEMS.items():
+        config.addinivalue_line("markers", f"{marker}: needs {needs}; skipped on other systems")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -63,6 +75,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if (marker := item.get_closest_marker("fast_cases")) and item.callspec.id not in marker.args:
             item.add_marker(pytest.mark.slow)
+        for name, (needs, here) in SYSTEMS.items():
+            if item.get_closest_marker(name) and not here:
+                item.add_marker(pytest.mark.skip(reason=f"needs {needs}"))
         if "browser" in item.fixturenames:
             item.add_marker(pytest.mark.slow)
         if marker := item.get_closest_marker("real_data"):

@@ -1,14 +1,13 @@
 """Programs in a pseudo-terminal of their own, as a person would run them, and what they send there."""
 
-import fcntl
 import os
-import pty
 import re
 import subprocess
 import sys
-import termios
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
+import pytest
 
 ESCAPE = re.compile(r"\x1b(\[[0-9;?]*[A-Za-z]|\].*?\x07)")
 STYLE = re.compile(r"\x1b\[[0-9;]*m")
@@ -29,6 +28,7 @@ def in_a_terminal(
 
     Ctrl-C is pressed as soon as ``interrupt`` says so of what was sent until then.
     """
+    fcntl, pty, termios = map(pytest.importorskip, ("fcntl", "pty", "termios"))  # Windows lacks them
     parent, child = pty.openpty()
     termios.tcsetwinsize(child, (24, columns))
     names = ("PATH", "HOME", "PYTHONPATH", "MANYHANDS_DATA")

@@ -4,6 +4,8 @@ import pytest
 
 from wrong_input import command_lines, damaged_files, playground, sample, try_case
 
+pytestmark = pytest.mark.unix
+
 
 @pytest.mark.slow
 def test_wrong_input_ends_in_one_line() -> None:

@@ -17,7 +17,6 @@ import itertools
 import json
 import pkgutil
 import random
-import resource
 import shutil
 import signal
 import tempfile
@@ -370,6 +369,8 @@ def run() -> int:
     parser.add_argument("--only", default="", help="only cases whose command contains this text")
     parser.add_argument("--accepted", action="store_true", help="also print what was accepted")
     given = parser.parse_args()
+    import resource  # Windows lacks it, but imports this module
+
     memory = 12 * 2**30
     resource.setrlimit(resource.RLIMIT_DATA, (memory, memory))  # so that a model that is too large is an error
     counts: Counter[str] = Counter()

@@ -113,6 +113,7 @@ def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
         assert all(character.isprintable() or character in "\n\xa0" for character in text)
 
 
+@pytest.mark.unix
 def test_a_reader_that_leaves_early_is_no_error() -> None:
     command = f"{sys.executable} -m manyhands strategies | head -n 1"
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)

@@ -1,7 +1,6 @@
-"""What runs on this machine, read from /proc."""
+"""What runs on this machine."""
 
-import os
-from pathlib import Path
+import psutil
 
 TWO_WORKERS = [
     "--task",
@@ -21,21 +20,14 @@ TWO_WORKERS = [
 def alive(pid: int) -> bool:
     """Whether a process runs; one that has ended but was not waited for does not."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.Error:
         return False
 
 
 def descendants(pid: int) -> set[int]:
     """The processes that a process has started, and those that they have started."""
-    parents = {}
-    for folder in os.listdir("/proc"):
-        if folder.isdigit():
-            try:
-                parents[int(folder)] = int(Path(f"/proc/{folder}/stat").read_text().rpartition(")")[2].split()[1])
-            except OSError:
-                continue
-    found: set[int] = set()
-    while fresh := {child for child, parent in parents.items() if parent in found | {pid}} - found:
-        found |= fresh
-    return found
+    try:
+        return {child.pid for child in psutil.Process(pid).children(recursive=True)}
+    except psutil.Error:
+        return set()

@@ -1,6 +1,5 @@
 """Which layouts fit and how long they take: against the paper of ZeRO, and against whole simulations."""
 
-import resource
 from dataclasses import replace
 
 import pytest
@@ -95,7 +94,10 @@ def test_a_pipeline_cuts_each_accumulated_batch() -> None:
     assert once.ledgers[0].memory["activations"] == twice.ledgers[0].memory["activations"]
 
 
+@pytest.mark.linux
 def test_clipping_needs_no_memory_for_a_large_model() -> None:
+    import resource
+
     large = predictor("shakespeare/gpt:layers=4,width=8192,heads=8", 4, batch_size=4)
     large.run = replace(large.run, optimizer=AdamW(clip_norm=1.0, decay_norms_and_biases=False))
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

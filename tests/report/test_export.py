@@ -108,6 +108,7 @@ def test_a_full_disk_keeps_the_previous_file(tmp_path: Path, monkeypatch: pytest
     assert [one.read_bytes() for one in tmp_path.iterdir()] == [b"before"]
 
 
+@pytest.mark.unix
 def test_a_pipe_or_a_link_is_written_to_and_not_replaced(tmp_path: Path) -> None:
     pipe, link = tmp_path / "pipe", tmp_path / "link"
     os.mkfifo(pipe)

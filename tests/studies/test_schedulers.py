@@ -19,6 +19,7 @@ def printed(scheduler: str, capsys: pytest.CaptureFixture[str], *more: str) -> s
     return capsys.readouterr().out
 
 
+@pytest.mark.unix
 def test_slurm_runs_the_same_command_in_each_task(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     text = printed("slurm", capsys, "--out", "my runs")
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)

@@ -11,6 +11,8 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 
+pytestmark = pytest.mark.linux
+
 CONFIGURATION = """
 ClusterName=test
 SlurmctldHost=localhost

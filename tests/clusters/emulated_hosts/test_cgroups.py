@@ -16,6 +16,8 @@ from manyhands.clusters.emulated_hosts.cgroups import ControlGroups, Hierarchy, 
 from manyhands.errors import UserError
 from waiting import until
 
+pytestmark = pytest.mark.linux
+
 V1 = """\
 24 1 8:1 / / rw - ext4 /dev/vda rw
 32 31 0:29 / /sys/fs/cgroup/cpu,cpuacct rw,relatime - cgroup cgroup rw,cpu,cpuacct

@@ -29,6 +29,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
 from waiting import until
 
+pytestmark = pytest.mark.linux
+
 emulated = [pytest.mark.namespaces, pytest.mark.usefixtures("emulation")]
 MBIT = 1e6 / 8
 
@@ -263,7 +265,7 @@ class TestRemoval:
         assert groups_of(os.getpid()) == groups
         assert len(os.listdir("/proc/self/fd")) <= files + 2, "the resource tracker of Python and its pipe may be new"
 
-    @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+    @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, 9])
     @pytest.mark.slow
     def test_in_the_middle_of_a_run(self, number: signal.Signals, tmp_path: Path) -> None:
         command = [sys.executable, "-m", "manyhands", "train", *self.FLAGS, "--out", str(tmp_path / "run")]

@@ -14,6 +14,8 @@ from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from waiting import until
 
+pytestmark = pytest.mark.unix
+
 FLAGS = [
     *TWO_WORKERS,
     "--epochs",
@@ -64,9 +66,9 @@ def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: in
 
 
 @pytest.mark.fast_cases("SIGINT")
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
-def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(number: signal.Signals, tmp_path: Path) -> None:
-    folder = tmp_path / "run"
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGKILL"])
+def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(name: str, tmp_path: Path) -> None:
+    number, folder = signal.Signals[name], tmp_path / "run"
     command = start(folder)
     run = RunFolder(folder)
     assert until(lambda: len(run.read_history()) > 2), command.communicate()

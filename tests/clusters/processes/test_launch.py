@@ -89,6 +89,7 @@ class Murderer:
 
 
 @pytest.mark.slow
+@pytest.mark.unix
 def test_after_a_node_was_killed_all_go_on_from_the_last_checkpoint(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -105,6 +106,7 @@ def test_after_a_node_was_killed_all_go_on_from_the_last_checkpoint(
 
 
 @pytest.mark.slow
+@pytest.mark.unix
 def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker has crashed as planned; then another one is killed."""
     victims: list[str] = []
@@ -134,6 +136,7 @@ def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path, monk
 
 @pytest.mark.parametrize("name", ["parameter-server:consistency=async", "ad-psgd"])
 @pytest.mark.slow
+@pytest.mark.unix
 def test_asynchronous_runs_go_on_after_a_node_was_killed(name: str, tmp_path: Path) -> None:
     specification = specify(parse_strategy(name), epochs=30)
     run = RunFolder(lab.train(specification, out=tmp_path / "run", observer=Murderer(1, times=1)))
@@ -142,6 +145,7 @@ def test_asynchronous_runs_go_on_after_a_node_was_killed(name: str, tmp_path: Pa
     assert RunView.read(run.path).status == "finished"
 
 
+@pytest.mark.unix
 def test_a_node_that_is_killed_again_and_again_ends_the_run_and_is_named(tmp_path: Path) -> None:
     """Before another checkpoint was written, so that it would never end."""
     over = threading.Event()
@@ -174,6 +178,7 @@ def started() -> Iterator[ProcessPool]:
 
 
 @pytest.mark.slow
+@pytest.mark.unix
 def test_a_node_that_hangs_is_given_up_after_the_timeout(started: ProcessPool, tmp_path: Path) -> None:
     """A worker stands still; the server notices after the time it was given."""
     saboteur = Saboteur(rank=0, number=signal.SIGSTOP)

@@ -1,6 +1,7 @@
 """Worker processes: what they carry out, one call after another, and what happens when one fails."""
 
 import multiprocessing
+import os
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -90,7 +91,11 @@ def test_runs_leave_no_threads_or_files_behind(pool: ProcessPool, tmp_path: Path
     [
         (jobs.fail, RunError, r"^node 1 died \(ZeroDivisionError: a defect\); the run was stopped$"),
         (jobs.refuse, RunError, r"^--what is wrong: take another$"),
-        (jobs.die, RunError, r"^node 1 died \(killed by SIGKILL\); the run was stopped$"),
+        (
+            jobs.die,
+            RunError,
+            rf"^node 1 died \({'exit status 9' if os.name == 'nt' else 'killed by SIGKILL'}\); the run was stopped$",
+        ),
     ],
 )
 def test_a_failed_node_is_named_and_the_processes_start_again(

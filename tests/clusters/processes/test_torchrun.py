@@ -20,6 +20,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import LocalSGD
 from waiting import until
 
+pytestmark = pytest.mark.linux
+
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 TRAIN = [
     "-m",

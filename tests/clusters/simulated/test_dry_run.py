@@ -1,6 +1,5 @@
 """Dry runs of strategies written for the simulated cluster alone; those of all others are in tests/conformance."""
 
-import resource
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -91,8 +90,11 @@ def test_a_dry_run_notices_a_deadlock() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "pipeline", "tensor-parallel", "zero:stage=1"])
+@pytest.mark.linux
 def test_a_dry_run_needs_no_memory_for_the_weights(strategy: str) -> None:
     """This model has 105 million parameters."""
+    import resource
+
     task = outline_task("shakespeare/gpt:layers=2,width=2048")
     specification = Specification(strategy=parse_strategy(strategy), workers=2, batch_size=4, epochs=1, samples=16)
     parameters = sum(parameter.numel() for parameter in without_weights(task.model).parameters())
