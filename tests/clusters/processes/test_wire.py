@@ -157,6 +157,15 @@ def test_messages_that_were_asked_for_keep_their_order(wire: Wire) -> None:
     assert torch.equal(take()[0], torch.full((1,), len(sizes) - 1))
 
 
+def test_no_other_thread_receives_for_apples_gpu(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wire, "device", torch.device("mps"))
+    (large,) = there_and_back(wire, torch.ones(SMALL))
+    wire.ask(1, lambda: 0)
+    assert wire.arriving(1) is None
+    wire.send(1, Kind.DATA, large)
+    assert_same((large,), wire.receive_tensors(wire.receive_header(1)))
+
+
 def test_not_a_number_and_infinity_cross_bit_for_bit(wire: Wire) -> None:
     sent = torch.tensor([float("nan"), float("inf"), -0.0, 1e-45])
     (received,) = there_and_back(wire, sent)
