@@ -59,16 +59,16 @@ def stand_in(real: ModuleType) -> Any:
     return StandIn() if any(lacks) or other else real
 
 
-def pretending_import(name: str, names: Any = None, local: Any = None, wanted: Any = (), level: int = 0) -> Any:
-    if not is_ours(names):
-        return real_import(name, names, local, wanted, level)
+def pretending_import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
+    if not is_ours(globals):
+        return real_import(name, globals, locals, fromlist, level)
     if SYSTEM == "win32" and name in UNIX_MODULES:
         raise ModuleNotFoundError(f"No module named '{name}' on {SYSTEM}", name=name)
     if SYSTEM == "win32" and name == "msvcrt":
         return SimpleNamespace(
             LK_NBLCK=fcntl.LOCK_EX | fcntl.LOCK_NB, locking=lambda file, how, _: fcntl.flock(file, how)
         )
-    return stand_in(real_import(name, names, local, wanted, level))
+    return stand_in(real_import(name, globals, locals, fromlist, level))
 
 
 def only_spawn(multiprocessing: Any) -> Any:
