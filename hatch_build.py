@@ -72,7 +72,11 @@ def _remove(pattern: str) -> None:
 def for_this_machine() -> None:
     """Compile the kernels with the compiler of this machine; raises OSError or CalledProcessError."""
     processor = platform.machine().lower()
-    compile_kernels(shlex.split(os.environ.get("CXX", "c++")), PROCESSORS.get(processor, processor))
+    compiler = shlex.split(os.environ.get("CXX", "c++"), posix=sys.platform != "win32")  # keeps backslashes
+    if sys.platform == "win32":
+        # GCC does not align the stack for AVX there, so the kernels would crash (its bug 54412).
+        compiler = [*(word.strip('"') for word in compiler), "-Wa,-muse-unaligned-vector-move"]
+    compile_kernels(compiler, PROCESSORS.get(processor, processor))
 
 
 def platform_tag(name: str) -> str:

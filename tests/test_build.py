@@ -4,6 +4,7 @@ import subprocess
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from shutil import copy, which
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -61,3 +62,14 @@ def test_installers_accept_the_wheel_of_a_mac(build: Any, name: str, version: tu
 
 def test_the_wheels_of_other_systems_have_pythons_name(build: Any) -> None:
     assert [build.platform_tag(name) for name in ("linux-x86_64", "win-amd64")] == ["linux_x86_64", "win_amd64"]
+
+
+def test_a_compiler_on_windows_keeps_its_path_and_does_not_count_on_an_aligned_stack(
+    build: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compilers = []
+    monkeypatch.setattr(build, "sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr(build, "compile_kernels", lambda compiler, processor: compilers.append(compiler))
+    monkeypatch.setenv("CXX", r'"C:\Program Files\g++.exe" -g')
+    build.for_this_machine()
+    assert compilers == [[r"C:\Program Files\g++.exe", "-g", "-Wa,-muse-unaligned-vector-move"]]
