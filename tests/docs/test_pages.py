@@ -76,3 +76,20 @@ def test_what_is_not_so_would_be_seen() -> None:
     assert not agree(said, "gossip 80.10 % ± 1.2 in 1.55 s")
     assert not agree(said, "gossip 86.90 % ± 1.2 in 2.55 s")
     assert not agree(said, "fedavg 86.90 % ± 1.2 in 1.55 s")
+
+
+FOR_LINUX = {"many-hosts", "method", "results", "slow-networks", "speed"}
+"""pages about clusters and about measurements, whose long commands may have several lines"""
+
+
+def test_commands_suit_powershell_and_zsh() -> None:
+    """The PowerShell of Windows has no && and no backslash for long lines; zsh has no comments."""
+    unfit = [
+        (page.name, line)
+        for page in [ROOT / "CONTRIBUTING.md", *PAGES]
+        for block in blocks(page)
+        if block.language in ("bash", "shell") and page.stem not in FOR_LINUX
+        for line in block.content.splitlines()
+        if re.search(r"""&&|\\$|[#\[*?{(<$]|^\w+=""", re.sub("'.*?'|\".*?\"", "", line))
+    ]
+    assert not unfit
