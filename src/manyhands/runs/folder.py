@@ -196,7 +196,8 @@ class RunFolder:
         """Rename a file or checkpoint that cannot be read, so that nothing replaces it; returns its new path."""
         aside = free_path(path.with_name(f"damaged-{path.name}"))
         with self._changing():
-            return when_closed(Path.rename, path, aside)
+            when_closed(os.rename, path, aside)
+        return aside
 
     def append_row(self, name: str, row: dict[str, Any]) -> None:
         """Add a line to a file of JSON lines."""

@@ -62,11 +62,12 @@ class Background:
 
     def __init__(self, words: Sequence[str]) -> None:
         self._output = tempfile.TemporaryFile()  # noqa: SIM115 - it stays open as long as this object
+        apart: dict[str, Any]
         if sys.platform == "win32":
-            apart: dict[str, Any] = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+            apart = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
         else:
             apart = {"process_group": 0}
-        self._process = subprocess.Popen(
+        self._process: subprocess.Popen[bytes] = subprocess.Popen(
             words, stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT, **apart
         )
 
