@@ -210,3 +210,14 @@ def test_wrong_results_are_not_used(
     monkeypatch.setattr("manyhands.training.many_clients.vmap", lambda one: partial(wrong, torch.func.vmap(one)))
     with emulated_gpu():
         assert falls_back(make_learner(normed), capsys) == f"together, they get other {what} than with eager PyTorch"
+
+
+def test_rounding_is_not_taken_for_a_fault() -> None:
+    """In bf16, gradients differ by more than the tolerance. The emulated GPU has no autocast, so this is the CPU's."""
+    samples = torch.rand(100, 1, 28, 28, generator=torch.Generator().manual_seed(0)), torch.arange(100) % 10
+    task = Task(model=partial(build, "lenet5", (1, 28, 28), 10), train=samples, test=samples)
+    precision = Precision(name="bf16", why="")
+    learner = Learner(task, loss=CrossEntropy(), precision=precision, device=torch.device("cpu"), seed=0)
+    many = ManyClients(learner)
+    many.train_many(make_clients(learner, [1] * 4), SGD(), None)
+    assert not many.failed

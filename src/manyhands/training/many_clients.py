@@ -30,7 +30,7 @@ from manyhands.training.traits import irregularity
 CHECKED = 3
 """clients that are compared with eager PyTorch: the first, the last and one in between"""
 TOLERANCE = 0.05
-"""their relative difference that needs no explanation: rounding can switch a ReLU, and wrong kernels gave 0.5"""
+"""their relative difference that needs no explanation: rounding can switch a ReLU"""
 ROUNDING = {"fp32": 2**-20, "bf16": 2**-7}
 """by precision: a relative change of the weights that has about the effect of all rounding"""
 
@@ -223,11 +223,15 @@ def _compare(learner: Learner, client: ClientSteps, weights: Tensor, loss: float
     count = learner.parameters
     change = (weights - client.weights).cpu()
     found = change[:count], change[count:], torch.tensor(loss)
-    expected, rounded = (_eager_step(learner, client, 1 + error) for error in (0, ROUNDING[learner.precision.name]))
+    expected = _eager_step(learner, client, 1.0)
     least = ROUNDING["fp32"] * float(client.weights.norm())
-    for what, own, other, noisy in zip(("gradients", "statistics", "losses"), found, expected, rounded, strict=True):
-        allowed = TOLERANCE * other.norm() + 3 * (noisy - other).norm() + least
-        if allowed.isfinite() and not (own - other).norm() <= allowed:
+    for place, what in enumerate(("gradients", "statistics", "losses")):
+        right = expected[place]
+        excess = (found[place] - right).norm() - TOLERANCE * right.norm() - least
+        if excess <= 0 or not right.norm().isfinite():
+            continue
+        rounded = _eager_step(learner, client, 1 + ROUNDING[learner.precision.name])[place]
+        if not excess <= 3 * (rounded - right).norm():
             raise Mismatch(f"together, they get other {what} than with eager PyTorch")
 
 
