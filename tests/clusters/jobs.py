@@ -92,6 +92,18 @@ class Deadlock(LocalSGD):
             await node.receive(1 - node.rank)  # here
 
 
+class LongEpoch(LocalSGD):
+    """Worker 0 sleeps for longer than the test's timeout, while the other one waits for it."""
+
+    async def worker(self, node: Node) -> None:
+        async for _ in node.epochs():
+            if node.rank == 0:
+                await node.sleep(4)
+                await node.send(1)
+            else:
+                await node.receive(0)
+
+
 def die(place: ProcessRank, rank: int) -> None:
     if place.rank == rank:
         os.kill(os.getpid(), 9)

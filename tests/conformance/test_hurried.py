@@ -13,9 +13,8 @@ from table import Interrupt, Run, distance, specify, train
 from toys import AllDawdling, Dawdling, Dropped, Normed, toy
 
 from manyhands import lab
-from manyhands.errors import RunError
 from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.heterogeneity import LogNormal
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
@@ -230,10 +229,3 @@ def test_processes_wait_for_clients_that_are_to_come(pool: GetPool, tmp_path: Pa
     assert real.history[1]["seconds"] >= 0.4
     assert [node["messages_sent"] for node in real.ledger["nodes"]][1] == 0
     repeated(real, tmp_path / "again")
-
-
-def test_a_process_that_would_sleep_longer_than_others_wait_says_so(tmp_path: Path) -> None:
-    cluster = Processes(threads=1, timeout=20)
-    given = specify(available(tmp_path, 1000.0), workers=3, rounds=1, cluster=cluster)
-    with pytest.raises(RunError, match=r"node 3 would sleep for 1000 s and count as lost: set --cluster"):
-        train(given, toy(), tmp_path / "run")

@@ -18,7 +18,7 @@ from manyhands.export import Tool, check_tools
 from manyhands.runs.folder import RunFolder, new_run_path, read_record
 from manyhands.runs.format import RunRecord
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.system import shell, terminal
+from manyhands.system import launcher, shell, terminal
 from manyhands.system.signals import termination_postponed
 
 PROG = "manyhands train"
@@ -113,8 +113,10 @@ def _train(
     out = resume or output.out or new_run_path(Path("runs"), specification.strategy.name)
     if RunFolder(out).is_finished() and not (output.quiet or output.json):
         print(f"{out} is finished already")
+    if launcher.is_launched() and specification.cluster.clock == "simulated":
+        terminal.warn(["each process of the launcher simulates a whole run: add --cluster processes to share one"])
     with (
-        termination_postponed(training.grace, RunFolder(out).checkpoints),
+        termination_postponed(training.grace, RunFolder(out).checkpoints, repeated=launcher.is_launched()),
         terminal.silenced(not _speaks(specification)),
         watching(1) as watcher,
         watcher.run(specification.strategy.name, specification) as observer,

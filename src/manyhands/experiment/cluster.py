@@ -138,11 +138,11 @@ class Processes(Cluster):
     port: Port = 0
     """port on which the processes find each other; 0 chooses a free one"""
     interface: str = ""
-    """network interface, e.g. eth0; default: loopback, or under torchrun what the backend chooses"""
+    """network interface, e.g. eth0, or several, e.g. ib0,ib1; default: loopback, or under torchrun what Gloo chooses"""
     threads: Threads = 0
     """threads of each process for its computations; 0 divides the cores of a host among its processes"""
     timeout: Annotated[float, Bounds(above=0, most=86_400)] = 120.0
-    """seconds to wait for another node before the run is stopped"""
+    """seconds after which a node without a sign of life counts as lost; one that computes may take any time"""
     hosts: Whole = 0
     """number N of hosts to emulate on this machine (needs Linux and root); node r is on host r % N"""
     network: str = "1Gbit/s"
@@ -182,7 +182,7 @@ class Processes(Cluster):
         if beyond := [rank for rank in self.slow_factors() if rank >= nodes]:
             raise UserError(f"--cluster.slow names node {beyond[0]}, but the nodes are 0 to {nodes - 1}")
         interfaces = interface_names()
-        if self.interface and self.interface not in interfaces:
+        if self.interface and not set(self.interface.split(",")) <= set(interfaces):
             raise UserError(f"--cluster.interface must be {' or '.join(interfaces)}, not '{self.interface}'")
 
     def slow_factors(self) -> dict[int, float]:

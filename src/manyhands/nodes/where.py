@@ -1,9 +1,11 @@
 """The line at which a strategy waits, for error messages."""
 
 import contextlib
+import inspect
 import traceback
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import torch
@@ -23,6 +25,15 @@ def waits_at(waiting: Coroutine[Any, Any, Any] | BaseException) -> str:
     lines = _lines_of_error(waiting) if isinstance(waiting, BaseException) else _lines_of_coroutine(waiting)
     file, number = [(file, number) for file, number in lines if _is_strategy(file)][-1]
     return f"{Path(file).name}:{number}"
+
+
+def runs_at(frame: FrameType) -> str:
+    """The same for a thread, by its innermost frame; empty if it is not in a strategy."""
+    for outer, number in traceback.walk_stack(frame):
+        code = outer.f_code
+        if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR) and _is_strategy(code.co_filename):
+            return f"{Path(code.co_filename).name}:{number}"
+    return ""
 
 
 def _is_strategy(file: str) -> bool:

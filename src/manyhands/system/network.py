@@ -14,6 +14,22 @@ def interface_names() -> list[str]:
     return list(psutil.net_if_addrs())
 
 
+def addresses_of(interface: str) -> list[str]:
+    """The IP addresses of an interface; none if it does not exist."""
+    import psutil
+
+    found = psutil.net_if_addrs().get(interface, ())
+    return [one.address for one in found if one.family in (socket.AF_INET, socket.AF_INET6)]
+
+
+def addresses_of_host() -> list[str]:
+    """The IP addresses for which the name of this machine stands. They need not be its own."""
+    try:
+        return [str(one[4][0]) for one in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):
+        return []
+
+
 def loopback_interface() -> str:
     """``lo`` on Linux, ``lo0`` on macOS, and ``Loopback Pseudo-Interface 1`` on Windows."""
     import psutil

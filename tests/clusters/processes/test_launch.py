@@ -2,7 +2,6 @@
 
 import multiprocessing
 import os
-import re
 import signal
 import socket
 import threading
@@ -29,6 +28,7 @@ from manyhands.nodes.faults import FAULTS
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.strategies import FedAvg, LocalSGD, ParameterServer, Strategy, parse_strategy
+from manyhands.system.network import loopback_interface
 from waiting import until
 
 
@@ -50,12 +50,11 @@ class Saboteur:
     def __init__(self, rank: int, number: signal.Signals, completed: int = 1) -> None:
         self.rank, self.number, self.completed = rank, number, completed
         self.pids: set[int] = set()
-        self.when = 0.0
 
     def __call__(self, row: dict[str, Any]) -> None:
         if row["completed"] == self.completed:
             nodes = {child.name: child.pid for child in multiprocessing.active_children()}
-            self.pids, self.when = descendants(os.getpid()), time.monotonic()
+            self.pids = descendants(os.getpid())
             pid = nodes[f"manyhands-node-{self.rank}"]
             assert pid is not None
             os.kill(pid, self.number)
@@ -180,30 +179,40 @@ def started() -> Iterator[ProcessPool]:
 @pytest.mark.slow
 @pytest.mark.unix
 def test_a_node_that_hangs_is_given_up_after_the_timeout(started: ProcessPool, tmp_path: Path) -> None:
-    """A worker stands still; the server notices after the time it was given."""
+    """A worker stands still; that is noticed after the time it was given."""
     saboteur = Saboteur(rank=0, number=signal.SIGSTOP)
     cluster = Processes(threads=1, timeout=5)
-    with pytest.raises(
-        RunError,
-        match=r"^node 0 is lost: node 1 waits for .* at parameter_server.py:\d+: .*(?i:timed out|timeout)",
-    ):
+    with pytest.raises(RunError, match=r"^node 0 is lost: no sign of life for 5 s \(--cluster.timeout\)$"):
         lab.train(
             specify(ParameterServer(), workers=1, epochs=10_000, cluster=cluster),
             out=tmp_path / "run",
             observer=saboteur,
             pool=started,
         )
-    assert time.monotonic() - saboteur.when >= 5
     saboteur.assert_nothing_is_left()
 
 
 @pytest.mark.slow
 def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(started: ProcessPool, tmp_path: Path) -> None:
     (line,) = [n for n, text in enumerate(Path(jobs.__file__).read_text().splitlines(), 1) if text.endswith("  # here")]
-    waits = "; ".join(rf"node {rank} waits for node {1 - rank} at jobs.py:{line}: .+" for rank in range(2))
-    with pytest.raises(RunError) as raised:
+    waits = "; ".join(f"node {rank} waits for node {1 - rank} at jobs.py:{line}" for rank in range(2))
+    with pytest.raises(RunError, match=f"^all nodes have waited for each other for 5 s .*: {waits}$"):
         lab.train(specify(jobs.Deadlock(), cluster=Processes(threads=1, timeout=5)), out=tmp_path / "run", pool=started)
-    assert re.match(waits, "; ".join(sorted(str(raised.value).split("; "))))
+
+
+@pytest.mark.slow
+def test_a_node_may_take_longer_than_the_timeout(started: ProcessPool, tmp_path: Path) -> None:
+    specification = specify(jobs.LongEpoch(), epochs=1, cluster=Processes(threads=1, timeout=3))
+    run = RunFolder(lab.train(specification, out=tmp_path / "run", pool=started))
+    assert run.is_finished()
+    assert run.read_last_row()["seconds"] > 3
+
+
+def test_gloo_can_have_several_interfaces() -> None:
+    name = loopback_interface()
+    Processes(interface=f"{name},{name}").check(2)
+    with pytest.raises(UserError, match=r"^--cluster.interface must be"):
+        Processes(interface=f"{name},none7").check(2)
 
 
 def test_a_training_that_diverges_stops_says_where_and_keeps_the_checkpoint_of_before(tmp_path: Path) -> None:

@@ -79,7 +79,6 @@ def node(clock: Clock) -> ProcessNode:
     links = SimpleNamespace(
         channel=takes_time(halt=None, announced=1, next_number=0, until_halted=[]),
         wire=takes_time(send=8, receive_header=header, receive_tensors=(), ask=None, arriving=None),
-        timeout=120.0,
         group_for=lambda ranks, tensor: None,
     )
     kind = partial(

@@ -1,12 +1,13 @@
-"""Processes started by torchrun, on one host and on two."""
+"""Processes started by torchrun or another launcher, on one host and on two."""
 
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from subprocess import PIPE
 from uuid import uuid4
 
 import pytest
@@ -18,6 +19,7 @@ from manyhands import lab
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import LocalSGD
+from manyhands.system import network
 from waiting import until
 
 pytestmark = pytest.mark.linux
@@ -63,6 +65,67 @@ def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path:
         "set --workers, or --nnodes and --nproc-per-node of torchrun\n"
     )
     assert not (tmp_path / "run").exists()
+
+
+@contextmanager
+def launched(*flags: str | Path) -> Iterator[list[subprocess.Popen[str]]]:
+    """Two processes that have only the four variables of PyTorch, as from a script for srun."""
+    with network.listen(0) as free:
+        given = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    command = [sys.executable, *TRAIN, "--cluster.interface", network.loopback_interface(), *flags]
+    with ExitStack() as stack:
+        processes = []
+        for rank in "01":
+            environment = ENVIRONMENT | given | {"RANK": rank}
+            process = subprocess.Popen(command, env=environment, stdout=PIPE, stderr=PIPE, text=True)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        yield processes
+
+
+@pytest.mark.slow
+def test_the_processes_of_a_plain_launcher_share_one_run(tmp_path: Path) -> None:
+    with launched("--epochs", "1", "--out", tmp_path / "run") as processes:
+        outputs, complaints = zip(*(process.communicate() for process in processes), strict=True)
+        assert [process.returncode for process in processes] == [0, 0], complaints
+    assert outputs == (f"{tmp_path / 'run'}\n", "")
+    assert_trained(tmp_path / "run", tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
+def test_a_process_that_falls_silent_is_named_by_its_peer(tmp_path: Path) -> None:
+    """Its connections stay open, as if its host had lost power."""
+    run, lost = RunFolder(tmp_path / "run"), "node 1 at 127.0.0.1 is lost: no sign of life for 5 s (--cluster.timeout)"
+    with launched("--epochs", "10000", "--cluster.timeout", "5", "--out", run.path) as (lead, other):
+        assert until(lambda: len(run.read_history()) > 2 or lead.poll() is not None)
+        other.send_signal(signal.SIGSTOP)
+        assert lead.communicate()[1].endswith(f"manyhands: error: {lost}\n")
+        assert lead.returncode == 2
+    assert (run.read_run()["status"], run.read_run()["error"]) == ("failed", lost)
+
+
+TOLD_TWICE = """
+import signal, sys
+from manyhands import lab
+from manyhands.cli.main import main
+
+def train(*_, **__):
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)
+    sys.exit(7)
+
+lab.train = train
+sys.exit(main())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM")
+def test_a_second_sigterm_does_not_end_the_grace_under_a_launcher(tmp_path: Path) -> None:
+    """Slurm can signal all processes, and torchrun passes its own signal on."""
+    command = [sys.executable, "-c", TOLD_TWICE, *TRAIN[2:], "--grace", "300", "--out", tmp_path / "run"]
+    assert subprocess.run(command, env=ENVIRONMENT | {"RANK": "0", "WORLD_SIZE": "2"}).returncode == 7
 
 
 @pytest.fixture
@@ -174,8 +237,7 @@ def test_torchrun_restarts_a_run_whose_node_was_killed(tmp_path: Path) -> None:
     flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "killed_once.py", *TRAIN[2:]]
     command = [*TORCHRUN, *flags, "--epochs", "20", "--out", "run"]
     for _ in range(2):
-        environment = ENVIRONMENT | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, cwd=tmp_path)
+        done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
         assert done.stdout == "run\n"
         record = RunFolder(tmp_path / "run").read_run()

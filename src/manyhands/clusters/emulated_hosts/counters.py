@@ -7,6 +7,7 @@ from typing import NamedTuple
 from manyhands.clusters.emulated_hosts.hosts import here
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
+from manyhands.system import launcher
 
 DEVICES = Path("/proc/self/net/dev")
 """the interfaces in the namespace of the process that reads it, unlike /sys/class/net"""
@@ -45,11 +46,13 @@ def read_counters(interface: str, file: Path = DEVICES) -> Counters:
 
 def own_interface(options: Processes, nodes: int) -> str:
     """The interface that only this process's node uses; raises Unreadable if there is none."""
-    if "TORCHELASTIC_RUN_ID" in os.environ:
-        if int(os.environ["LOCAL_WORLD_SIZE"]) > 1:
+    if launcher.is_launched():
+        if os.environ.get("LOCAL_WORLD_SIZE") != "1":
             raise Unreadable("several nodes share the host's interface")
         if not options.interface:
             raise Unreadable("the interface of the nodes is not known: name it with --cluster.interface")
+        if "," in options.interface:
+            raise Unreadable("the nodes use several interfaces")
         return options.interface
     if not options.hosts:
         raise Unreadable("the nodes share one host's loopback with all its other programs")

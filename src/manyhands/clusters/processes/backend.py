@@ -1,18 +1,29 @@
-"""The backends of `Processes`: new processes on this machine, or those that torchrun has started."""
+"""The backends of `Processes`: new processes on this machine, or those that a launcher has started."""
 
 import json
 import os
+import sys
 import time
 from dataclasses import replace
-from datetime import timedelta
+from functools import partial
+from typing import NoReturn
 
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
 
 from manyhands.clusters.backend import Backend
-from manyhands.clusters.processes.pool import GRACE, ProcessPool
-from manyhands.clusters.processes.wire import PeerLost
-from manyhands.clusters.processes.worker_process import BACKEND, ProcessRank, options_of, run_node, set_threads
+from manyhands.clusters.processes.heartbeat import waiting
+from manyhands.clusters.processes.meeting import Meeting, meet
+from manyhands.clusters.processes.peers import Ending, Peers
+from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.worker_process import (
+    ProcessRank,
+    describe_failure,
+    form_group,
+    is_loss,
+    options_of,
+    run_node,
+    set_threads,
+)
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.experiment import Experiment
@@ -21,9 +32,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.writer import Run
 from manyhands.nodes.calls import CALLS
 from manyhands.runs.folder import Stage
-
-NEW_STORE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
-"""with this variable, torchrun gives processes an empty store after each restart; otherwise, Gloo cannot connect"""
+from manyhands.system import launcher, signals
 
 
 class ProcessBackend(Backend):
@@ -61,27 +70,29 @@ class ProcessBackend(Backend):
 
 
 class TorchrunBackend(ProcessBackend):
-    """Runs the node that torchrun has given to this process. Only the lead has the folder."""
+    """Runs the node that torchrun, or another launcher, has given to this process. Only the lead has the folder."""
 
     starts_processes = False
 
-    def __init__(self, place: ProcessRank) -> None:
+    def __init__(self, place: ProcessRank, name: str = "torchrun") -> None:
+        """``name``: of the launcher, for messages."""
         super().__init__()
-        self._place = place
+        self._place, self._name = place, name
 
     def check(self, experiment: Experiment) -> None:
         super().check(experiment)
-        specification, world = experiment.specification, self._place.world
+        specification, world, name = experiment.specification, self._place.world, self._name
         if options_of(specification).hosts:
-            raise UserError("torchrun has its own hosts: remove --cluster.hosts, or start manyhands without torchrun")
+            raise UserError(f"{name} has its own hosts: remove --cluster.hosts, or start manyhands without {name}")
         if "crash" in experiment.needs:
-            raise UserError("torchrun restarts all processes after a crash: use --faults crash without it")
+            raise UserError(f"{name} restarts all processes after a crash: use --faults crash without it")
         if specification.nodes != world:
             count = specification.strategy.servers
             servers = f" and {count} server{'s' * (count > 1)}" if count else ""
+            size = "--nnodes and --nproc-per-node of torchrun" if name == "torchrun" else "WORLD_SIZE"
             raise UserError(
-                f"torchrun started {world} processes, but --workers {specification.size}{servers} "
-                f"need {specification.nodes}: set --workers, or --nnodes and --nproc-per-node of torchrun"
+                f"{name} started {world} processes, but --workers {specification.size}{servers} "
+                f"need {specification.nodes}: set --workers, or {size}"
             )
 
     def follow(self, experiment: Experiment) -> bool:
@@ -97,54 +108,63 @@ class TorchrunBackend(ProcessBackend):
         self._join(runtime.experiment, "stopped" if run.resume else "new", run)
 
     def _join(self, experiment: Experiment, stage: Stage | None = None, run: Run | None = None) -> None:
-        """Connect, and run the node. The lead tells the others how far the run is, and on which hardware it began."""
+        """Meet the others, and run the node while all watch each other."""
         options = options_of(experiment.specification)
         if options.interface:
             os.environ["GLOO_SOCKET_IFNAME"] = options.interface
-        set_threads(options, self._place)
-        store = _connect(options.timeout)
-        try:
-            if stage:
-                chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}
-                store.set("stage", json.dumps([stage, chosen, experiment.one_block]))
-            stage, chosen, one_block = json.loads(store.get("stage"))
-            if stage != "finished":
-                specification = replace(experiment.specification, **chosen)
-                experiment = replace(experiment, specification=specification, one_block=one_block)
-                run_node(experiment, self._place, store, run, resume=stage == "stopped")
-            else:
-                dist.barrier()  # nobody may end before all are connected
-        except PeerLost as error:
-            raise self._name_the_dead(error, store) from None
-        finally:
-            dist.destroy_process_group()
-
-    def _name_the_dead(self, error: PeerLost, store: Store) -> RunError:
-        """Find out which node has died. torchrun does not tell: all that are alive write it to the store."""
-        try:
-            store.set(f"alive/{self._place.rank}", "yes")
-            time.sleep(GRACE)
-            dead = [rank for rank in range(self._place.world) if not store.check([f"alive/{rank}"])]
-        except RuntimeError:
-            return RunError(f"the process that holds the cluster's store has ended: {error}")
-        names = ", ".join(map(str, dead))
-        return RunError(f"node {names} died; the run was stopped" if dead else str(error))
+        with (
+            meet(self._place, options.timeout) as meeting,
+            Peers(meeting, options.timeout, partial(_give_up, run)) as peers,
+        ):
+            try:
+                set_threads(options, meeting.place)
+                _take_part(experiment, meeting, stage, run)
+            except BaseException as error:
+                if is_loss(error) and (ending := peers.why_ended()):
+                    _raise(ending)
+                peers.end(Ending(describe_failure(error, self._place.rank), isinstance(error, KeyboardInterrupt)))
+                raise
+            finally:
+                if dist.is_initialized():
+                    dist.destroy_process_group()
 
 
-def _connect(timeout: float) -> Store:
-    """Join the process group of torchrun; returns its store."""
+def _take_part(experiment: Experiment, meeting: Meeting, stage: Stage | None, run: Run | None) -> None:
+    """The lead tells the others how far the run is, and on which hardware it began."""
+    store = meeting.store
+    form_group(meeting.place, store)
+    if stage:
+        chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}
+        store.set("stage", json.dumps([stage, chosen, experiment.one_block]))
+    stage, chosen, one_block = json.loads(store.get("stage"))
+    if stage != "finished":
+        specification = replace(experiment.specification, **chosen)
+        experiment = replace(experiment, specification=specification, one_block=one_block)
+        run_node(experiment, meeting.place, store, run, resume=stage == "stopped")
+    with waiting():
+        dist.barrier()  # the store may end with rank 0
+
+
+def _raise(ending: Ending) -> NoReturn:
+    if ending.interrupted:
+        time.sleep(3 * signals.PERIOD)  # if this process was asked to end too, it does so now, with the right status
+        raise KeyboardInterrupt from None
+    raise RunError(ending.text) from None
+
+
+def _give_up(run: Run | None, ending: Ending) -> NoReturn:
+    """End this process from another thread, as the exception would that its node cannot raise."""
     try:
-        dist.init_process_group(BACKEND, timeout=timedelta(seconds=timeout))
-    except RuntimeError:
-        if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0" or NEW_STORE in os.environ:
-            raise
-        raise RunError(
-            f"after a restart, the processes find only the addresses of those before: set {NEW_STORE}=1 for torchrun"
-        ) from None
-    return dist.distributed_c10d._get_default_store()
+        status, error = ("stopped", "interrupted") if ending.interrupted else ("failed", ending.text)
+        print(f"manyhands: {'' if ending.interrupted else 'error: '}{error}", file=sys.stderr, flush=True)
+        if run:
+            run.folder.update_run(status=status, error=error)
+    finally:
+        os._exit(130 if ending.interrupted else 2)
 
 
 def process_backend(pool: ProcessPool | None = None) -> ProcessBackend:
     """The backend for the way in which this program was started."""
-    place = ProcessRank.of_torchrun()
-    return TorchrunBackend(place) if place else ProcessBackend(pool)
+    if place := ProcessRank.of_torchrun():
+        return TorchrunBackend(place, "torchrun" if launcher.is_torchrun() else "the launcher")
+    return ProcessBackend(pool)

@@ -1,15 +1,13 @@
 """All connections of one process to the others."""
 
-from datetime import timedelta
-
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 
+from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.clusters.processes.wire import Wire, nccl_group
-from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.training.mesh import Ranks
 
@@ -18,19 +16,17 @@ class Connections:
     """All processes of a run must make theirs together."""
 
     def __init__(self, experiment: Experiment, device: torch.device, rank: int, store: Store) -> None:
-        self.timeout = experiment.specification.cluster.require(Processes).timeout
-        """seconds after which a silent node counts as lost"""
-        timeout, self._workers = timedelta(seconds=self.timeout), experiment.workers
+        self._workers = experiment.workers
         self.channel = StoreChannel(store, rank)
-        self.wire = Wire(rank, device, timeout)
+        self.wire = Wire(rank, device, FOREVER)
         # All processes must take part in making each group, including those outside it.
         together = [experiment.workers, experiment.coordinators, *experiment.mesh.groups()]
         self.groups: dict[Ranks, dist.ProcessGroup | None] = {
-            ranks: dist.new_group(list(ranks), timeout=timeout) if len(ranks) > 1 else None
+            ranks: dist.new_group(list(ranks), timeout=FOREVER) if len(ranks) > 1 else None
             for ranks in dict.fromkeys(together)
         }
         """of workers that average or add up tensors, and of the coordinators"""
-        self.nccl = nccl_group(device, experiment.workers, timeout)
+        self.nccl = nccl_group(device, experiment.workers, FOREVER)
         """of all workers, if each has a GPU of its own"""
 
     def group_for(self, ranks: Ranks, tensor: Tensor) -> dist.ProcessGroup | None:

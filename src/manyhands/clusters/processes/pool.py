@@ -17,6 +17,7 @@ from torch._C._distributed_c10d import Store, TCPStore
 
 from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.clusters.processes import program
+from manyhands.clusters.processes.heartbeat import Beat, Monitor
 from manyhands.clusters.processes.store import read_progress
 from manyhands.clusters.processes.worker_process import (
     Call,
@@ -41,6 +42,8 @@ from manyhands.system.signals import interrupts_blocked
 
 GRACE = 5.0
 """seconds for processes to end by themselves after one has failed"""
+START = 600.0
+"""seconds for a process to start, before its first sign of life"""
 IMPORTED = ["manyhands.clusters.processes.worker_process"]
 """modules that processes have when they start, torch among them"""
 STOPPED = "; the run was stopped"
@@ -61,12 +64,14 @@ class _Worker:
     results: list[Any]
     failure: Failure | None = None
 
-    def listen(self) -> None:
+    def listen(self, hear: Callable[[Beat], None]) -> None:
         """Read what the process has sent since the last time."""
         with contextlib.suppress(EOFError, OSError):
             while self.pipe.poll():
                 answer = self.pipe.recv()
-                if isinstance(answer, Failure):
+                if isinstance(answer, Beat):
+                    hear(answer)
+                elif isinstance(answer, Failure):
                     self.failure = answer
                 else:
                     self.results.append(answer.open())
@@ -282,7 +287,7 @@ class ProcessPool:
             else:
                 for rank in range(self.nodes):  # one by one: if this is interrupted, the others must be known
                     self._workers.append(self._start(rank, call if rank < nodes else None))
-            return self._wait(self._workers[:nodes], partial(look, call.store_in(self._store)))
+            return self._wait(self._workers[:nodes], partial(look, call.store_in(self._store)), options.timeout)
         except BaseException:
             self._end()
             raise
@@ -303,13 +308,15 @@ class ProcessPool:
         theirs.close()
         return _Worker(process, ours, [])
 
-    def _wait(self, workers: list[_Worker], look: Callable[[], None]) -> list[Any]:
+    def _wait(self, workers: list[_Worker], look: Callable[[], None], timeout: float) -> list[Any]:
         """Wait for the results; raises RunError as soon as it is clear which node failed first."""
-        deadline = None
+        deadline, monitor = None, Monitor({rank: f"node {rank}" for rank in range(len(workers))}, timeout, START)
         while True:
             codes = [worker.process.exitcode for worker in workers]  # before `listen`, so no last message is missed
-            for worker in workers:
-                worker.listen()
+            for rank, worker in enumerate(workers):
+                worker.listen(partial(monitor.hear, rank))
+                if worker.results:
+                    monitor.forget(rank)
             done = all(worker.results for worker in workers)
             look()
             if done:
@@ -319,6 +326,8 @@ class ProcessPool:
                 # Nodes that have lost a peer report it at once. The peer's own failure can take a moment to arrive.
                 deadline = deadline or time.monotonic() + GRACE
                 _blame(workers, codes, died, time.monotonic() > deadline)
+            elif verdict := monitor.verdict():
+                raise RunError(verdict)
             pipes = [worker.pipe for worker in workers if not worker.results and not worker.failure]
             wait_for_any(pipes, 0 if died else PERIOD)
             if died:
@@ -344,8 +353,7 @@ def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], lat
     if silent:
         raise Killed(f"node {silent[0]} died ({cause_of_end(codes[silent[0]])}){STOPPED}")
     if None not in codes or late:
-        # Everybody only reports a lost peer. A node that is still running then does not respond; without one, the
-        # nodes have waited for each other.
+        # Everybody only reports a lost peer. A node that is still running then does not respond.
         running = [str(rank) for rank, code in enumerate(codes) if code is None and not workers[rank].results]
         texts = [failure.text for failure in failures]
         raise RunError(f"node {', '.join(running)} is lost: {texts[0]}" if running else "; ".join(texts))

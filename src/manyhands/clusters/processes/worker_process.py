@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
 from multiprocessing.connection import Connection
@@ -22,6 +21,7 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from manyhands.clusters.emulated_hosts.hosts import INTERFACE, Host
 from manyhands.clusters.processes.driver import Driver
+from manyhands.clusters.processes.heartbeat import FOREVER, beating, waiting
 from manyhands.clusters.processes.store import ProgressWriter
 from manyhands.clusters.processes.wire import PeerLost
 from manyhands.clusters.shipment import Shipment
@@ -33,6 +33,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.experiment.writer import Run
 from manyhands.runs.folder import RunFolder
+from manyhands.system import launcher
 from manyhands.system.cores import available_cores
 from manyhands.system.device import read_device, repeatable
 from manyhands.system.machine_memory import keep_freed_memory
@@ -55,11 +56,16 @@ class ProcessRank:
 
     @classmethod
     def of_torchrun(cls) -> "ProcessRank | None":
-        """The place of this process, if torchrun started it."""
-        if "TORCHELASTIC_RUN_ID" not in os.environ:
+        """The place of this process, if torchrun or another launcher started it. Raises UserError if that is unclear.
+
+        Without the local variables, all processes count as local until they have met.
+        """
+        if not launcher.is_launched():
             return None
-        names = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
-        return cls(*(int(os.environ[name]) for name in names))
+        world = launcher.number("WORLD_SIZE", range(1, 2**31))
+        rank = launcher.number("RANK", range(world))
+        local_rank = launcher.number("LOCAL_RANK", range(world), default=rank)
+        return cls(rank, world, local_rank, launcher.number("LOCAL_WORLD_SIZE", range(1, world + 1), default=world))
 
     @classmethod
     def on_hosts(cls, rank: int, world: int, hosts: int) -> "ProcessRank":
@@ -118,7 +124,7 @@ def serve(
         import_module("tqdm").tqdm.set_lock(threading.RLock())
     os.environ.clear()
     os.environ.update(environment)
-    store = TCPStore(LOOPBACK, port, use_libuv=store_has_libuv(), timeout=timedelta(seconds=pool.timeout))
+    store = TCPStore(LOOPBACK, port, use_libuv=store_has_libuv(), timeout=FOREVER)
     os.environ["GLOO_SOCKET_IFNAME"] = INTERFACE if host else pool.interface or loopback_interface()
     if host:
         host.enter()
@@ -135,30 +141,12 @@ def serve(
 def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> Shipment:
     """The result of a call. If it fails, this process ends, and the others notice it when they wait for this one."""
     try:
-        function, arguments = call.work.open()
-        own = call.store_in(store)
-        grouped = call.grouped or call.world > 1
-        if grouped:
-            timeout = timedelta(seconds=call.options.timeout)
-            dist.init_process_group(BACKEND, store=own, rank=place.rank, world_size=place.world, timeout=timeout)
-            dist.all_reduce(torch.zeros(1))  # nobody may end before all are connected
-        set_threads(call.options, place)
-        result = Shipment.of(function(place, own, *arguments))
-        if grouped:
-            dist.destroy_process_group()
-        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-            # Others may need the memory of the GPU before this process runs again.
-            gc.collect()
-            torch.cuda.empty_cache()
-        return result
-    except (UserError, RunError) as error:
-        failure, status = Failure(isinstance(error, PeerLost), str(error), time.monotonic()), 2
+        with beating(pipe.send, call.options.timeout):
+            return _work(call, place, store)
     except BaseException as error:
-        cause = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
-        lost = isinstance(error, dist.DistError) or "gloo/" in str(error)
-        failure = Failure(lost, f"node {place.rank} died ({cause}); the run was stopped", time.monotonic())
-        status = 1
-        if not (lost and pipe.poll(1.0)):  # otherwise the launcher has ended, and its store with it
+        failure = Failure(is_loss(error), describe_failure(error, place.rank), time.monotonic())
+        status = 2 if isinstance(error, UserError | RunError) else 1
+        if status == 1 and not (failure.lost and pipe.poll(1.0)):  # otherwise the launcher has ended, and its store too
             traceback.print_exc()
     with suppress(OSError):  # the launcher may have ended
         pipe.send(failure)
@@ -166,6 +154,42 @@ def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> 
     sys.stderr.flush()
     pipe.close()
     os._exit(status)  # does not wait for the broken process group
+
+
+def is_loss(error: BaseException) -> bool:
+    """Whether a node has only lost its connection to another process."""
+    return isinstance(error, PeerLost | dist.DistError) or (type(error) is RuntimeError and "gloo/" in str(error))
+
+
+def describe_failure(error: BaseException, rank: int) -> str:
+    """One line about an error at a node."""
+    if isinstance(error, UserError | RunError):
+        return str(error)
+    return f"node {rank} died ({type(error).__name__}: {str(error).partition(chr(10))[0]}); the run was stopped"
+
+
+def _work(call: Call, place: ProcessRank, store: Store) -> Shipment:
+    function, arguments = call.work.open()
+    own = call.store_in(store)
+    grouped = call.grouped or call.world > 1
+    if grouped:
+        form_group(place, own)
+    set_threads(call.options, place)
+    result = Shipment.of(function(place, own, *arguments))
+    if grouped:
+        dist.destroy_process_group()
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        # Others may need the memory of the GPU before this process runs again.
+        gc.collect()
+        torch.cuda.empty_cache()
+    return result
+
+
+def form_group(place: ProcessRank, store: Store) -> None:
+    """Connect all processes over Gloo. ``store`` must be empty."""
+    with waiting():
+        dist.init_process_group(BACKEND, store=store, rank=place.rank, world_size=place.world, timeout=FOREVER)
+        dist.all_reduce(torch.zeros(1))  # nobody may end before all are connected
 
 
 def run_function(place: ProcessRank, _: Store, function: Callable[..., Any], *arguments: Any) -> Any:

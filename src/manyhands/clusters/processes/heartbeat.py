@@ -1,0 +1,164 @@
+"""Tells a lost node from a slow one.
+
+Gloo's timeout cannot: it also ends the wait for a node that is computing. So Gloo waits `FOREVER`, and a thread of each
+node sends a `Beat` regularly. A `Monitor` ends the run if a node's beats stop, or if all wait for each other.
+"""
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from itertools import count
+from math import ceil
+from typing import NamedTuple
+
+import torch.distributed as dist
+
+from manyhands.nodes.where import runs_at
+
+FOREVER = timedelta(days=21)
+"""about the most that torch takes: it counts milliseconds in 32 bits"""
+NOTICE = 20.0
+"""seconds after which the user is told who is missing"""
+
+
+class Beat(NamedTuple):
+    """A sign of life, which says whether the node waits."""
+
+    number: int = 0
+    """changes with each wait; 0 while the node works, or receives tensors"""
+    text: str = ""
+    """for whom it waits, and where"""
+    group: tuple[int, ...] = ()
+    """the nodes of the collective operation in which it is"""
+
+
+def period(timeout: float) -> float:
+    """Seconds between two beats."""
+    return min(max(timeout / 10, 0.01), 5.0)
+
+
+# ---- at a node
+
+
+class _Wait(NamedTuple):
+    number: int
+    peer: int | None
+    group: dist.ProcessGroup | None
+    moves: bool
+
+
+_numbers = count(1)
+_waits: dict[int, _Wait] = {}
+"""by thread"""
+
+
+@contextmanager
+def waiting(peer: int | None = None, *, group: dist.ProcessGroup | None = None, moves: bool = False) -> Iterator[None]:
+    """In this block, the thread does nothing but wait for a ``peer``, or for any or all of them.
+
+    ``group``: of a collective operation. ``moves``: the peer has begun to send, over a link that may be slow.
+    """
+    thread = threading.get_ident()
+    _waits[thread] = _Wait(next(_numbers), peer, group, moves)
+    try:
+        yield
+    finally:
+        del _waits[thread]
+
+
+def beat_of(thread: int) -> Beat:
+    """The beat of the node that runs in a thread of this process."""
+    waits = _waits.copy()
+    if not (own := waits.get(thread)) or any(wait.moves for wait in waits.values()):
+        return Beat()
+    whom, at = "the other nodes" if own.peer is None else f"node {own.peer}", runs_at(sys._current_frames()[thread])
+    ranks: list[int] = []
+    with suppress(KeyError, ValueError):  # the wait has ended meanwhile, and the group with it
+        ranks = dist.get_process_group_ranks(own.group) if own.group else []
+    return Beat(sum(wait.number for wait in waits.values()), f"waits for {whom}{at and f' at {at}'}", tuple(ranks))
+
+
+@contextmanager
+def beating(send: Callable[[Beat], None], timeout: float) -> Iterator[None]:
+    """Send the beats of this thread's node, until the block ends or nobody listens any more."""
+    node, over = threading.get_ident(), threading.Event()
+
+    def beat() -> None:
+        with suppress(OSError):
+            send(Beat())
+            while not over.wait(period(timeout)):
+                send(beat_of(node))
+
+    thread = threading.Thread(target=beat, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+
+
+# ---- at whoever listens
+
+
+class Monitor:
+    """Judges the beats of nodes. ``names``: what messages call them, by rank.
+
+    ``start``: seconds that a node has for its first beat, in addition to the ``timeout``.
+    """
+
+    def __init__(
+        self, names: Mapping[int, str], timeout: float, start: float = 0.0, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._names, self._timeout, self._clock = names, timeout, clock
+        self._looked = clock()
+        self._silence = dict.fromkeys(names, -start)
+        """seconds since the last beat of each node that has not finished"""
+        self._beats = dict.fromkeys(names, Beat())
+        self._repeats = dict.fromkeys(names, 0)
+        """beats of each node since any node has last worked, or begun another wait"""
+        self._changed = False
+
+    def hear(self, rank: int, beat: Beat) -> None:
+        self._changed |= not beat.number or beat != self._beats[rank]
+        self._beats[rank], self._silence[rank] = beat, 0.0
+        self._repeats[rank] += 1
+
+    def forget(self, rank: int) -> None:
+        """A node has finished."""
+        for known in (self._silence, self._beats, self._repeats):
+            known.pop(rank, None)
+
+    def verdict(self) -> str:
+        """Why the run cannot go on; empty if it can. Ask at least once per beat."""
+        now = self._clock()
+        passed = min(now - self._looked, 2 * period(self._timeout))  # more if this process has stood still too
+        self._looked = now
+        for rank, before in self._silence.items():
+            self._silence[rank] = before + passed
+            if before + passed > self._timeout:
+                return f"{self._names[rank]} is lost: no sign of life for {self._timeout:g} s (--cluster.timeout)"
+            if before <= NOTICE < before + passed:
+                name = self._names[rank]
+                notify(f"no sign of life from {name} for {NOTICE:g} s; the run stops at {self._timeout:g} s")
+        return self._deadlock()
+
+    def _deadlock(self) -> str:
+        if self._changed:
+            self._repeats, self._changed = dict.fromkeys(self._repeats, 0), False
+        if min(self._repeats.values(), default=0) < ceil(self._timeout / period(self._timeout)):
+            return ""
+        groups = [beat.group for beat in self._beats.values()]
+        if any(group and groups.count(group) == len(group) for group in set(groups)):  # all are in it, so data moves
+            return ""
+        waits = [f"node {rank} {beat.text}" for rank, beat in self._beats.items()]
+        some = "; ".join(waits[:4] + [f"{len(waits) - 4} more wait"] * (len(waits) > 4))
+        return f"all nodes have waited for each other for {self._timeout:g} s (--cluster.timeout): {some}"
+
+
+def notify(warning: str) -> None:
+    """Print it at once, at any node and also with ``--quiet``: otherwise the command seems to hang."""
+    print(f"manyhands: warning: {warning}", file=sys.stderr, flush=True)

@@ -1,0 +1,217 @@
+"""How the processes of a launcher find each other, and who cannot reach whom if they do not.
+
+They meet in the store at MASTER_ADDR. Then each connects to all others, at the addresses that Gloo will use.
+"""
+
+import json
+import os
+import secrets
+import socket
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache
+from typing import NamedTuple
+
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
+
+from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE, notify
+from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.errors import RunError, UserError
+from manyhands.system import launcher, network
+
+LATE = 15
+"""a process may arrive this many times the timeout after the others: it may still be downloading the data"""
+NAP = 0.05
+"""seconds between two looks"""
+
+
+class Member(NamedTuple):
+    """What a process tells the others."""
+
+    token: str
+    """it has a new one for each meeting"""
+    host: str
+    address: str
+    port: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Meeting:
+    """What a process has when all have reached each other."""
+
+    place: ProcessRank
+    store: Store
+    """empty: each meeting has its own part of the launcher's store"""
+    members: Sequence[Member]
+    """by rank"""
+    listener: socket.socket
+    """to which the others have connected"""
+    connections: dict[int, socket.socket]
+    """to the listeners of the others, by rank"""
+
+
+@contextmanager
+def meet(place: ProcessRank, timeout: float) -> Iterator[Meeting]:
+    """Wait for all processes, and say who is missing. Raises RunError if one stays away, or cannot reach another."""
+    master, port = launcher.variable("MASTER_ADDR"), launcher.number("MASTER_PORT", range(1, 2**16))
+    hosts_store = place.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    with ExitStack() as sockets:
+        listener = sockets.enter_context(_listen(place.world))
+        own = Member(secrets.token_hex(8), socket.gethostname(), *listener.getsockname()[:2])
+        if not hosts_store:
+            _wait_until(lambda: _why_unreachable(place.rank, master, port), timeout)
+        try:
+            store, members = _gather(_store(master, port, hosts_store), place, own, f"{master}:{port}", timeout)
+            connections = _connect_all(store, place.rank, members, sockets, timeout)
+        except dist.DistError as error:
+            cause = str(error).partition("\n")[0]
+            raise RunError(f"rank {place.rank} has lost its connection to {master}:{port} ({cause})") from None
+        place = _among_neighbours(place, members)
+        yield Meeting(place=place, store=store, members=members, listener=listener, connections=connections)
+
+
+def _wait_until(missing: Callable[[], str], timeout: float) -> None:
+    """Wait until nothing is ``missing``."""
+    start, told = time.monotonic(), False
+    while complaint := missing():
+        waited = time.monotonic() - start
+        if waited > LATE * timeout:
+            raise RunError(f"{complaint}; gave up after {LATE * timeout:g} s, which is {LATE} × --cluster.timeout")
+        if waited > min(NOTICE, timeout) and not told:
+            notify(f"{complaint}; still trying")
+            told = True
+        time.sleep(NAP)
+
+
+# ---- the store
+
+
+def _why_unreachable(rank: int, master: str, port: int) -> str:
+    """torch would try in silence."""
+    try:
+        socket.create_connection((master, port), timeout=5).close()
+    except (OSError, UnicodeError) as error:
+        time.sleep(5 * NAP)
+        return f"rank {rank} cannot reach {master}:{port} ({_cause(error)}), which is MASTER_ADDR and MASTER_PORT"
+    return ""
+
+
+@cache  # for a program with several runs: the others may come for the next before rank 0 has left the last
+def _store(master: str, port: int, hosts_store: bool) -> Store:
+    try:
+        only_here = network.listen(port).detach() if hosts_store and master in ("localhost", network.LOOPBACK) else None
+        store = TCPStore(
+            master,
+            port,
+            is_master=hosts_store,
+            timeout=timedelta(seconds=2 * NOTICE),
+            wait_for_workers=False,
+            master_listen_fd=only_here,
+            use_libuv=network.store_has_libuv(),
+        )
+    except (OSError, dist.DistError) as error:
+        if not hosts_store:
+            raise
+        raise RunError(
+            f"rank 0 cannot serve at {master}:{port} ({_cause(error)}): "
+            "MASTER_ADDR must be its own host, and MASTER_PORT a free port"
+        ) from None
+    store.set_timeout(FOREVER)
+    return store
+
+
+def _gather(
+    whole: Store, place: ProcessRank, own: Member, where: str, timeout: float
+) -> tuple[Store, Sequence[Member]]:
+    """A part of the store that only these processes use, and what each has told.
+
+    torchrun keeps its store when it restarts the processes, and its hosts count restarts differently. So rank 0 names
+    each meeting. The others may still see the name of the last one, but only the right one has a list with their token.
+    """
+    if place.rank == 0:
+        whole.set("manyhands/meeting", own.token)
+    keys = [f"member/{rank}" for rank in range(place.world)]
+    store, members = whole, list[Member]()
+
+    def missing() -> str:
+        nonlocal store, members
+        if not whole.check(["manyhands/meeting"]):
+            return f"rank {place.rank} waits for rank 0, which has not reached {where}"
+        store = PrefixStore(f"manyhands/{whole.get('manyhands/meeting').decode()}", whole)
+        store.set(keys[place.rank], json.dumps(own))
+        if place.rank == 0 and store.check(keys):
+            store.set("members", json.dumps([json.loads(one) for one in store.multi_get(keys)]))
+        if store.check(["members"]):
+            members = [Member(*one) for one in json.loads(store.get("members"))]
+        if own in members:
+            return ""
+        absent = next((rank for rank, key in enumerate(keys) if not store.check([key])), 0)
+        return f"rank {place.rank} waits for rank {absent}, which has not reached {where}"
+
+    _wait_until(missing, timeout)
+    return store, members
+
+
+def _among_neighbours(place: ProcessRank, members: Sequence[Member]) -> ProcessRank:
+    """Count the processes on this host, unless the launcher has."""
+    here = [rank for rank, member in enumerate(members) if member.host == members[place.rank].host]
+    local_rank = launcher.number("LOCAL_RANK", range(place.world), default=here.index(place.rank))
+    local_world = launcher.number("LOCAL_WORLD_SIZE", range(1, place.world + 1), default=len(here))
+    os.environ["LOCAL_WORLD_SIZE"] = str(local_world)  # whoever counts bytes must know whether it is alone
+    return ProcessRank(place.rank, place.world, local_rank, local_world)
+
+
+# ---- connections between all
+
+
+def _listen(world: int) -> socket.socket:
+    """Listen where Gloo will: on its interface, or else at the address of the host's name, or else on loopback."""
+    if interface := os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]:
+        addresses = network.addresses_of(interface)
+    else:
+        addresses = [*network.addresses_of_host(), network.LOOPBACK]
+    for address in addresses:
+        with suppress(OSError):
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            return socket.create_server((address, 0), family=family, backlog=world)
+    raise UserError(f"the network interface '{interface}' has no address: choose another with --cluster.interface")
+
+
+def _connect_all(
+    store: Store, rank: int, members: Sequence[Member], sockets: ExitStack, timeout: float
+) -> dict[int, socket.socket]:
+    """Connect to all others. If any process cannot, all raise RunError."""
+    connections, failure = {}, ""
+    for other, member in enumerate(members):
+        try:
+            if other != rank:
+                connections[other] = sockets.enter_context(socket.create_connection(member[2:], timeout=NOTICE))
+        except OSError as error:
+            failure = (
+                f"rank {rank} cannot reach rank {other} at {member.address}:{member.port} ({_cause(error)}): "
+                "choose the network of all hosts with --cluster.interface, and open all ports between them"
+            )
+            store.compare_set("unreachable", "", failure)
+            break
+    else:
+        store.set(f"connected/{rank}", "")
+    keys = [f"connected/{other}" for other in range(len(members))]
+
+    def missing() -> str:
+        if failure or store.check(["unreachable"]):
+            first = failure or store.get("unreachable").decode()
+            time.sleep(20 * NAP if rank == 0 else 0)  # the store may end with it, and the others must read this too
+            raise RunError(first)
+        absent = () if store.check(keys) else (other for other, key in enumerate(keys) if not store.check([key]))
+        return next((f"rank {rank} waits for rank {other} to connect to the others" for other in absent), "")
+
+    _wait_until(missing, timeout)
+    return connections
+
+
+def _cause(error: Exception) -> str:
+    return getattr(error, "strerror", None) or str(error).partition("\n")[0]

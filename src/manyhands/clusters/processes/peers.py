@@ -1,0 +1,117 @@
+"""The processes of a launcher watch each other, because nobody else tells them why one is gone.
+
+Each sends lines of JSON to all others: its beats, and at last how it has ended. A connection that closes without
+such a line belongs to a process that has died.
+"""
+
+import json
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple, Self
+
+from manyhands.clusters.processes.heartbeat import Beat, Monitor, beat_of, period
+from manyhands.clusters.processes.meeting import Meeting
+from manyhands.clusters.processes.pool import GRACE, STOPPED
+
+NAP = 0.2
+"""the most seconds between two looks at the connections"""
+
+
+class Ending(NamedTuple):
+    """Why a run ends early."""
+
+    text: str
+    interrupted: bool = False
+    """by Ctrl-C or SIGTERM"""
+
+
+class Peers:
+    """A context manager with a thread that watches the other processes, for the node of the thread that enters it.
+
+    If the run cannot go on, most nodes notice it in their next wait. But Gloo does not notice a host that has vanished,
+    and nothing can end its wait. So the thread calls ``give_up`` a little later, which must end the process.
+    """
+
+    def __init__(self, meeting: Meeting, timeout: float, give_up: Callable[[Ending], None]) -> None:
+        self._meeting, self._rank, self._give_up = meeting, meeting.place.rank, give_up
+        names = {rank: f"node {rank} at {member.address}" for rank, member in enumerate(meeting.members)}
+        self._monitor, self._period = Monitor(names, timeout), period(timeout)
+        self._listeners: list[socket.socket] = []
+        self._unread = dict.fromkeys(meeting.connections, b"")
+        """the beginning of each peer's next line"""
+        self._endings: list[Ending] = []
+        self._ended, self._over = threading.Event(), threading.Event()
+
+    def __enter__(self) -> Self:
+        self._meeting.listener.setblocking(False)
+        self._selector = selectors.DefaultSelector()
+        for rank, connection in self._meeting.connections.items():
+            self._selector.register(connection, selectors.EVENT_READ, rank)
+        self._thread = threading.Thread(target=self._watch, args=(threading.get_ident(),), daemon=True)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._over.set()
+        self._thread.join()
+        self._selector.close()
+        for listener in self._listeners:
+            listener.close()
+
+    def end(self, ending: Ending) -> None:
+        """End the run at all nodes. The first reason counts."""
+        self._endings.append(ending)
+        self._ended.set()
+
+    def why_ended(self) -> Ending | None:
+        """For a node that has lost a connection: the reason, which may take a moment to arrive."""
+        return self._endings[0] if self._ended.wait(GRACE) else None
+
+    def _watch(self, node: int) -> None:
+        due = 0.0
+        while not self._ended.is_set() and not self._over.is_set():
+            if time.monotonic() >= due:
+                due, beat = time.monotonic() + self._period, beat_of(node)
+                self._monitor.hear(self._rank, beat)
+                self._tell("beat", beat)
+            for key, _ in self._selector.select(0) if self._unread else ():
+                self._read(key.data)
+            if verdict := self._monitor.verdict():
+                self.end(Ending(verdict))
+            self._over.wait(min(NAP, self._period))
+        self._tell("end", self._endings[0] if self._endings else None)
+        if not self._over.wait(GRACE):
+            self._give_up(self._endings[0])
+
+    def _tell(self, kind: str, content: Any) -> None:
+        with suppress(OSError):
+            while True:
+                self._listeners.append(self._meeting.listener.accept()[0])
+                self._listeners[-1].setblocking(False)
+        line = json.dumps([kind, content]).encode() + b"\n"
+        for listener in self._listeners:
+            with suppress(OSError):  # its own beats say whether it lives
+                listener.sendall(line)
+
+    def _read(self, rank: int) -> None:
+        connection, received = self._meeting.connections[rank], b""
+        with suppress(OSError):
+            received = connection.recv(2**16)
+        *lines, self._unread[rank] = (self._unread[rank] + received).split(b"\n")
+        ending: Any = None if received else Ending(f"node {rank} died{STOPPED}")
+        is_gone = not received
+        for kind, content in map(json.loads, lines):
+            if kind == "beat":
+                self._monitor.hear(rank, Beat(content[0], content[1], tuple(content[2])))
+            else:
+                ending, is_gone = content, True
+        if ending:
+            self.end(Ending(*ending))
+        if is_gone:
+            self._monitor.forget(rank)
+            self._selector.unregister(connection)
+            del self._unread[rank]

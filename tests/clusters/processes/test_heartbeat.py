@@ -1,0 +1,82 @@
+"""Slow nodes, silent nodes and nodes that wait for each other are told apart."""
+
+import threading
+from collections.abc import Callable
+
+import pytest
+
+from manyhands.clusters.processes.heartbeat import Beat, Monitor, beat_of, period, waiting
+
+WORKS, FOR_0, FOR_1 = Beat(), Beat(7, "waits for node 0"), Beat(3, "waits for node 1")
+IN_GROUP = Beat(5, "waits for the other nodes", (0, 1))
+HOUR = 3600
+
+
+def judged(beats: Callable[[float], list[Beat | None]], finished: int | None = None) -> tuple[float, str]:
+    """When the run is stopped within an hour, and why. ``beats``: of all nodes at a time; None from a silent one."""
+    now = 0.0
+    monitor = Monitor({rank: f"node {rank}" for rank in range(len(beats(0)))}, 120, clock=lambda: now)
+    if finished is not None:
+        monitor.forget(finished)
+    while now < HOUR:
+        now += period(120)
+        if verdict := monitor.verdict():
+            return now, verdict
+        for rank, beat in enumerate(beats(now)):
+            if beat:
+                monitor.hear(rank, beat)
+    return now, ""
+
+
+@pytest.mark.parametrize(
+    "beats",
+    [
+        pytest.param(lambda now: [FOR_1, WORKS], id="a long round"),
+        pytest.param(lambda now: [IN_GROUP, IN_GROUP, FOR_0], id="an all-reduce over a slow link"),
+        pytest.param(lambda now: [FOR_1, Beat(int(now), "waits for node 0")], id="many short waits"),
+        pytest.param(lambda now: [FOR_1, WORKS if now % 100 == 0 else None], id="late beats"),
+    ],
+)
+def test_a_healthy_run_may_take_any_time(beats: Callable[[float], list[Beat | None]]) -> None:
+    assert judged(beats) == (HOUR, "")
+
+
+def test_a_silent_node_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+    """It was waiting for long when it fell silent, and then the other one waits too: that is no deadlock."""
+    verdict = judged(lambda now: [WORKS, FOR_0] if now <= 600 else [FOR_1, None])
+    assert verdict == (725, "node 1 is lost: no sign of life for 120 s (--cluster.timeout)")
+    assert (
+        capsys.readouterr().err == "manyhands: warning: no sign of life from node 1 for 20 s; the run stops at 120 s\n"
+    )
+
+
+@pytest.mark.parametrize("first", [FOR_1, IN_GROUP])
+def test_nodes_that_wait_for_each_other_are_named(first: Beat) -> None:
+    when, verdict = judged(lambda now: [first, FOR_0])
+    assert 120 <= when <= 135
+    assert verdict.endswith(f"for 120 s (--cluster.timeout): node 0 {first.text}; node 1 waits for node 0")
+
+
+def test_a_node_that_has_finished_is_neither_lost_nor_of_any_help() -> None:
+    assert judged(lambda now: [WORKS, None], finished=1) == (HOUR, "")
+    assert judged(lambda now: [FOR_1, None], finished=1)[1].endswith("node 0 waits for node 1")
+
+
+def test_the_time_in_which_all_were_suspended_does_not_count() -> None:
+    times = iter([0, 8 * HOUR])
+    assert not Monitor({0: "node 0"}, 120, clock=lambda: next(times)).verdict()
+
+
+def test_a_node_does_not_wait_while_any_of_its_threads_receives_tensors() -> None:
+    node, seen = threading.get_ident(), []
+
+    def receive() -> None:
+        with waiting(2, moves=True):
+            seen.append(beat_of(node))
+
+    with waiting(1):
+        thread = threading.Thread(target=receive)
+        thread.start()
+        thread.join()
+        assert beat_of(node).text == "waits for node 1"
+    assert seen == [WORKS] == [beat_of(node)]

@@ -1,0 +1,107 @@
+"""How the processes of a launcher meet, here as threads on loopback."""
+
+import os
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+from torch.distributed import TCPStore
+
+from manyhands.clusters.processes import meeting
+from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.errors import RunError, UserError
+from manyhands.system import network
+from waiting import PATIENCE, until
+
+
+@pytest.fixture(autouse=True)
+def environment() -> Iterator[None]:
+    with mock.patch.dict(os.environ, MASTER_ADDR="127.0.0.1", GLOO_SOCKET_IFNAME=network.loopback_interface()):
+        yield
+    meeting._store.cache_clear()
+
+
+@pytest.fixture
+def port() -> Iterator[int]:
+    """Of a store that outlives the processes, as that of torchrun does."""
+    listener = network.listen(0)
+    port, libuv = listener.getsockname()[1], network.store_has_libuv()
+    store = TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach(), use_libuv=libuv)
+    os.environ.update(MASTER_PORT=str(port), TORCHELASTIC_USE_AGENT_STORE="True")
+    yield port
+    del store
+
+
+def take_part(rank: int, timeout: float = PATIENCE) -> tuple[ProcessRank, int]:
+    """Its place, and how many have counted in its store when both have."""
+    with meeting.meet(ProcessRank(rank, 2, 0, 1), timeout) as met:
+        met.store.add("count", 1)
+        assert until(lambda: met.store.add("count", 0) >= 2)
+        return met.place, met.store.add("count", 0)
+
+
+@pytest.mark.usefixtures("port")
+def test_each_attempt_gets_an_empty_store_and_counts_the_processes_of_a_host() -> None:
+    with ThreadPoolExecutor(2) as threads:
+        for order in ([0, 1], [1, 0]):
+            assert list(threads.map(take_part, order)) == [(ProcessRank(rank, 2, rank, 2), 2) for rank in order]
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_rank_that_stays_away_is_named(rank: int, port: int) -> None:
+    complaint = f"rank {rank} waits for rank {1 - rank}, which has not reached 127.0.0.1:{port}"
+    with pytest.raises(RunError, match=f"^{complaint}; gave up after 0.15 s"):
+        take_part(rank, timeout=0.01)
+
+
+def test_a_rank_says_that_it_cannot_reach_the_first_host_long_before_it_gives_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def interrupt(warning: str) -> None:
+        raise KeyboardInterrupt(warning)
+
+    assert meeting.NOTICE <= 30
+    monkeypatch.setattr(meeting, "NOTICE", 0)
+    monkeypatch.setattr(meeting, "notify", interrupt)
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        os.environ["MASTER_PORT"] = port = str(deaf.getsockname()[1])
+        with pytest.raises(KeyboardInterrupt, match=rf"^rank 1 cannot reach 127.0.0.1:{port} \(.*still trying$"):
+            take_part(1)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("port")
+def test_all_learn_which_rank_cannot_reach_which_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The port of the second to come is closed, as by a firewall."""
+    deaf = socket.socket()
+    deaf.bind(("127.0.0.1", 0))
+    listeners, address = [deaf, network.listen(0)], f"127.0.0.1:{deaf.getsockname()[1]}"
+    monkeypatch.setattr(meeting, "_listen", lambda world: listeners.pop())
+    with ThreadPoolExecutor(2) as threads:
+        first = threads.submit(take_part, 1)
+        assert until(lambda: len(listeners) == 1)
+        for future in (threads.submit(take_part, 0), first):
+            with pytest.raises(RunError, match=f"^rank 1 cannot reach rank 0 at {address} .* --cluster.interface"):
+                future.result()
+
+
+def test_rank_0_says_that_its_port_is_taken() -> None:
+    with network.listen(0) as other:
+        os.environ["MASTER_PORT"] = port = str(other.getsockname()[1])
+        with pytest.raises(RunError, match=f"^rank 0 cannot serve at 127.0.0.1:{port} "):
+            take_part(0)
+
+
+def test_the_four_variables_of_pytorch_are_enough() -> None:
+    os.environ.update(RANK="0", WORLD_SIZE="1")
+    assert ProcessRank.of_torchrun() is None, "some notebooks set these"
+    os.environ.update(RANK="1", WORLD_SIZE="2")
+    assert ProcessRank.of_torchrun() == ProcessRank(1, 2, 1, 2)
+    with pytest.raises(UserError, match=r"^MASTER_PORT is not set"):
+        take_part(1)
+    os.environ["RANK"] = "2"
+    with pytest.raises(UserError, match=r"^the variable RANK must be a number from 0 to 1, not '2'$"):
+        ProcessRank.of_torchrun()
