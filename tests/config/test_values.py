@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
+from manyhands.bounds import bounds_of
 from manyhands.cli.train import parse_specification
 from manyhands.config.values import Family, Value, family_of, read
 from manyhands.errors import UserError
@@ -110,7 +111,11 @@ def members(member: type[Any]) -> st.SearchStrategy[Any]:
     if member in SPECIAL:
         return SPECIAL[member]
     kinds = get_type_hints(member)
-    return st.builds(member, **{field.name: drawn(kinds[field.name]) for field in fields(member)})
+    options = {field.name: drawn(kinds[field.name]) for field in fields(member)}
+    for name, bounds in bounds_of(member).items():
+        if kinds[name] is int and bounds.most is not None:
+            options[name] = st.integers(1, int(bounds.most))
+    return st.builds(member, **options)
 
 
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member.__name__)
