@@ -75,7 +75,7 @@ def test_a_command_that_has_lost_its_lock_changes_nothing(folder: RunFolder) -> 
         lambda: folder.update_run(status="failed"),
         lambda: folder.append_row("history.jsonl", {}),
         lambda: folder.cut_rows("history.jsonl", 0),
-        lambda: folder.write_checkpoint({"completed": 1}, b"late"),
+        lambda: folder.write_checkpoint({"completed": 1}, [b"late"]),
         lambda: folder.set_aside(folder.path / "run.json"),
         folder.clear,
     ]
@@ -107,12 +107,17 @@ def test_a_damaged_row_is_an_error(folder: RunFolder) -> None:
         folder.read_history()
 
 
+def newest(folder: RunFolder) -> tuple[dict[str, object], bytes]:
+    state, tensors = next(folder.read_checkpoints())
+    return state, tensors.read_bytes()
+
+
 def test_the_last_two_checkpoints_are_kept(folder: RunFolder) -> None:
     for completed in (1, 2, 10):
-        folder.write_checkpoint({"completed": completed}, bytes([completed]))
-        assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": completed}, bytes([completed]))
-    folder.write_checkpoint({"completed": 10, "again": True}, b"x")
-    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 10, "again": True}, b"x")
+        folder.write_checkpoint({"completed": completed}, [bytes([completed])])
+        assert newest(folder) == ({"format": FORMAT, "completed": completed}, bytes([completed]))
+    folder.write_checkpoint({"completed": 10, "again": True}, [b"x"])
+    assert newest(folder) == ({"format": FORMAT, "completed": 10, "again": True}, b"x")
     assert [path.name for path in folder.checkpoints()] == ["000002", "000010"]
     assert len(files(folder)) == 5
 
@@ -120,7 +125,7 @@ def test_the_last_two_checkpoints_are_kept(folder: RunFolder) -> None:
 @pytest.mark.parametrize("file", ["state.json", "tensors.safetensors"])
 def test_one_wrong_bit_is_noticed_and_the_checkpoint_before_is_read(file: str, folder: RunFolder) -> None:
     for completed in (1, 2):
-        folder.write_checkpoint({"completed": completed, "more": [0.5]}, bytes(100))
+        folder.write_checkpoint({"completed": completed, "more": [0.5]}, [bytes(100)])
     path = folder.path / "checkpoints" / "000002" / file
     content = path.read_bytes()
     for bit in range(0, 8 * len(content), 7):
@@ -131,7 +136,7 @@ def test_one_wrong_bit_is_noticed_and_the_checkpoint_before_is_read(file: str, f
 
 
 def test_a_checkpoint_that_fails_leaves_the_one_before(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.write_checkpoint({"completed": 1}, b"good")
+    folder.write_checkpoint({"completed": 1}, [b"good"])
     calls = []
 
     def second_fails(_: int) -> None:
@@ -141,17 +146,17 @@ def test_a_checkpoint_that_fails_leaves_the_one_before(folder: RunFolder, monkey
 
     monkeypatch.setattr(os, "fsync", second_fails)
     with pytest.raises(RunError, match="free some space"):
-        folder.write_checkpoint({"completed": 2}, b"better")
-    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 1}, b"good")
+        folder.write_checkpoint({"completed": 2}, [b"better"])
+    assert newest(folder) == ({"format": FORMAT, "completed": 1}, b"good")
     assert [path.name for path in (folder.path / "checkpoints").iterdir()] == ["000001"]
 
 
 def test_what_was_being_written_when_the_machine_died_is_no_checkpoint(folder: RunFolder) -> None:
-    folder.write_checkpoint({"completed": 1}, b"good")
+    folder.write_checkpoint({"completed": 1}, [b"good"])
     (folder.path / "checkpoints" / ".000002.new").mkdir()
-    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 1}, b"good")
-    folder.write_checkpoint({"completed": 2}, b"better")
-    assert next(folder.read_checkpoints()) == ({"format": FORMAT, "completed": 2}, b"better")
+    assert newest(folder) == ({"format": FORMAT, "completed": 1}, b"good")
+    folder.write_checkpoint({"completed": 2}, [b"better"])
+    assert newest(folder) == ({"format": FORMAT, "completed": 2}, b"better")
 
 
 def test_no_checkpoint(folder: RunFolder) -> None:

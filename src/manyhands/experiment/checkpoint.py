@@ -1,17 +1,17 @@
 """The state from which a run can go on."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from safetensors.torch import load, save
 from torch import Tensor
 
 from manyhands.errors import UserError
 from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.migrations import migrated
+from manyhands.runs.tensor_file import TensorFile, pieces, repeated
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,8 +23,8 @@ class Checkpoint:
     """number of rows of the history written before it"""
     cluster: dict[str, Any]
     nodes: dict[int, dict[str, Any]]
-    tensors: dict[str, Tensor]
-    """named RANK/NAME"""
+    tensors: Mapping[str, Tensor]
+    """named RANK/NAME; after `load`, each is read from the folder when it is needed"""
 
     @property
     def now(self) -> int:
@@ -44,38 +44,47 @@ class Checkpoint:
         node.restored = True
         node.account.ledger.fill(self.now)
 
-    def tensors_of(self, rank: int) -> dict[str, Tensor]:
-        return self._by_rank.get(str(rank), {})
+    def tensors_of(self, rank: int) -> Mapping[str, Tensor]:
+        keys = self._keys.get(str(rank), {})
+        if isinstance(self.tensors, TensorFile):
+            return self.tensors.under(keys)
+        return {name: self.tensors[key] for name, key in keys.items()}
 
     @cached_property
-    def _by_rank(self) -> dict[str, dict[str, Tensor]]:
-        by_rank: dict[str, dict[str, Tensor]] = {}
-        for key, tensor in self.tensors.items():
+    def _keys(self) -> dict[str, dict[str, str]]:
+        """Those of `tensors`, by rank and name."""
+        keys: dict[str, dict[str, str]] = {}
+        for key in self.tensors:
             rank, _, name = key.partition("/")
-            by_rank.setdefault(rank, {})[name] = tensor
-        return by_rank
+            keys.setdefault(rank, {})[name] = key
+        return keys
 
     def save(self, folder: RunFolder) -> None:
+        """Write it without copying its tensors. Of identical ones, only the first is stored."""
+        tensors = dict(self.tensors)
+        same = repeated(tensors)
         data = {
             "completed": self.completed,
             "rows": self.rows,
             "cluster": self.cluster,
             "nodes": {str(rank): numbers for rank, numbers in self.nodes.items()},
+            **({"same": same} if same else {}),
         }
-        tensors = {key: value.detach().cpu().contiguous().clone() for key, value in self.tensors.items()}
-        folder.write_checkpoint(data, save(tensors))
+        folder.write_checkpoint(data, pieces({key: tensor for key, tensor in tensors.items() if key not in same}))
 
     @classmethod
     def load(cls, folder: RunFolder) -> "Checkpoint":
         """Read the newest checkpoint from which the run can go on; raises UserError if there is none."""
-        state, tensors = folder.read_last_checkpoint()
-        data = migrated("checkpoint", state | {"tensors": load(tensors)}, folder.path / "checkpoints")
+        state, path = folder.read_last_checkpoint()
+        file = TensorFile(path)
+        stored_as = {key: key for key in file} | state.get("same", {})
+        data = migrated("checkpoint", state | {"tensors": stored_as}, folder.path / "checkpoints")
         return cls(
             completed=data["completed"],
             rows=data["rows"],
             cluster=data["cluster"],
             nodes={int(rank): numbers for rank, numbers in data["nodes"].items()},
-            tensors=data["tensors"],
+            tensors=file.under(data["tensors"]),
         )
 
     def check(self, weights: Sequence[int]) -> None:

@@ -8,14 +8,13 @@ import re
 import secrets
 import shutil
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from itertools import chain, count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from manyhands.config.json_files import Json, check_type, read_json, read_json_lines
-from manyhands.config.text_files import read_bytes
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
@@ -35,6 +34,8 @@ OPERATIONS = "operations.json"
 EPISODE = "episode.json"
 TUNING = "tuning"
 """the folder in a study that has the trials of its tuning"""
+TENSORS = "tensors.safetensors"
+"""in the folder of a checkpoint"""
 CHECKPOINTS = 2
 """how many are kept: if the newest is damaged, a run goes on from the one before"""
 
@@ -165,15 +166,15 @@ class RunFolder:
     def write_json(self, name: str, data: Any) -> None:
         self.write_bytes(name, (json.dumps(data, indent=1) + "\n").encode())
 
-    def write_bytes(self, name: str, data: bytes) -> None:
-        """Replace a file atomically, also if another process does the same."""
+    def write_bytes(self, name: str, data: bytes | Iterable[bytes | memoryview]) -> None:
+        """Replace a file atomically, also if another process does the same. Its content may come in pieces."""
         target = self.path / name
         ending = "new" if self._claim else "tmp"  # the next owner deletes only what owners have left
         scratch = target.with_name(f".{target.name}.{secrets.token_hex(6)}.{ending}")
         with self._changing():
             try:
                 with scratch.open("wb") as file:
-                    file.write(data)
+                    file.writelines([data] if isinstance(data, bytes) else data)
                     file.flush()
                     os.fsync(file.fileno())
                 when_closed(os.replace, scratch, target)
@@ -238,20 +239,27 @@ class RunFolder:
         except (OSError, SafetensorError) as error:
             raise UserError(f"{path} is damaged ({error}): run again") from None
 
-    def write_checkpoint(self, data: dict[str, Any], tensors: bytes) -> None:
+    def write_checkpoint(self, data: dict[str, Any], tensors: Iterable[bytes | memoryview]) -> None:
         """Write a new checkpoint, which has ``state.json`` and ``tensors.safetensors``, and keep the one before.
 
         A checksum of both is in ``state.json``.
         """
         name, data = f"{data['completed']:06d}", stamped(data)
-        folder = self.path / "checkpoints"
+        folder, checksum = self.path / "checkpoints", zlib.crc32(_compact(data))
+
+        def summed() -> Iterator[bytes | memoryview]:
+            nonlocal checksum
+            for piece in tensors:
+                checksum = zlib.crc32(piece, checksum)
+                yield piece
+
         with self._changing():
             scratch = folder / f".{name}.new"
             shutil.rmtree(scratch, ignore_errors=True)
             try:
                 scratch.mkdir(parents=True)
-                RunFolder(scratch).write_bytes("tensors.safetensors", tensors)
-                state = _compact(data | {"checksum": _checksum(data, tensors)})
+                RunFolder(scratch).write_bytes(TENSORS, summed())
+                state = _compact(data | {"checksum": checksum})
                 RunFolder(scratch).write_bytes("state.json", state)
                 shutil.rmtree(folder / name, ignore_errors=True)
                 when_closed(os.replace, scratch, folder / name)
@@ -271,8 +279,8 @@ class RunFolder:
         """Its name, and when it was written; None if there is none."""
         return next(((path.name, path.stat().st_mtime_ns) for path in reversed(self.checkpoints())), None)
 
-    def read_checkpoints(self) -> Iterator[tuple[dict[str, Any], bytes]]:
-        """The checkpoints that are not damaged, the newest first. Raises NewerFormatError."""
+    def read_checkpoints(self) -> Iterator[tuple[dict[str, Any], Path]]:
+        """The state and file of tensors of each undamaged checkpoint, the newest first. Raises NewerFormatError."""
         for path in reversed(self.checkpoints()):
             if checkpoint := _read_checkpoint(path):
                 yield checkpoint
@@ -281,7 +289,7 @@ class RunFolder:
         """Whether the run has come as far as its first checkpoint, which follows its first row."""
         return bool(self.checkpoints()) or len(self.read_history()) > 1
 
-    def read_last_checkpoint(self) -> tuple[dict[str, Any], bytes]:
+    def read_last_checkpoint(self) -> tuple[dict[str, Any], Path]:
         """The newest checkpoint from which the run can go on; raises UserError if there is none."""
         rows = len(self.read_history())
         why = "its checkpoints are damaged" if self.checkpoints() else "it has no checkpoint"
@@ -294,22 +302,24 @@ class RunFolder:
         )
 
 
-def _read_checkpoint(path: Path) -> tuple[dict[str, Any], bytes] | None:
-    """Its state, in the format in which it is stored, and its tensors; None if it is damaged."""
-    from safetensors import SafetensorError, deserialize
+def _read_checkpoint(path: Path) -> tuple[dict[str, Any], Path] | None:
+    """Its state, in the format in which it is stored, and its file of tensors; None if it is damaged."""
+    from safetensors import SafetensorError, safe_open
 
+    tensors = path / TENSORS
     try:
         state = read_json(path / "state.json")
         format_of(state, path / "state.json")
-        tensors = read_bytes(path / "tensors.safetensors")
+        if not tensors.is_file():
+            return None
         if had_no_checksum(state):
-            deserialize(tensors)  # type: ignore[no-untyped-call]
-            return check_type(CheckpointRecord, state), tensors
+            with safe_open(tensors, "numpy"):  # checks the header and the length
+                return check_type(CheckpointRecord, state), tensors
+        return (state, tensors) if state.pop("checksum", None) == _checksum(state, tensors) else None
     except NewerFormatError:
         raise
-    except (UserError, SafetensorError):
+    except (UserError, SafetensorError, OSError):
         return None
-    return (state, tensors) if state.pop("checksum", None) == _checksum(state, tensors) else None
 
 
 def read_record(file: Path, what: Kind, kind: Any) -> dict[str, Any]:
@@ -330,8 +340,12 @@ def _compact(data: dict[str, Any]) -> bytes:
     return json.dumps(data, separators=(",", ":")).encode()  # it can have thousands of nodes
 
 
-def _checksum(state: dict[str, Any], tensors: bytes) -> int:
-    return zlib.crc32(tensors, zlib.crc32(_compact(state)))
+def _checksum(state: dict[str, Any], tensors: Path) -> int:
+    checksum = zlib.crc32(_compact(state))
+    with tensors.open("rb") as file:
+        while piece := file.read(2**20):
+            checksum = zlib.crc32(piece, checksum)
+    return checksum
 
 
 def new_run_path(parent: Path, name: str) -> Path:

@@ -212,7 +212,7 @@ def _rename_portraits(partition: Json) -> Json:
     return {"sample_images" if key == "portraits" else key: value for key, value in partition.items()}
 
 
-# ---- from format 1 to 2: checkpoints, which have their tensors by name under "tensors"
+# ---- from format 1 to 2: checkpoints, which have under "tensors" the name in the file for each name of a tensor
 
 
 def had_no_checksum(state: Json) -> bool:
@@ -229,7 +229,7 @@ def _rename_only_fragment(checkpoint: Json) -> Json:
     is_later = any("over" in numbers for numbers in checkpoint["nodes"].values())
     if is_later or any("/state/fragment-1/" in name for name in tensors):
         return checkpoint
-    renamed = {name.replace("/state/fragment-0/", "/state/update/"): tensor for name, tensor in tensors.items()}
+    renamed = {name.replace("/state/fragment-0/", "/state/update/"): stored for name, stored in tensors.items()}
     return checkpoint | {"tensors": renamed}
 
 

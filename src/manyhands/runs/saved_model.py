@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import save
 from torch import Tensor
 
 from manyhands import seeds
 from manyhands.runs.folder import RunFolder, disk_errors
+from manyhands.runs.tensor_file import pieces
 from manyhands.system.files import when_closed
 from manyhands.tasks.models.pretrained import library, name_classes, quietly
 from manyhands.tasks.task import Task
@@ -35,11 +35,11 @@ def save_model(learner: Learner, weights: Tensor, folder: RunFolder) -> None:
 
     The files that make ``from_pretrained`` accept the folder come last, so it never loads half a model.
     """
-    task, module, state = learner.task, learner.module, learner.state_dict(weights)
+    task, module, state = learner.task, learner.module, learner.named_tensors(weights)
     if not hasattr(type(module), "save_pretrained") or not hasattr(getattr(module, "config", None), "model_type"):
-        folder.write_bytes("model.safetensors", save(dict(state)))
+        folder.write_bytes("model.safetensors", pieces(state))
         return
-    folder.write_bytes("model.safetensors", save(dict(state), metadata={"format": "pt"}))
+    folder.write_bytes("model.safetensors", pieces(state, metadata={"format": "pt"}))
     with _staged(folder) as scratch, quietly(), seeds.seeded(0):
         _save_preparer(scratch, task, module.config)
         if getattr(module, "peft_config", None):

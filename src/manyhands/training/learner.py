@@ -317,11 +317,15 @@ class Learner:
                 measured=measured,
             )
 
-    def state_dict(self, weights: Tensor) -> dict[str, Tensor]:
-        """Contiguous copies of the module's named tensors on the CPU, with these weights and the initial counters."""
+    def named_tensors(self, weights: Tensor) -> dict[str, Tensor]:
+        """The module's named tensors, with these weights and the initial counters. Most are views of the weights."""
         self.bind(weights)
-        state = {name: self._counters.get(name, tensor) for name, tensor in self.module.state_dict().items()}
-        return {name: tensor.detach().cpu().clone().contiguous() for name, tensor in state.items()}
+        return {name: self._counters.get(name, tensor) for name, tensor in self.module.state_dict().items()}
+
+    def state_dict(self, weights: Tensor) -> dict[str, Tensor]:
+        """Contiguous copies of the `named_tensors` on the CPU."""
+        named = self.named_tensors(weights)
+        return {name: tensor.detach().cpu().clone().contiguous() for name, tensor in named.items()}
 
     def flatten(self, state: dict[str, Tensor]) -> Tensor:
         """The vector of weights from named tensors; raises KeyError or RuntimeError if they do not fit the module."""

@@ -226,7 +226,7 @@ def test_a_training_that_diverges_stops_says_where_and_keeps_the_checkpoint_of_b
     assert [row["completed"] for row in run.read_history()] == [0, 1]
     completed, tensors = next(run.read_checkpoints())
     assert completed["completed"] == 1
-    assert all(tensor.isfinite().all() for tensor in load(tensors).values())
+    assert all(tensor.isfinite().all() for tensor in load(tensors.read_bytes()).values())
 
 
 def test_a_port_in_use_is_refused_before_anything_is_written(tmp_path: Path) -> None:
