@@ -219,4 +219,6 @@ class Runtime:
         """Squared distance of a coordinator's weights from the run's; zero for servers that share the parameters."""
         if division := self.experiment.placement.division:
             return division.squared_distance(node.rank, node.weights, weights)
-        return 0.0 if self.experiment.specification.strategy.sharded else float((node.weights - weights).square().sum())
+        if self.experiment.specification.strategy.sharded:
+            return 0.0
+        return float((node.weights - weights).square_().sum())

@@ -380,8 +380,8 @@ class Node:
         """Take one step of the node's own optimizer; gradient float32 [T], learning rate times ``scale``."""
         parameters = self.parameters
         if not self.optimizer_state:
-            self.optimizer_state = self.optimizer.init(parameters)
             self.note_memory(self.optimizer.state_like(parameters))
+            self.optimizer_state = self.optimizer.init(parameters)
         mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
         self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
         if self.uses_all:

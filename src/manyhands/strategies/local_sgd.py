@@ -98,7 +98,6 @@ class LocalSGD(Periodic):
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
-            gradient = await node.gradient(batch)
-            node.step(gradient)
+            node.step(await node.gradient(batch))
             if self.ends_period(node, batch):
                 self.adopt(node, await self.average(node))

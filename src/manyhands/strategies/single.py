@@ -21,8 +21,7 @@ class Single(Strategy):
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
-            gradient = await node.gradient(batch)
-            node.step(gradient)
+            node.step(await node.gradient(batch))
 
     def needed(self, workers: "Ranks") -> "Ranks":
         return workers

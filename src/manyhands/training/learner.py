@@ -24,7 +24,7 @@ from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.training.precision import Precision
 from manyhands.training.state import Constants, ModelState, counts_batches
 from manyhands.training.step import Stepping, TaskStep, naming_faults
-from manyhands.training.traits import traits_of_layers
+from manyhands.training.traits import codes_of, is_of_library, traits_of_layers
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
@@ -110,6 +110,18 @@ class Learner:
     def bind(self, weights: Tensor) -> None:
         """Let the module compute with ``weights``, float32 [P]."""
         self.state.bind(weights)
+
+    def share(self, other: "Learner") -> None:
+        """Use the initial weights of another learner of the same run, and its frozen ones if that is safe.
+
+        Your own code could change a frozen weight for a moment. So it shares them only if it is `stochastic`: then no
+        two learners compute at the same time.
+        """
+        self.initial_weights = other.initial_weights
+        if self.stochastic or all(map(is_of_library, codes_of(self.module))):
+            for own, theirs in zip(self.state.frozen(), other.state.frozen(), strict=True):
+                if own.equal(theirs):
+                    own.data = theirs.data
 
     def collect(self, gradient: Tensor) -> None:
         """Let backward passes add to ``gradient``, float32 [T]."""

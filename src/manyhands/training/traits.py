@@ -23,6 +23,11 @@ def is_known(code: Any) -> bool:
     return f"{getattr(code, '__module__', '')}.".startswith(("torch.nn.", "manyhands."))
 
 
+def is_of_library(code: Any) -> bool:
+    """Whether a class or function `is_known`, or is part of transformers or peft: it leaves frozen weights alone."""
+    return is_known(code) or f"{getattr(code, '__module__', '')}.".startswith(("transformers.", "peft."))
+
+
 def hooks_of(part: object) -> list[Any]:
     """The functions that PyTorch calls for a layer or a parameter during a step."""
     return [hook for name in _HOOKS for hook in (getattr(part, name, None) or {}).values()]

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -200,9 +200,12 @@ class CollectiveCalls:
         return ledger
 
     def _conclude(self, arrivals: list[Arrival]) -> None:
-        brought = [arrival.brought() for arrival in arrivals] * self._alike
         brings = arrivals[0].brings
-        result = brings.combine(brought) if isinstance(brings, Vector) else mean(brought)
+        if isinstance(brings, Computation) and self._alike == 1:  # each gradient is freed when it has been added
+            result = total(arrival.brought() for arrival in arrivals).div_(len(arrivals))
+        else:
+            brought = [arrival.brought() for arrival in arrivals] * self._alike
+            result = brings.combine(brought) if isinstance(brings, Vector) else mean(brought)
         for arrival in arrivals:
             self._resume(arrival.node.rank, result)
 
@@ -247,9 +250,11 @@ def gathered(tensors: Sequence[Tensor]) -> list[Tensor]:
     return [tensor.clone() for tensor in tensors]
 
 
-def total(tensors: Sequence[Tensor]) -> Tensor:
+def total(tensors: Iterable[Tensor]) -> Tensor:
     """The sum, in the order given."""
-    result = torch.clone(tensors[0])
-    for tensor in tensors[1:]:
+    remaining = iter(tensors)
+    result = torch.clone(next(remaining))
+    for tensor in remaining:
         result += tensor
+        del tensor  # before the next one is made
     return result
