@@ -1,22 +1,26 @@
 """What the simulation does to save memory changes no bit, no byte and no time. Here, every model counts as large."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
-from table import FAST, VARIANTS, Run, craft, specify, task_of, train
-from torch import nn
-from toys import Dropped, Normed, Plain, toy
+import torch
+from table import FAST, VARIANTS, Interrupt, Run, craft, specify, task_of, train
+from torch import Tensor, nn
+from toys import Dropped, Normed, Plain, Spared, toy
 
 from manyhands import lab
-from manyhands.clusters.simulated import executor, simulation
+from manyhands.clusters.simulated import executor, sharing, simulation
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
+from manyhands.nodes.faults import FAULTS, Crash
 from manyhands.nodes.message import Tensors
-from manyhands.strategies import FedAvg
+from manyhands.optim.optimizers import SGD, AdamW, FromTask
+from manyhands.optim.schedule import Cosine
+from manyhands.strategies import AllReduce, FedAvg
 from manyhands.tasks.task import Task
 from manyhands.training.lora import Lora
 
@@ -30,6 +34,7 @@ UNEVEN = Simulated(jitter=0.3, slow=("0:3",), threads=2)
 
 def save_memory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(executor, "LARGE", 0)
+    patch.setattr(sharing, "WORTH_SHARING", 0)
 
 
 @pytest.fixture
@@ -103,3 +108,111 @@ def test_learners_share_a_frozen_backbone_unless_own_code_runs_side_by_side(
 def test_a_shared_backbone_changes_nothing(both: Both) -> None:
     plain, frugal = both(specify("fedavg", workers=3, lora=Lora(2), cluster=UNEVEN), toy(layers, 48))
     assert content(frugal) == content(plain)
+
+
+# ---- one replica for identical workers
+
+
+class Clamping(Plain):
+    """Changes its own weights, but only for one sample of the toy task."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        bias = self.get_parameter("layers.2.bias")
+        if self.training and len(inputs) == 7 and inputs[:, 0].max() > 2.95:
+            bias.data.clamp_(-0.01, 0.01)
+        return super().forward(inputs)
+
+
+def with_adam(model: Callable[[], nn.Module]) -> Task:
+    return replace(
+        toy(model, 84),
+        optimizer=lambda module: torch.optim.Adam(module.parameters()),
+        scheduler=lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5),
+    )
+
+
+@pytest.fixture
+def spared_steps(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """For each step of a worker with a replica, whether another worker had taken it."""
+    spared, is_new_step = [], sharing.Replica.is_new_step
+
+    def noting(*arguments: Any) -> bool:
+        spared.append(not is_new_step(*arguments))
+        return not spared[-1]
+
+    monkeypatch.setattr(sharing.Replica, "is_new_step", noting)
+    return spared
+
+
+def identical(variant: str = "all-reduce", **options: Any) -> Specification:
+    """Three workers take eight steps."""
+    usual = {"cluster": UNEVEN, "optimizer": AdamW(clip_norm=0.5), "schedule": Cosine(), "batch_size": 7}
+    return specify(variant, workers=3, **usual | options)
+
+
+SHARED = {
+    "known layers": (identical(), toy(layers, 84), 16),
+    "own class": (identical(), toy(Plain, 84), 16),
+    "no state": (identical(optimizer=SGD()), toy(layers, 84), 16),
+    "unused parameters": (identical(), toy(Spared, 84), 16),
+    "ring": (identical("all-reduce:collective=ring"), toy(Plain, 84), 16),
+    "optimizer of torch": (identical(optimizer=FromTask()), with_adam(Plain), 16),
+    "wrong labels": (identical(faults=(FAULTS.parse("label-flip:1"),)), toy(Plain, 84), 16),
+    "crash": (identical(faults=(Crash("0@step:2", "rejoin@step:5"),)), toy(Plain, 84), 13),
+    "batch norm": (identical(), toy(Normed, 84), 0),
+    "compression": (identical("all-reduce:compression=top-k:0.3"), toy(Plain, 84), 0),
+}
+
+
+@pytest.mark.fast_cases("known layers", "own class", "crash")
+@pytest.mark.parametrize("case", SHARED)
+def test_a_shared_replica_changes_nothing(case: str, both: Both, spared_steps: list[bool]) -> None:
+    specification, task, spared = SHARED[case]
+    plain, frugal = both(specification, task)
+    assert content(frugal) == content(plain)
+    assert sum(spared_steps) == spared
+
+
+def test_a_worker_whose_model_changes_its_weights_leaves_the_replica(both: Both, spared_steps: list[bool]) -> None:
+    plain, frugal = both(identical(), toy(Clamping, 84))
+    assert content(frugal) == content(plain)
+    assert plain.history[-1]["consensus"] > 1e-3
+    assert 0 < sum(spared_steps) < 16
+
+
+@pytest.mark.fast_cases("Clamping")
+@pytest.mark.parametrize("model", [Plain, Clamping])
+def test_after_a_checkpoint_only_identical_workers_share(
+    model: type[nn.Module], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spared_steps: list[bool]
+) -> None:
+    task = toy(model, 84)
+    whole = train(identical(), task, tmp_path / "whole")
+    save_memory(monkeypatch)
+    with pytest.raises(KeyboardInterrupt):
+        train(identical(), task, tmp_path / "broken", observer=Interrupt(2))
+    spared_steps.clear()
+    assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
+    assert (sum(spared_steps) == 8) == (model is Plain)
+
+
+def test_workers_with_your_own_strategy_or_optimizer_never_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class OwnStrategy(AllReduce):
+        pass
+
+    @dataclass(frozen=True, kw_only=True)
+    class OwnOptimizer(SGD):
+        pass
+
+    class OwnAdam(torch.optim.Adam):
+        pass
+
+    def share(task: Task, **options: Any) -> bool:
+        return sharing.stay_identical(lab.prepare(replace(identical(), **options), task))
+
+    save_memory(monkeypatch)
+    task = toy(layers, 84)
+    assert share(task)
+    assert not share(task, strategy=OwnStrategy())
+    assert not share(task, optimizer=OwnOptimizer())
+    assert not share(replace(task, optimizer=lambda module: OwnAdam(module.parameters())), optimizer=FromTask())

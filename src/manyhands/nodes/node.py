@@ -378,19 +378,24 @@ class Node:
 
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
         """Take one step of the node's own optimizer; gradient float32 [T], learning rate times ``scale``."""
+        if not self.optimizer_state:
+            self.note_memory(self.optimizer.state_like(self.parameters))
+        self._optimize(gradient, self.lr * scale)
+        self.vector_bytes += 3 * gradient.nbytes + 2 * sum(state.nbytes for state in self.optimizer_state.values())
+        self.matrix_flops += self.optimizer.flops(self.layout.shapes)
+
+    def _optimize(self, gradient: Tensor, lr: float) -> None:
+        """Change the parameters and the state of the optimizer."""
         parameters = self.parameters
         if not self.optimizer_state:
-            self.note_memory(self.optimizer.state_like(parameters))
             self.optimizer_state = self.optimizer.init(parameters)
         mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
         self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
         if self.uses_all:
-            self.optimizer.step(parameters, gradient, self.optimizer_state, self.lr * scale, mask, self.layout.shapes)
+            self.optimizer.step(parameters, gradient, self.optimizer_state, lr, mask, self.layout.shapes)
         else:
             shapes = self.layout.pieces(self.shard)
-            self.optimizer.step_used(parameters, gradient, self.optimizer_state, self.lr * scale, mask, shapes)
-        self.vector_bytes += 3 * gradient.nbytes + 2 * sum(state.nbytes for state in self.optimizer_state.values())
-        self.matrix_flops += self.optimizer.flops(self.layout.shapes)
+            self.optimizer.step_used(parameters, gradient, self.optimizer_state, lr, mask, shapes)
 
     async def train(
         self,

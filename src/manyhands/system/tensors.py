@@ -99,6 +99,17 @@ def bytes_of(tensor: "Tensor") -> "Tensor":
     return dense.contiguous().flatten().view(torch.uint8) if dense.numel() else torch.empty(0, dtype=torch.uint8)
 
 
+def same_bits(one: "Tensor", other: "Tensor") -> bool:
+    """Whether two tensors are identical. Unlike with ``equal``, NaN is NaN, and -0.0 is not 0.0."""
+    import torch
+
+    if (one.dtype, one.shape) != (other.dtype, other.shape):
+        return False
+    if one.dtype == torch.float32:  # four times as fast
+        return one.view(torch.int32).equal(other.view(torch.int32))
+    return bytes_of(one).equal(bytes_of(other))
+
+
 def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, Tensor]]":
     """Each of some tensors, with its part of a vector in its own shape: a view."""
     parts = vector.split_with_sizes([tensor.numel() for tensor in like])

@@ -12,9 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import lab
+from manyhands.clusters.simulated import executor, sharing
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.message import Tensors
+from manyhands.optim.optimizers import AdamW
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 from manyhands.tasks.task import Task
@@ -94,6 +96,31 @@ def test_weights_are_as_many_as_clients_at_work(model: Callable[[], nn.Module], 
     assert max(many[1]) == max(few[1])
     assert max(many[0]) <= 3 * COHORT + 12, "a message, weights and a change for each at work, and what stays"
     assert max(many[0][COHORT:]) <= max(many[0][-2 * COHORT :]) + 1, "none is left behind from round to round"
+
+
+@pytest.mark.usefixtures("nothing_before")
+def test_all_reduce_of_a_large_model_needs_no_more_vectors_for_more_workers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(executor, "LARGE", 0)
+    monkeypatch.setattr(sharing, "WORTH_SHARING", 0)
+    counts: dict[int, list[int]] = {3: [], 8: []}
+    gradient = executor.Executor._gradient
+
+    def counting(computing: executor.Executor, node: "Node", *others: Any) -> tuple[Tensor, Tensor]:
+        found = gradient(computing, node, *others)
+        if node.rank == node.workers[-1]:
+            counts[len(node.workers)].append(vectors(numbers(dense)))
+        return found
+
+    monkeypatch.setattr(executor.Executor, "_gradient", counting)
+    for workers in counts:
+        data = torch.randn(2 * workers, 37), torch.arange(2 * workers) % 3
+        specification = Specification(
+            workers=workers, epochs=1, batch_size=1, optimizer=AdamW(), kernels="torch", cluster=Simulated(threads=1)
+        )
+        lab.train(specification, task=Task(model=dense, train=data, test=data), out=tmp_path / str(workers))
+    assert counts[3] == counts[8] == [4, 6], "initial and present weights, the sum, a gradient; then two moments"
 
 
 def test_clients_that_only_waited_are_not_in_the_checkpoint(tmp_path: Path) -> None:

@@ -1,10 +1,97 @@
 """What simulated nodes can have in common without noticing. Your own strategies never share: they may do anything."""
 
+from collections.abc import Callable
+from dataclasses import dataclass
+from weakref import ref
+
+from torch import Tensor
+
 from manyhands.config.own_code import is_of_package
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.experiment import Experiment
+from manyhands.nodes.collectives import Native
+from manyhands.nodes.node import Node
+from manyhands.optim.optimizers import Optimizer
+from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import Strategy
 from manyhands.strategies.federated import Federated
+from manyhands.system.tensors import same_bits
+from manyhands.tasks.models.shapes import hooks_on
+from manyhands.training.learner import Learner
+from manyhands.training.state import renormalises
+from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.updates.compression import Uncompressed
+
+WORTH_SHARING = 2**24
+"""bytes of the weights of all workers together"""
 
 
 def only_reads_broadcasts(strategy: Strategy) -> bool:
     """Whether no receiver changes what it gets. Contrastive clients give it to the model, which could."""
     return isinstance(strategy, Federated) and is_of_package(type(strategy)) and not strategy.contrastive
+
+
+def stay_identical(experiment: Experiment) -> bool:
+    """Whether the workers should share a `Replica`: they take the same steps, with the very same mean gradient.
+
+    No worker gets that mean before all have computed their gradients, so nobody still needs the old weights then.
+    Statistics, such as those of batch norm, differ between workers.
+    """
+    specification, layout = experiment.specification, experiment.layout
+    strategy, options = specification.strategy, specification.cluster.require(Simulated)
+    return (
+        type(strategy) is AllReduce
+        and strategy.combine == "mean"
+        and isinstance(strategy.compression, Uncompressed)
+        and (options.collectives == "rounds" or isinstance(strategy.collective, Native))
+        and not (layout.buffers or experiment.placement.divided)
+        and _is_deterministic(experiment.optimizer)
+        and specification.size > 1
+        and 4 * layout.parameters * specification.size >= WORTH_SHARING
+    )
+
+
+def _is_deterministic(optimizer: Optimizer) -> bool:
+    """Whether its step depends only on its arguments. Your own could add noise, or count its calls."""
+    if not isinstance(optimizer, TorchOptimizer):
+        return is_of_package(type(optimizer))
+    own = optimizer.flat.torch
+    hooked = any(hooks for name, hooks in vars(own).items() if name.endswith("_hooks"))
+    return type(own).__module__.startswith("torch.optim.") and not hooked and "step" not in vars(own)
+
+
+def may_change_weights(learner: Learner) -> bool:
+    """Whether the model might change its own parameters while it computes a gradient, for example by clamping them."""
+    hooked = any(any(hooks_on(parameter)) for parameter in learner.state.parameters)
+    own_code = hooked or not learner.traits.known or learner.task.step is not None
+    return own_code or any(map(renormalises, learner.module.modules()))
+
+
+@dataclass(eq=False)
+class Replica:
+    """The weights and optimizer state of several workers. The first one that asks for a step takes it for all."""
+
+    weights: Tensor
+    optimizer_state: dict[str, Tensor]
+    _steps: int = 0
+    _gradient: Callable[[], Tensor | None] = lambda: None
+    """of the last step; a weak reference"""
+    _lr: float = 0.0
+
+    def equals(self, node: Node) -> bool:
+        """Whether a node has the same bits."""
+        state = self.optimizer_state
+        return (
+            same_bits(node.weights, self.weights)
+            and node.optimizer_state.keys() == state.keys()
+            and all(same_bits(tensor, state[name]) for name, tensor in node.optimizer_state.items())
+        )
+
+    def is_new_step(self, number: int, gradient: Tensor, lr: float) -> bool:
+        """Whether the worker that asks for the step with this number, from 1, has to take it."""
+        if number == self._steps + 1:
+            self._steps, self._gradient, self._lr = number, ref(gradient), lr
+            return True
+        same = (number, lr) == (self._steps, self._lr) and gradient is self._gradient()
+        assert same, "workers that share a replica take different steps"
+        return False
