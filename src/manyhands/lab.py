@@ -94,14 +94,19 @@ def resume(
     data_dir: Path | None = None,
     observer: Observer | None = None,
     trust: bool = False,
+    memory: str = "",
 ) -> Path:
     """Continue a run in its folder, as `train` does, without its specification.
 
-    ``task`` is that of the run, if it was an object. ``trust`` runs the Python files that the folder names. Raises
-    UserError if the code or the data have changed.
+    ``task`` is that of the run, if it was an object. ``trust`` runs the Python files that the folder names. ``memory``
+    replaces that of a simulated cluster. Raises UserError if the code or the data have changed.
     """
     run = RunFolder(Path(folder))
-    experiment = prepare(as_chosen(run, read_specification(run, trust=trust)), task, data_dir)
+    specification = as_chosen(run, read_specification(run, trust=trust))
+    if memory:
+        cluster = replace(specification.cluster.require(Simulated, "--memory"), memory=memory)
+        specification = replace(specification, cluster=cluster)
+    experiment = prepare(specification, task, data_dir)
     check_source(run.path, experiment)
     return run_experiment(experiment, backend_of(experiment.specification.cluster), run.path, observer)
 

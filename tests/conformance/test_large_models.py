@@ -20,7 +20,9 @@ from manyhands.nodes.faults import FAULTS, Crash
 from manyhands.nodes.message import Tensors
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
 from manyhands.optim.schedule import Cosine
+from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, FedAvg
+from manyhands.system import spill
 from manyhands.tasks.task import Task
 from manyhands.training.lora import Lora
 
@@ -35,6 +37,9 @@ UNEVEN = Simulated(jitter=0.3, slow=("0:3",), threads=2)
 def save_memory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(executor, "LARGE", 0)
     patch.setattr(sharing, "WORTH_SHARING", 0)
+    patch.setattr(spill, "LEAST", 4)
+    patch.setattr(spill, "BUSY", -1)
+    patch.setattr(simulation, "plan_memory", lambda _, folder, __: (None, spill.Spill(folder, room=0)))
 
 
 @pytest.fixture
@@ -64,6 +69,7 @@ def test_saving_memory_changes_nothing(variant: str, both: Both) -> None:
     specification = specify(variant, workers=4, cluster=UNEVEN, optimizer=craft(variant), evaluate_early=False)
     plain, frugal = both(specification, task_of(variant, Normed, 64))
     assert content(frugal) == content(plain)
+    assert RunFolder(frugal.folder).read_run()["spilled"]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,6 +13,7 @@ from manyhands.cli.reader import value_of
 from manyhands.cli.startup import import_torch
 from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
 from manyhands.runs.folder import RunFolder, new_run_path, read_record
@@ -75,7 +76,8 @@ def run(argv: Sequence[str]) -> int:
     training = parse_specification(argv, PROG, DESCRIPTION, start)
     check_tools(training.export)
     if resume := training.resume:
-        if training.specification != Specification() or training.output.out or saved:
+        only_memory = Specification(cluster=Simulated(memory=_memory(training)))
+        if training.specification != only_memory or training.output.out or saved:
             raise UserError("--resume continues a run as it was: remove the options of a new run")
         return _train(read_specification(RunFolder(resume), trust=trust), training, resume=resume)
     if replay := training.replay:
@@ -93,6 +95,12 @@ def _record_of(path: Path) -> Path:
     """The ``run.json`` of a folder; a file can have any name."""
     is_file = os.path.isfile(path) or (path.suffix.lower() == ".json" and not os.path.isdir(path))
     return path if is_file else path / "run.json"
+
+
+def _memory(training: Train) -> str:
+    """``--memory``, the one option that a run can change when it is resumed."""
+    cluster = training.specification.cluster
+    return cluster.memory if isinstance(cluster, Simulated) else ""
 
 
 def _train(
@@ -123,7 +131,8 @@ def _train(
     ):
         try:
             if resume:
-                folder = lab.resume(resume, data_dir=output.data_dir, observer=observer, trust=trust)
+                memory = _memory(training)
+                folder = lab.resume(resume, data_dir=output.data_dir, observer=observer, trust=trust, memory=memory)
             elif replay:
                 folder = lab.replay(replay, out=out, data_dir=output.data_dir, observer=observer, trust=trust)
             else:

@@ -44,6 +44,11 @@ def format_rate(bytes_per_second: float) -> str:
     return _write(bytes_per_second * 8, _BITS_PER_SECOND)
 
 
+def format_size(size: float) -> str:
+    """Write ``1.5e9`` bytes as ``1.5 GB``, to three digits."""
+    return _write(size, _SIZES)
+
+
 def format_seconds(seconds: float) -> str:
     """Write ``0.01234`` as ``12.3 ms``, ``90`` as ``1 min 30 s`` and ``3725`` as ``1 h 2 min``."""
     if seconds == 0:

@@ -6,7 +6,7 @@ from math import inf
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 from manyhands.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne, check_bounds
-from manyhands.config.units import bytes_per_second, format_rate, nanoseconds
+from manyhands.config.units import bytes_of, bytes_per_second, format_rate, nanoseconds
 from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
@@ -90,6 +90,9 @@ class Simulated(Cluster):
     """how many times slower than the profile each worker computes, drawn from the seed; does not affect servers"""
     links: Heterogeneity = Even()
     """how many times slower than --cluster.bandwidth the link of each worker is, in both directions"""
+    memory: str = ""
+    """memory of this machine that the simulation may use, e.g. 8GB; the state of idle workers goes to the disk of --out
+    if it does not fit. The result does not depend on it; default: half of what is free"""
 
     backend = "manyhands.clusters.simulated.backend:SimulatedBackend"
     clock = "simulated"
@@ -100,6 +103,8 @@ class Simulated(Cluster):
         bytes_per_second(self.bandwidth)
         nanoseconds(self.latency)
         self.slow_factors()
+        if self.memory:
+            bytes_of(self.memory)
         if self.uplink:
             bytes_per_second(self.uplink)
             if self.racks == 1:

@@ -17,6 +17,7 @@ from manyhands.nodes.trace import Trace, limit_for
 from manyhands.optim.optimizers import decay_mask
 from manyhands.system.cores import available_cores
 from manyhands.system.forks import can_fork
+from manyhands.system.spill import rest
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Items
@@ -212,11 +213,13 @@ class Runtime:
         """The run's weights, if all coordinators are in this process."""
         weights = self.contribution(coordinators[0])
         for node in coordinators[1:]:
+            rest()
             weights += self.contribution(node)
         return weights
 
     def squared_distance(self, node: Node, weights: Tensor) -> float:
         """Squared distance of a coordinator's weights from the run's; zero for servers that share the parameters."""
+        rest()
         if division := self.experiment.placement.division:
             return division.squared_distance(node.rank, node.weights, weights)
         if self.experiment.specification.strategy.sharded:

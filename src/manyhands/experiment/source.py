@@ -127,6 +127,8 @@ def _code(function: Callable[..., Any]) -> Code:
 def stored_options(record: Json, specification: Json) -> Json:
     """The specification of a stored run, to compare it with one of today."""
     stored: Json = record["specification"]
+    if "memory" in (cluster := specification.get("cluster", {})) and isinstance(stored.get("cluster"), dict):
+        stored = stored | {"cluster": stored["cluster"] | {"memory": cluster["memory"]}}  # it changes no result
     if "source" in record:
         return stored
     return stored | {"evaluate_untrained": specification["evaluate_untrained"]}  # no choice then; it changes no result

@@ -35,6 +35,7 @@ from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.trace import Kind
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Plan
+from manyhands.system.spill import NO_SPILL, Spill, rest
 from manyhands.system.tensors import shard
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
@@ -106,13 +107,13 @@ class Node:
     def weights(self) -> Tensor:
         """float32 [P]: the trainable parameters, then the float buffers."""
         if self._weights is None:
-            self._weights = self.initial_weights.clone()
+            self._weights = self.spill.hold(self.initial_weights.clone())
         return self._weights
 
     @weights.setter
     def weights(self, value: Tensor) -> None:
         if self._weights is None:
-            self._weights = torch.empty_like(self.initial_weights).copy_(value)
+            self._weights = self.spill.hold(torch.empty_like(self.initial_weights).copy_(value))
         elif value is not self._weights:
             self._weights.copy_(value)
 
@@ -148,7 +149,7 @@ class Node:
                     "node.initial_weights), or torch.zeros_like(node.weights) in their place",
                     stacklevel=2,
                 )
-            self.state[name] = (self.initial_weights if initial is None else initial).clone()
+            self.state[name] = self.spill.hold((self.initial_weights if initial is None else initial).clone())
         return self.state[name]
 
     def forget(self, completed: int | None = None) -> None:
@@ -386,8 +387,8 @@ class Node:
 
     def _optimize(self, gradient: Tensor, lr: float) -> None:
         """Change the parameters and the state of the optimizer."""
-        parameters = self.parameters
-        if not self.optimizer_state:
+        parameters, is_first = self.parameters, not self.optimizer_state
+        if is_first:
             self.optimizer_state = self.optimizer.init(parameters)
         mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
         self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
@@ -396,6 +397,8 @@ class Node:
         else:
             shapes = self.layout.pieces(self.shard)
             self.optimizer.step_used(parameters, gradient, self.optimizer_state, lr, mask, shapes)
+        if is_first:  # an optimizer of torch has only now made its state
+            self.spill.hold_in(self.optimizer_state, self.optimizer_state)
 
     async def train(
         self,
@@ -419,7 +422,8 @@ class Node:
         if self.optimizer.position(self._epoch, 0) is not None:  # as if this client had taken part in every round
             steps = enumerate(batches, self._epoch * len(batches))
             batches = [replace(batch, position=self.optimizer.position(self._epoch, step)) for step, batch in steps]
-        before = self.weights.clone() if self.keeps_weights and self.job != NOTHING else None
+        before = self.spill.hold(self.weights.clone()) if self.keeps_weights and self.job != NOTHING else None
+        offset = None if offset is None else self.spill.hold(offset)
         objective = Objective(pull, anchor, offset, fixed)
         done = await self._train(batches, objective, Contrast(*contrast) if contrast else None)
         if not done and isinstance(self.sampler, TurnSampler):
@@ -441,6 +445,7 @@ class Node:
         mean = torch.mul(tensors[0], shares[0] / total)
         for tensor, share in zip(tensors[1:], shares[1:], strict=True):
             mean.add_(tensor, alpha=share / total)
+            rest()
         self.vector_bytes += 3 * len(tensors) * mean.nbytes
         return mean
 
@@ -540,7 +545,9 @@ class Node:
             return vector
         update, exact = split(vector, self._statistics(vector.numel(), statistics))
         with self.compressing("compress", update.numel()):
-            return attach(self._coder(stream, update.numel()).encode(update), exact)
+            payload = attach(self._coder(stream, update.numel()).encode(update), exact)
+        self._hold_errors(stream)
+        return payload
 
     def decompress(self, payload: Tensor, size: int, *, statistics: int | None = None) -> Tensor:
         """The vector that was sent as this payload, float32 [size]."""
@@ -575,6 +582,7 @@ class Node:
         ``over``: with ``senders``, each number of ``block-top-k`` is the mean of only the workers that have sent it.
         """
         if isinstance(self.compression, Uncompressed):
+            vector = self.spill.hold(vector)  # it waits for the slowest worker
             return await self.all_reduce(vector, collective)
         vector, exact = split(vector, self._statistics(vector.numel()))
 
@@ -589,6 +597,7 @@ class Node:
 
         with self.compressing("mean", vector.numel()):
             mean = await self._coder(stream, vector.numel(), decay).mean(vector, all_reduce, all_combine, over)
+        self._hold_errors(stream)
         return join(mean, await self.all_reduce(exact, collective)) if len(exact) else mean
 
     @contextmanager
@@ -602,6 +611,10 @@ class Node:
         finally:
             self.lap()
             self.arithmetic = "compute"
+
+    def _hold_errors(self, stream: str) -> None:
+        """What the compression remembers waits until the next update."""
+        self.spill.hold_in(self.state, (name for name in self.state if name.startswith(f"{stream}/")))
 
     def _statistics(self, size: int, given: int | None = None) -> int:
         return self.layout.statistics_in(size) if given is None else given
@@ -923,6 +936,8 @@ class Node:
     """of a coordinator: the steps after which the run is evaluated within an epoch, ascending"""
     take_snapshot: Callable[[int], None] = field(default=lambda step: None)
     """called after each of them"""
+    spill: Spill = NO_SPILL
+    """keeps its vectors, in memory or on disk"""
     held: Stage = field(init=False)
     """computes this node's part of the model"""
     counted: Tensor | None = None
@@ -1073,13 +1088,14 @@ class Node:
             if kind == "weights":
                 self.weights = value
             elif kind == "optimizer":
-                self.optimizer_state[name] = value.to(self.initial_weights.device, copy=True)
+                self.optimizer_state[name] = self.spill.hold(value.to(self.initial_weights.device, copy=True))
             elif kind == "actor":
                 experience[name] = value
             else:
                 # Vectors belong on the device. Counts and `number` are of other types, and stay on the processor.
                 device = self.initial_weights.device if value.dtype == torch.float32 else "cpu"
-                self.state[name] = value.to(device, copy=True)
+                self.state[name] = self.spill.hold(value.to(device, copy=True))
+            rest()
         self._pending = PendingAllReduce.take_from(self.state, self)
         if self.sampler and self.sampler.actor:
             self.sampler.actor.restore(experience, self.initial_weights.device)

@@ -12,6 +12,7 @@ from math import atan2, cos, hypot, pi, prod, sin, sqrt
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from manyhands.bounds import Decay, NotNegative, Positive, check_bounds
+from manyhands.config.own_code import is_of_package
 from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.system.tensors import trainable, without_gradient
@@ -135,7 +136,8 @@ class Optimizer(Component):
 
     def state_like(self, parameters: Tensor) -> State:
         """Tensors that take as much memory as the state after some steps."""
-        return self.init(parameters)
+        needs_no_values = parameters.numel() > 2**22 and is_of_package(type(self))  # for few, "meta" is slower
+        return self.init(parameters.to("meta") if needs_no_values else parameters)
 
     def position(self, epoch: int, step: int | None) -> int | None:
         """How often its own scheduler has stepped before this epoch and step; None if it has none, or counts itself."""

@@ -134,6 +134,7 @@ class RunRecord(Formatted):
     networks: NotRequired[list[ElsewhereRecord]]
     host: NotRequired[str]
     kept: NotRequired[Whole]
+    spilled: NotRequired[Whole]
 
 
 class SavedLedger(TypedDict):

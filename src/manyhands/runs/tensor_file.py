@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import RunError
+from manyhands.system.spill import rest
 
 TYPES = {
     "U64": torch.uint64,
@@ -64,6 +65,7 @@ def pieces(tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = N
     yield len(text).to_bytes(8, "little") + text
     for name in names:
         yield _content(tensors[name]).numpy().data
+        rest()
 
 
 def repeated(tensors: Mapping[str, Tensor]) -> dict[str, str]:
@@ -76,6 +78,7 @@ def repeated(tensors: Mapping[str, Tensor]) -> dict[str, str]:
         earlier = first.setdefault((tensor.dtype, tensor.shape, zlib.crc32(content.numpy().data)), name)
         if earlier != name and content.equal(_content(large[earlier])):
             same[name] = earlier
+        rest()
     return same
 
 

@@ -1,4 +1,4 @@
-"""Files that other programs may have open.
+"""Files that other programs may have open, and the disks that they are on.
 
 Windows cannot replace, move or delete a file while it is open or mapped into memory, nor a folder with such a file.
 The live page, a virus scanner or a backup opens our files at any time, but only for a moment.
@@ -17,6 +17,8 @@ T = TypeVar("T")
 
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 """seconds between the attempts"""
+LOCAL_DISKS = ("ext3", "ext4", "xfs", "btrfs", "f2fs", "zfs", "overlay", "apfs", "hfs", "ntfs", "refs")
+"""their file systems"""
 
 
 def when_closed(change: Callable[..., T], *paths: Path | str) -> T:
@@ -35,3 +37,12 @@ def read_tensors(file: Path) -> dict[str, "Tensor"]:
 
     mapped = load_file(file)
     return {name: tensor.clone() for name, tensor in mapped.items()} if sys.platform == "win32" else mapped
+
+
+def is_on_local_disk(folder: Path) -> bool:
+    """Whether a folder is neither on the network nor in memory."""
+    import psutil
+
+    path = folder.resolve()
+    mounts = {Path(one.mountpoint): one.fstype.lower() for one in psutil.disk_partitions(all=True)}
+    return next((mounts[one] for one in (path, *path.parents) if one in mounts), "") in LOCAL_DISKS

@@ -3,6 +3,9 @@
 import ctypes
 import platform
 import sys
+from contextlib import suppress
+from math import inf
+from pathlib import Path
 
 from manyhands.errors import UserError
 
@@ -24,6 +27,29 @@ def free_memory() -> int:
     return int(psutil.virtual_memory().available)
 
 
+def used_memory() -> int:
+    """The bytes that this process has in memory."""
+    import psutil
+
+    return int(psutil.Process().memory_info().rss)
+
+
+def job_memory(listed: Path = Path("/proc/self/cgroup"), mounted: Path = Path("/sys/fs/cgroup")) -> float:
+    """The bytes to which Linux limits the container or job of this process; infinite without a limit."""
+    least = inf
+    with suppress(OSError):
+        for line in listed.read_text("utf-8").splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controllers and "memory" not in controllers.split(","):
+                continue
+            root, name = (mounted / "memory", "memory.limit_in_bytes") if controllers else (mounted, "memory.max")
+            own = Path(path.lstrip("/"))
+            for group in (own, *own.parents):
+                with suppress(OSError, ValueError):  # "max" is no limit
+                    least = min(least, float((root / group / name).read_bytes()))
+    return least
+
+
 def check_memory(needed: float, purpose: str, advice: str) -> None:
     """Raise UserError if this machine has fewer bytes of memory than needed; ``purpose``: what needs them."""
     gib, there = needed / 2**30, memory_gib()
@@ -33,14 +59,22 @@ def check_memory(needed: float, purpose: str, advice: str) -> None:
         )
 
 
-def keep_freed_memory() -> None:
+def keep_freed_memory(below: int = 2**30) -> None:
     """Make the C library keep freed memory for the next step instead of returning it to the system.
 
     A training step allocates and frees the same vectors again and again. glibc returns large ones to the system each
     time, so every step has to get new pages: 57,000 page faults, a sixth of the time, in a round of ten LeNet-5
     clients. With other C libraries this does nothing.
+
+    ``below``: larger blocks still go back to the system. Vectors of a large model leave holes that are rarely filled.
     """
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
         libc, trim_threshold, mmap_threshold = ctypes.CDLL(None), -1, -3
         libc.mallopt(trim_threshold, 2**30)
-        libc.mallopt(mmap_threshold, 2**30)
+        libc.mallopt(mmap_threshold, min(below, 2**30))
+
+
+def return_freed_memory() -> None:
+    """Give the system what the C library has kept so far, such as the models of a trial."""
+    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)

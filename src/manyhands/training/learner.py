@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from manyhands import seeds
 from manyhands.optim.optimizers import Optimizer, shapes_of
+from manyhands.system.spill import rest
 from manyhands.system.tensors import dense_layers, evaluation_mode
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
@@ -295,10 +296,12 @@ class Learner:
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
         """As `train`, for several clients; returns the losses of each."""
-        return [
-            self.train(one.weights, one.batches, one.rank, optimizer, one.lr, mask, one.objective, one.contrast)
-            for one in clients
-        ]
+        losses = []
+        for one in clients:
+            steps = one.weights, one.batches, one.rank, optimizer, one.lr, mask, one.objective, one.contrast
+            losses.append(self.train(*steps))
+            rest()
+        return losses
 
     # ---- evaluating and saving
 

@@ -1,5 +1,6 @@
 """The backend of `Simulated`."""
 
+import gc
 from collections.abc import Mapping, Sequence
 
 from manyhands.clusters.backend import Backend
@@ -42,4 +43,8 @@ class SimulatedBackend(Backend):
         return super().describe(runtime) | {"executor": choose_executor(runtime).to_json()}
 
     def run(self, runtime: Runtime, run: Run) -> None:
-        Simulation(runtime, run, self._orders).run()
+        simulation = Simulation(runtime, run, self._orders)
+        simulation.run()
+        if simulation.spill.most_in_files:
+            del simulation
+            gc.collect()  # its nodes refer to each other, and their files would fill the disk during the next run

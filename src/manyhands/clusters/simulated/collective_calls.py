@@ -17,6 +17,7 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, mean_of_parts
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
+from manyhands.system.spill import rest
 from manyhands.tasks.sampler import Batch
 from manyhands.training.mesh import Ranks
 
@@ -257,4 +258,5 @@ def total(tensors: Iterable[Tensor]) -> Tensor:
     for tensor in remaining:
         result += tensor
         del tensor  # before the next one is made
+        rest()
     return result

@@ -21,6 +21,7 @@ from manyhands.errors import RunError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system.forks import fork, portable
 from manyhands.system.signals import end_when_terminated, ignore_interrupts
+from manyhands.system.spill import rest
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import ClientSteps, Learner
 
@@ -62,6 +63,7 @@ class Helper:
             losses += self._ask(_train, [replace(client, weights=NOWHERE) for client in part], optimizer, mask)
             for place, client in zip(places, part, strict=True):
                 client.weights.copy_(place)
+            rest()
         return losses
 
     def _ask(self, compute: Callable[..., Any], *arguments: Any) -> Any:

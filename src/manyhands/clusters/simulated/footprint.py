@@ -1,0 +1,117 @@
+"""How much memory a whole simulation needs, and how it stays within its budget."""
+
+import shutil
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+from typing import NamedTuple, Self
+
+import torch
+
+from manyhands.clusters.simulated.sharing import stay_identical
+from manyhands.config.units import bytes_of, format_size
+from manyhands.errors import UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.evaluator import AT_ONCE
+from manyhands.experiment.runtime import Runtime
+from manyhands.system import spill
+from manyhands.system.files import is_on_local_disk
+from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, used_memory
+from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.training.trial import EVALUATED_BYTES
+
+SURE = 0.9
+"""the share of a budget that is planned; the rest is for what the estimate misses"""
+WAITING_CLIENTS = 2**28
+"""by default, the bytes in memory for clients of a large model: each uses its state only once in a round"""
+LARGE_WEIGHTS = 2**24
+"""bytes of the weights of such a model"""
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """An estimate, in bytes."""
+
+    least: int
+    """what one step needs in memory"""
+    common: int
+    """the initial and frozen weights, and the vectors of the one strategy that is running"""
+    thread: int
+    """for each computation under way"""
+    state: int
+    """the weights and optimizers of all nodes, which can wait on disk; without messages and what strategies keep"""
+
+    @classmethod
+    def of(cls, runtime: Runtime) -> Self:
+        experiment, specification = runtime.experiment, runtime.experiment.specification
+        layout, strategy = experiment.layout, specification.strategy
+        gradient, weights = 4 * layout.parameters, 4 * (layout.parameters + layout.buffers)
+        frozen = sum(one.nbytes for one in experiment.architecture.meta_module.parameters() if not one.requires_grad)
+        optimizer = _optimizer_bytes(runtime)
+        if experiment.placement.divided:
+            state = weights + optimizer
+        elif strategy.unit == "round":
+            state = (strategy.cohort_size(specification.size) + strategy.servers) * weights
+        else:
+            state = (1 if stay_identical(experiment) else len(experiment.coordinators)) * (weights + optimizer)
+        local = optimizer if strategy.unit == "round" else 0
+        step = weights + gradient * 3 // 2 + local + 2 * runtime.activations
+        return cls(
+            least=frozen + 2 * weights + gradient + optimizer + runtime.activations,
+            common=frozen + 5 * weights + optimizer - local,
+            thread=max(step, weights + _evaluation_bytes(runtime)),
+            state=state,
+        )
+
+
+def _optimizer_bytes(runtime: Runtime) -> int:
+    optimizer, probe = runtime.experiment.optimizer, torch.zeros(64)
+    sizes = [tensor.nbytes for tensor in optimizer.state_like(probe).values()]
+    if isinstance(optimizer, TorchOptimizer):
+        return sum(sizes)
+    return sum(size for size in sizes if size >= len(probe)) * runtime.experiment.layout.parameters // len(probe)
+
+
+def _evaluation_bytes(runtime: Runtime) -> int:
+    """A few times its largest tensor, if the trial has found that to limit its batches."""
+    task = runtime.experiment.task
+    if task.traits is None or (batch := task.traits.evaluation_batch) >= type(task.traits).evaluation_batch:
+        return 0
+    return 3 * EVALUATED_BYTES * min(batch, AT_ONCE, len(task.test)) // batch
+
+
+class Budget(NamedTuple):
+    """How a simulation uses the memory."""
+
+    threads: int | None
+    """the most computations that fit at the same time; None: any number"""
+    spill: spill.Spill
+
+
+def plan_memory(runtime: Runtime, folder: Path, threads: int) -> Budget:
+    """Fit a run into ``--memory``; raises UserError if that is impossible. ``threads``: as many as it would like."""
+    specification, layout = runtime.experiment.specification, runtime.experiment.layout
+    given = specification.cluster.require(Simulated).memory
+    weights = 4 * (layout.parameters + layout.buffers)
+    if runtime.device.type != "cpu" or (weights + 4 * layout.frozen < spill.LEAST and not given):
+        return Budget(None, spill.NO_SPILL)
+    need, used, disk = Footprint.of(runtime), used_memory(), shutil.disk_usage(folder).free
+    limit = bytes_of(given) if given else min((memory_gib() or inf) * 2**30, job_memory())
+    has = f"--memory is {given}" if given else f"this machine has {format_size(limit)}"
+    if used + need.least > limit:
+        raise UserError(
+            f"the simulation needs at least {format_size(used + need.least)} of memory, but {has}: "
+            f"{'raise --memory, or ' * bool(given)}use a smaller model or --batch-size"
+        )
+    if used + need.state > limit + disk:
+        raise UserError(
+            f"the simulated workers need at least {format_size(need.state)}, but {has}, and {folder} has "
+            f"{format_size(disk)} free: use fewer workers at a time, or --out on a larger disk"
+        )
+    free = limit - used if given else min(free_memory(), limit - used)
+    fitting = max(1, int((free - need.common) // need.thread))
+    room = max(0, free * (SURE if given else 0.5) - need.common - min(threads, fitting) * need.thread)
+    spare_disk = disk / 4 if weights >= LARGE_WEIGHTS and is_on_local_disk(folder) else 0
+    preferred = WAITING_CLIENTS if specification.strategy.unit == "round" and not given else inf
+    ceiling = used + need.common + room
+    return Budget(fitting, spill.Spill(folder, room=room, preferred=preferred, spare_disk=spare_disk, ceiling=ceiling))

@@ -1,0 +1,124 @@
+"""``--memory``: a run is refused, or computes less at a time, or keeps state on disk; its result stays the same."""
+
+import errno
+import json
+import shutil
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from manyhands import lab
+from manyhands.cli.main import main
+from manyhands.clusters.simulated import footprint
+from manyhands.clusters.simulated.footprint import Footprint, plan_memory
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.specification import Specification
+from manyhands.optim.optimizers import AdamW
+from manyhands.strategies import DiLoCo, FedAvg
+from manyhands.system import spill
+from manyhands.tasks.task import Task
+
+WEIGHTS = 4 * (99 + 1) * 250
+"""bytes"""
+INPUTS, TARGETS = torch.randn(32, 99, generator=torch.Generator().manual_seed(0)), torch.arange(32) % 2
+TASK = Task(model=partial(nn.Linear, 99, 250), train=(INPUTS, TARGETS), test=(INPUTS, TARGETS))
+
+
+@pytest.fixture(autouse=True)
+def empty_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(footprint, "used_memory", lambda: 0)
+
+
+def specify(memory: str = "", **options: Any) -> Specification:
+    usual = {"strategy": DiLoCo(), "workers": 8, "batch_size": 2, "epochs": 2, "optimizer": AdamW()}
+    return Specification(cluster=Simulated(memory=memory), evaluate_early=False, **usual | options)
+
+
+def runtime(memory: str = "", **options: Any) -> Runtime:
+    return Runtime(lab.prepare(specify(memory, **options), TASK))
+
+
+def results(folder: Path) -> list[bytes]:
+    return [(folder / name).read_bytes() for name in ("model.safetensors", "history.jsonl", "ledger.json")]
+
+
+def test_the_estimate_counts_all_nodes_that_have_state() -> None:
+    assert Footprint.of(runtime()).state == 8 * 3 * WEIGHTS
+    assert Footprint.of(runtime(strategy=FedAvg(fraction=0.5))).state == (4 + 1) * WEIGHTS
+
+
+def test_fewer_threads_compute_if_memory_is_short(tmp_path: Path) -> None:
+    need = Footprint.of(runtime())
+    assert plan_memory(runtime(f"{need.common + 3.5 * need.thread}B"), tmp_path, threads=16).threads == 3
+
+
+def test_a_run_that_cannot_fit_is_refused_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(UserError, match=r"^the simulation needs at least 50\d kB of memory, but --memory is 300kB: "):
+        lab.train(specify("300kB"), task=TASK, out=tmp_path / "run")
+    usage = shutil.disk_usage(tmp_path)._replace(free=10**6)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    with pytest.raises(UserError, match=r"^the simulated workers need at least 2\.4 MB, .* has 1 MB free: use fewer"):
+        lab.train(specify("1MB"), task=TASK, out=tmp_path / "run")
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(UserError, match=r"^'much' is not a size"):
+        Simulated(memory="much")
+
+
+@pytest.mark.parametrize(("free", "spills"), [(10**9, False), (4 * 10**6, True)])
+def test_by_default_state_goes_to_disk_if_little_memory_is_free(
+    free: int, spills: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(footprint, "free_memory", lambda: free)
+    folder = lab.train(specify(epochs=1), task=TASK, out=tmp_path / "run")
+    assert ("spilled" in json.loads((folder / "run.json").read_text())) == spills
+
+
+def by_repeating(folder: Path) -> None:
+    lab.train(specify("1GB"), task=TASK, out=folder)
+
+
+def by_resuming(folder: Path) -> None:
+    lab.resume(folder, task=TASK, memory="1GB")
+
+
+@pytest.mark.fast_cases("by_repeating")
+@pytest.mark.parametrize("go_on", [by_repeating, by_resuming])
+def test_after_a_full_disk_the_run_goes_on_with_more_memory(
+    go_on: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def fill(row: dict[str, Any]) -> None:
+        if row["completed"] == 1:
+            monkeypatch.setattr(spill._File, "write", full)
+
+    whole = lab.train(specify(), task=TASK, out=tmp_path / "whole")
+    with pytest.raises(RunError, match=r"^cannot keep the state of idle workers in .*broken \(No space left[^\n]*$"):
+        lab.train(specify("1MB"), task=TASK, out=tmp_path / "broken", observer=fill)
+    go_on(tmp_path / "broken")
+    assert json.loads((tmp_path / "broken" / "run.json").read_text())["resumed"]
+    assert results(tmp_path / "broken") == results(whole)
+
+
+@pytest.mark.slow
+def test_the_command_takes_memory_also_when_it_resumes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def stop(row: dict[str, Any]) -> None:
+        if row["completed"] == 2:
+            raise KeyboardInterrupt
+
+    specification = replace(specify(), task="mnist-mini/mlp", samples=32, test_samples=8)
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(specification, out=tmp_path, observer=stop)
+    assert main(["train", "--resume", str(tmp_path), "--memory", "1MB"]) != 0
+    assert "but --memory is 1MB" in capsys.readouterr().err
+    assert main(["train", "--resume", str(tmp_path), "--memory", "20MB"]) == 0
+    assert json.loads((tmp_path / "run.json").read_text())["spilled"] > 20e6
