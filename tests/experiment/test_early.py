@@ -14,7 +14,7 @@ from manyhands.experiment.early import marked_steps
 from manyhands.nodes.faults import FAULTS
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.retime import retime
-from manyhands.runs.reading import seconds_to_target
+from manyhands.runs.reading import bytes_to_target, seconds_to_target
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.registry import outline_task
 
@@ -96,6 +96,16 @@ def test_workers_reach_a_target_only_with_a_mean_that_they_have_paid_for(strateg
     assert all("exchange" in row for row in run.early)
     assert all(after["bytes"] - before["bytes"] >= 4 * 31_400 for before, after in pairwise(exchanges))
     assert seconds_to_target(run, exchanges[1]["test_accuracy"]) == exchanges[1]["seconds"]
+
+
+@pytest.mark.parametrize("dense", [True, False])
+def test_a_period_longer_than_an_epoch_reaches_no_target_before_its_first_exchange(dense, tmp_path):
+    specification = specify("local-sgd:period=24", epochs=6, until=0.3, evaluate_early=dense)  # 8 steps in an epoch
+    run = RunView.read(train(specification, out=tmp_path / "run"))
+    assert run.history[1]["test_accuracy"] > 0.3
+    assert [row["step"] for row in run.history] == [0, 8, 16, 24]
+    assert seconds_to_target(run, 0.3) == run.history[-1]["seconds"]
+    assert bytes_to_target(run, 0.3) > 31_400
 
 
 def test_a_worker_that_has_crashed_still_counts(tmp_path):

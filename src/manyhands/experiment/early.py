@@ -17,6 +17,7 @@ from manyhands.config.json_files import Json
 from manyhands.experiment.experiment import Experiment
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
+from manyhands.runs.reading import TOLERANCE
 
 GROWTH = 1.15
 """of the steps from one evaluation to the next, so that a time is known to less than a fifth"""
@@ -44,11 +45,19 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
 
 
 def position(experiment: Experiment, step: int) -> Json:
-    """The entries of a row that say after which step it was made, and after which exchange if one has just ended."""
+    """The entries of a row that say after which step it was made, and after which exchange if one has just ended.
+
+    Between exchanges, nobody has paid for the mean of the workers. That matters while one more exchange would add more
+    than the `TOLERANCE` to the time.
+    """
     exchanges = experiment.specification.strategy.exchanges(experiment.plan)
-    if exchanges is None or (step and step not in exchanges):
+    if exchanges is None:
         return {"step": step}
-    return {"step": step, "exchange": bisect_right(exchanges, step)}
+    done = bisect_right(exchanges, step)
+    if not step or (done and exchanges[done - 1] == step):
+        return {"step": step, "exchange": done}
+    unpaid = done * TOLERANCE < 1 and len(experiment.coordinators) > 1
+    return {"step": step, "unpaid": True} if unpaid else {"step": step}
 
 
 def _wanted_steps(experiment: Experiment, held: bool) -> Sequence[int]:

@@ -231,7 +231,7 @@ class Recorder:
             row["logged"] = logged
         self.folder.append_row(HISTORY, row)
         self.rows += 1
-        over = self._over(completed, evaluation)
+        over = self._over(completed, evaluation, paid="unpaid" not in row)
         if over or completed == self.specification.evaluation_period:  # early on, for those who watch the run
             traces = {rank: node.trace for rank, node in enumerate(nodes)}
             write_trace(self.folder, traces, self.specification.cluster.clock, self.specification.size)
@@ -243,14 +243,14 @@ class Recorder:
         """Append an evaluation within an epoch to ``early.jsonl``."""
         self.folder.append_row(EARLY, row | _measured(evaluation))
 
-    def _over(self, completed: int, evaluation: Evaluation) -> bool:
+    def _over(self, completed: int, evaluation: Evaluation, *, paid: bool) -> bool:
         if self.repeated is not None:
             return completed == self.repeated
         if (patience := self.specification.patience) and self._validated:
             since = sum(row["completed"] > self._best_row()["completed"] for row in self._validated[-patience:])
             if since == patience:
                 return True
-        return completed == self.specification.total or (completed > 0 and self._reached(evaluation))
+        return completed == self.specification.total or (completed > 0 and paid and self._reached(evaluation))
 
     def _reached(self, evaluation: Evaluation) -> bool:
         """Whether the first metric is what the run trains for, or better."""

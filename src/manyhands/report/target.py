@@ -96,7 +96,9 @@ def missed(series: Series, target: float | None) -> str:
     count = 0 if target is None else seeds_at(series, target)
     if count == len(series.runs):
         return ""
-    return f"{count} of {len(series.runs)} seeds" if count else "not reached"
+    if count:
+        return f"{count} of {len(series.runs)} seeds"
+    return "not at an exchange" if all(run.history[-1].get("unpaid") for run in series.runs) else "not reached"
 
 
 def too_far_apart(series: Iterable[Series], target: float | None) -> str:

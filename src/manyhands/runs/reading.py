@@ -355,7 +355,7 @@ def crossing(run: RunView, target: float, quantity: str = "seconds", *, data: st
     best = None
     for row in run.evaluations:
         found = row.get(key)
-        if found is None or row.get(quantity) is None:
+        if found is None or row.get(quantity) is None or row.get("unpaid"):
             continue
         if not headline.is_reached(found, target):
             before, best = row, found if best is None else better(found, best)
