@@ -33,11 +33,11 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
+from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.division import modules_of
-from manyhands.training.memory import keep_freed_memory
 
 PROCESSES, LR, CONTEXT, CHARACTERS, MICRO_BATCHES, WARM_UP = 2, 0.1, 64, 65, 8, 3
 

@@ -16,13 +16,13 @@ from statistics import median
 import numpy as np
 import torch
 
+from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.models import SIMPLE, build
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.fast_learners import LEARNERS
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy
-from manyhands.training.memory import keep_freed_memory
 from manyhands.training.precision import Precision
 
 SHAPES = {"niid-cnn": (3, 32, 32), "pfl-cnn": (3, 32, 32)}
