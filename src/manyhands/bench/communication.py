@@ -157,6 +157,11 @@ def measure_communication(
         "Gloo implements reduce-scatter as a whole all-reduce, and each process keeps its part. This needs twice the "
         "necessary traffic.",
     ]
+    if limit.nominal and limit.rate < 0.8 * limit.nominal:
+        bench.result.sentences.append(
+            f"The link reached only {percent(limit.rate / limit.nominal)} of its nominal speed, so the processor was "
+            "busy or is too slow for it. The shares of its limit can then exceed 100 %."
+        )
     if options.hosts:
         bench.result.notes.insert(0, BURST)
 
