@@ -14,7 +14,7 @@ from manyhands.experiment.early import marked_steps
 from manyhands.nodes.faults import FAULTS
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.retime import retime
-from manyhands.runs.reading import bytes_to_target, seconds_to_target
+from manyhands.runs.reading import bytes_to_target, may_have_touched, seconds_to_target
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.registry import outline_task
 
@@ -62,7 +62,11 @@ def test_the_time_to_any_target_is_within_a_fifth_of_that_with_an_evaluation_aft
     for target in targets:
         last_miss = max(place for place, row in enumerate(every.evaluations) if row["test_accuracy"] < target)
         assert first(every, target) <= first(dense, target) <= 1.2 * every.evaluations[last_miss + 1]["seconds"]
-    assert sum(first(dense, target) <= 1.2 * first(every, target) for target in targets) > 0.9 * len(targets)
+    late = [target for target in targets if first(dense, target) > 1.2 * first(every, target)]
+    assert len(late) < 0.1 * len(targets)
+    assert all(may_have_touched(dense, target) for target in late)
+    assert not any(may_have_touched(every, target) for target in targets)
+    assert not may_have_touched(dense, 0.5)
 
 
 @pytest.mark.fast_cases("all-reduce", "parameter-server:consistency=async", "zero")

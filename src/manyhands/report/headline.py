@@ -7,7 +7,7 @@ from manyhands.report.differences import final_score, may_be_as_fast, may_be_cha
 from manyhands.report.ranking import Ranking, order
 from manyhands.report.series import in_text
 from manyhands.report.tables import Row, time_text
-from manyhands.report.target import FEW, aim, data_of, goal, seeds_at, too_far_apart
+from manyhands.report.target import FEW, aim, data_of, goal, seeds_at, too_far_apart, too_noisy
 from manyhands.runs.reading import guessed, has_learned_nothing
 from manyhands.runs.statistics import differs_from_one
 
@@ -284,8 +284,9 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     compared = len(rows) > 1 or any(row.speedup and row.series.workers > 1 for row in rows)
     said = ["One seed: other seeds may change the numbers and the order."] if one and compared else []
     apart = [row for _, group in ranking.apart for row in group]
-    if rows and (coarse := too_far_apart([row.series for row in (*rows, *apart)], rows[0].target)):
-        said.append(coarse)
+    if rows:
+        series, target = [row.series for row in (*rows, *apart)], rows[0].target
+        said += filter(None, [too_far_apart(series, target) or too_noisy(series, target)])
     if others := [row for row in apart if row.other_clock]:
         target, measure = others[0].target, others[0].series.headline
         times = "; ".join(f"{in_text(row.series.name)} {time_text(row)}" for row in others)

@@ -9,7 +9,7 @@ from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series, conditions, in_text
 from manyhands.runs.files import finite
-from manyhands.runs.reading import Crossing, RunView, crossing, guessed, judged_on, seconds_to_target
+from manyhands.runs.reading import Crossing, RunView, crossing, guessed, judged_on, may_have_touched, seconds_to_target
 from manyhands.runs.statistics import Estimate, Interval, estimate
 
 _TARGETS = (0.995, 0.99, 0.98, 0.97, 0.95, *(percent / 100 for percent in range(90, 0, -5)))
@@ -106,11 +106,26 @@ def too_far_apart(series: Iterable[Series], target: float | None) -> str:
     names = [in_text(one.label) for one in series if (time := time_needed(one, target)) and time.value is None]
     if not names:
         return ""
-    who = numbers.listed(names) if len(names) <= FEW else f"{len(names)} rows"
     return (
-        f"The evaluations of {who} are too far apart for more than an interval, which gives no speedup. "
+        f"The evaluations of {_few(names)} are too far apart for more than an interval, which gives no speedup. "
         "Choose a harder target, or evaluate more often with --evaluate-every."
     )
+
+
+def too_noisy(series: Iterable[Series], target: float | None) -> str:
+    """A sentence that names the series that may have touched the target much sooner; empty if there are none."""
+    names = [
+        in_text(one.label)
+        for one in series
+        if target is not None and time_needed(one, target) and any(may_have_touched(run, target) for run in one.runs)
+    ]
+    if not names:
+        return ""
+    return f"Noisy near the target: {_few(names)} may have touched it sooner. --evaluate-every 1step gives exact times."
+
+
+def _few(names: Sequence[str]) -> str:
+    return numbers.listed(names) if len(names) <= FEW else f"{len(names)} rows"
 
 
 def seeds_at(series: Series, target: float) -> int:

@@ -10,7 +10,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import merge
+from itertools import pairwise
+from math import sqrt
 from pathlib import Path, PurePosixPath
+from statistics import fmean
 from typing import Literal
 
 from manyhands.config.json_files import Json
@@ -375,6 +378,28 @@ def _are_consecutive(run: RunView, before: Json, row: Json) -> bool:
     key = "round" if row.get("round") is not None else "exchange" if "exchange" in row else "step"
     first, second = finite(before.get(key)), finite(row.get(key))
     return first is not None and second == first + 1 and not staleness(run)
+
+
+def may_have_touched(run: RunView, target: float) -> bool:
+    """Whether a step without an evaluation may have reached ``target`` more than `TOLERANCE` before the known time.
+
+    It may if an evaluation beside it came within twice the noise of the curve. The noise is taken from how far the
+    nearest seven evaluations lie from the mean of their neighbours, which a steady rise hardly changes.
+    """
+    seconds, headline = seconds_to_target(run, target), run.headline
+    if not seconds:
+        return False
+    key = headline.validation_key if judged_on(run) == "validation" else headline.key
+    rows = [row for row in run.evaluations if None not in (row.get(key), row.get("seconds")) and not row.get("unpaid")]
+    rises = [after[key] - before[key] for before, after in pairwise(rows)]
+    bends = [((first - second) / 2) ** 2 for first, second in pairwise(rises)]
+    for place, (before, row) in enumerate(pairwise(rows)):
+        if (1 + TOLERANCE) * row["seconds"] >= seconds or not bends:
+            break
+        noise = sqrt(fmean(bends[max(0, place - 3) : place + 4]) / 1.5)  # independent errors give 1.5 variances
+        if min(abs(target - one[key]) for one in (before, row)) <= 2 * noise and not _are_consecutive(run, before, row):
+            return True
+    return False
 
 
 def seconds_to_target(run: RunView, target: float) -> float | None:
