@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from manyhands.errors import BusyError, RunError, UserError
+from manyhands.limits import FILE_SIZE
 from manyhands.runs.folder import RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import FORMAT
+from manyhands.system import capacity
 
 SPECIFICATION = {"task": "mnist", "strategy": {"name": "gossip"}, "cluster": {"name": "simulated"}, "workers": 2}
 RECORD = {"format": FORMAT, "status": "running", "specification": SPECIFICATION}
@@ -99,6 +101,17 @@ def test_rows_are_read_up_to_the_last_whole_one(folder: RunFolder) -> None:
     assert folder.read_rows("order.jsonl") == [{"completed": number} for number in range(3)]
     folder.cut_rows("order.jsonl", 2)
     assert (folder.path / "order.jsonl").read_text() == '{"completed": 0}\n{"completed": 1}\n'
+
+
+def test_limits_do_not_keep_a_run_from_resuming(folder: RunFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(3):
+        folder.append_row("clients.jsonl", {"completed": number})
+    folder.write_checkpoint({"completed": 1}, [b"x"])
+    monkeypatch.setitem(vars(FILE_SIZE), "most", 0)
+    monkeypatch.setattr(capacity, "memory_gib", lambda: 1e-9)
+    folder.cut_rows("clients.jsonl", 2)
+    assert (folder.path / "clients.jsonl").read_text() == '{"completed": 0}\n{"completed": 1}\n'
+    assert newest(folder) == ({"format": FORMAT, "completed": 1}, b"x")
 
 
 def test_a_damaged_row_is_an_error(folder: RunFolder) -> None:

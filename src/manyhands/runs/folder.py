@@ -10,11 +10,12 @@ import shutil
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
-from itertools import chain, count
+from itertools import chain, count, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands.config.json_files import Json, check_type, read_json, read_json_lines
+from manyhands.config.json_files import Json, check_type, parse_json, read_json, read_json_lines
+from manyhands.config.text_files import read_bytes
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
@@ -213,8 +214,8 @@ class RunFolder:
     def cut_rows(self, name: str, rows: int) -> None:
         """Keep the first ``rows`` rows, those written before the checkpoint from which the run resumes."""
         if (self.path / name).exists():
-            kept = self.read_rows(name)[:rows]
-            self.write_bytes(name, "".join(json.dumps(row) + "\n" for row in kept).encode())
+            with self._changing(), (self.path / name).open("r+b") as file:  # it can be larger than the memory
+                file.truncate(sum(len(line) for line in islice(file, rows) if line.endswith(b"\n")))
 
     def read_history(self) -> list[dict[str, Any]]:
         return self.read_rows(HISTORY, HistoryRow)
@@ -308,7 +309,7 @@ def _read_checkpoint(path: Path) -> tuple[dict[str, Any], Path] | None:
 
     tensors = path / TENSORS
     try:
-        state = read_json(path / "state.json")
+        state = parse_json(read_bytes(path / "state.json"))  # without the limit for the size of inputs
         format_of(state, path / "state.json")
         if not tensors.is_file():
             return None
