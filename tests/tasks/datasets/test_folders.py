@@ -47,6 +47,7 @@ BOTH = {"train": {"cat": 2, "dog": 2}, "test": {"cat": 2, "dog": 2}}
         ("train/cat/anna,train/dog/ben,test/cat/carl,test/dog/dora", BOTH),
         ("train/cat,train/dog,Val/cat,test/unknown", {"train": BOTH["train"], "validation": {"cat": 2}}),
         ("train/cat,train/dog,holdout/cat", {"train": BOTH["train"], "holdout": {"cat": 2}}),
+        ("train_val/cat,train_val/dog,test/cat,test/dog", BOTH),
         ("learn/cat,learn/dog,test/cat,test/dog", {"learn": BOTH["train"], "test": BOTH["test"]}),
         ("train/test,train/train,test/test,test/train", {part: {"test": 2, "train": 2} for part in BOTH}),
         ("bus,train,test,None", {"train": {"bus": 2, "train": 2, "test": 2, "None": 2}}),
@@ -78,6 +79,14 @@ def test_parts_and_classes(layout: str, wanted: Any, as_hub: bool, tmp_path: Pat
 def test_unclear_folders_are_refused(layout: str, words: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=words):
         image_parts(tmp_path, [Path(name, "0.png") for name in layout.split(",")], {}, as_hub=True)
+
+
+def test_one_other_name_does_not_merge_the_parts_in_names_of_files(tmp_path: Path) -> None:
+    names = [Path(kind, f"{part}_{number}.png") for kind in ("bus", "train") for part in BOTH for number in range(2)]
+    found = image_parts(tmp_path, [*names, Path("bus/logo.png")], {}, as_hub=True)
+    assert counted(found) == {part: {"bus": 2, "train": 2} for part in BOTH}
+    names = [Path(kind, f"{kind}_{number}.png") for kind in ("train", "test tube") for number in range(2)]
+    assert counted(image_parts(tmp_path, names, {}, as_hub=True)) == {"train": {"train": 2, "test tube": 2}}
 
 
 def test_folders_in_folders_need_a_choice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -156,6 +165,58 @@ def test_the_classes_in_metadata(content: str, labels: list[Any], tmp_path: Path
 def test_metadata_can_state_the_parts(tmp_path: Path) -> None:
     found = described(tmp_path, "file_name,label,split\na/0.png,x,Test\na/1.png,x,train\na/2.png,y,train")
     assert counted(found) == {"train": {"x": 1, "y": 1}, "test": {"x": 1}}
+
+
+@pytest.mark.parametrize(
+    ("layout", "wanted"),
+    [
+        ("train/bus,train/train,test/bus,test/train", {"train": {0: 2, 1: 2}, "test": {0: 2, 1: 2}}),
+        ("train/bus,train/test tube,test/bus,test/test tube", {"train": {0: 2, 1: 2}, "test": {0: 2, 1: 2}}),
+        ("train/bus,train/test tube", {"train": {0: 2, 1: 2}}),
+        ("bus,train", {"train": {0: 2, 1: 2}}),
+    ],
+)
+@pytest.mark.parametrize("one_table", [False, True])
+def test_a_class_in_metadata_is_no_part(layout: str, wanted: Any, one_table: bool, tmp_path: Path) -> None:
+    fill(tmp_path, layout)
+    for place, name in enumerate(layout.split(",")):
+        table, folder = ("metadata.csv", name) if one_table else (f"{name}/metadata.csv", ".")
+        with (tmp_path / table).open("a") as file:
+            file.write(f"file_name,label\n{folder}/0.png,{place % 2}\n{folder}/1.png,{place % 2}\n")
+    assert counted(described_parts(tmp_path, files_in(tmp_path), {})) == wanted
+
+
+def test_a_third_folder_in_metadata_does_not_merge_the_parts(tmp_path: Path) -> None:
+    fill(tmp_path, "train,test,extra")
+    rows = [f"{name}/{number}.png,{number}" for name in ("train", "test", "extra") for number in range(2)]
+    found = described(tmp_path, "\n".join(["file_name,label", *rows]))
+    assert counted(found) == {part: {0: 1, 1: 1} for part in ("train", "test", "extra")}
+
+
+@pytest.mark.parametrize(
+    ("column", "cells", "parts"),
+    [
+        ("split", ["trainval", "test", "test"], ["test", "trainval"]),
+        ("split", ["train", "test", "unlabeled"], ["train", "test", "unlabeled"]),
+        ("Usage", ["Training", "PublicTest", "Training"], ["train", "test"]),
+        ("dataset", ["usps", "mnist_train", "usps"], ["train"]),
+    ],
+)
+def test_other_words_for_parts_in_metadata(column: str, cells: list[str], parts: list[str], tmp_path: Path) -> None:
+    rows = [f"a/{number}.png,x,{cell}" for number, cell in enumerate(cells)]
+    assert list(described(tmp_path, "\n".join([f"file_name,label,{column}", *rows]))) == parts
+
+
+def test_the_class_minus_one_is_not_skipped_silently(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    described(tmp_path, "file_name,label\na/0.png,0\na/1.png,-1\na/2.png,1")
+    assert "line 3: -1 means that there is no class" in capsys.readouterr().err
+
+
+def test_other_metadata_beside_the_parts_is_skipped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    fill(tmp_path, "train/cat,train/dog,test/cat,test/dog")
+    (tmp_path / "metadata.csv").write_text("image id,width\n1,4\n")
+    assert load_task(f"hf:{tmp_path}/logistic").classes == ("cat", "dog")
+    assert "metadata.csv is skipped" in capsys.readouterr().err
 
 
 def test_metadata_of_the_test_alone_is_not_for_training(tmp_path: Path) -> None:

@@ -83,21 +83,34 @@ def _split(folder: Path, files: Sequence[Path]) -> dict[str, Images]:
     """The images by their part. Folders beside those of the parts are parts with their own names."""
     parts: dict[str, Images] = {}
     if (level := _level_of_parts(files)) is None:
-        named = [None if part_named(file.parent.name) else part_named(file.stem) for file in files]
-        by_name = None not in named and "train" in named and len(set(named)) > 1  # cat/train_1.png, cat/test_1.png
-        for file, part in zip(files, named, strict=True):
-            parts.setdefault(part if part and by_name else "train", {})[folder / file] = file.parts[:-1]
+        own_parts = _parts_in_names(files)
+        unnamed = [folder / file for file, part in own_parts.items() if not part]
+        _skip(unnamed, "its name does not say if it is for training")
+        for file, part in own_parts.items():
+            if part:
+                parts.setdefault(part, {})[folder / file] = file.parts[:-1]
         return parts
     _skip([folder / file for file in files if len(file.parts) <= level + 1], "it is in no folder of a part")
     inside = _by_folder(files, level)
     classes_inside = any(_is_nested(own, level) for name, own in inside.items() if part_named(name))
+    named = {name: part_named(name) for name in inside}
+    if {part for part in named.values() if part} == {"test"}:
+        named |= {name: "train" for name in inside if loose(name) in ("train_val", "train_valid", "train_validation")}
     for name, own in inside.items():
         around = slice(level + 1, -1) if classes_inside else slice(level)
-        parts.setdefault(part_named(name) or tidy(name), {}).update({folder / file: file.parts[around] for file in own})
+        parts.setdefault(named[name] or tidy(name), {}).update({folder / file: file.parts[around] for file in own})
     for part in parts:
         if len(names := [name for name in inside if part_named(name) == part]) > 1:
             warn([f"{folder}: the folders {' and '.join(names):.100} together are the part {part}"])
     return parts
+
+
+def _parts_in_names(files: Sequence[Path]) -> Mapping[Path, str | None]:
+    """The part of each image if most are called like cat/train_1.png and cat/test_1.png; otherwise all are to train."""
+    named = {file: part_named(file.stem) for file in files}
+    trained = {file.parent for file, part in named.items() if part == "train"}
+    mixed = any(file.parent in trained for file, part in named.items() if part not in ("train", None))
+    return named if mixed and 2 * sum(map(bool, named.values())) > len(files) else dict.fromkeys(files, "train")
 
 
 def _by_folder(files: Sequence[Path], level: int) -> dict[str, list[Path]]:

@@ -9,10 +9,12 @@ from manyhands.errors import UserError
 from manyhands.system.terminal import warn
 from manyhands.tasks.datasets.folders import Columns, in_order, part_named
 from manyhands.tasks.datasets.parts import TARGETS
-from manyhands.tasks.datasets.rows import SUFFIXES, Rows, is_number, names_in, read_rows, where
+from manyhands.tasks.datasets.rows import SUFFIXES, Rows, is_number, names_in, read_rows, tidy, where
 
 FILES = ("file_name", "filename", "image_file_name", "img_file_name", "file", "path", "image", "image_path")
 """the usual names of the column with the paths"""
+SPLITS = ("split", "part", "subset", "set", "dataset", "partition", "usage")
+"""and of that with the parts"""
 
 
 def described_parts(folder: Path, files: Sequence[Path], options: Mapping[str, str]) -> dict[str, Columns]:
@@ -30,15 +32,19 @@ def described_parts(folder: Path, files: Sequence[Path], options: Mapping[str, s
     tables = [read_rows(folder / file) for file in listed]
     inputs, targets = options.get("inputs", "image"), options.get("targets", "label")
     names = [f"{inputs}_file_name", inputs, *FILES * (inputs == "image")] if "inputs" in options else FILES
+    usual = [targets] if "targets" in options else (*TARGETS, "character")
+    is_usable = options.keys() & {"inputs", "targets", "groups"} or (tables[0].find(names) and tables[0].find(usual))
+    if not is_usable and _is_beside_classes(listed, files):
+        warn([f"{tables[0].file} is skipped, and the folders are the classes: it needs columns file_name and label"])
+        return {}
     paths = [_paths(rows, rows.column("inputs", names)) for rows in tables]
     images = [os.path.abspath(rows.file.parent / path) for rows, own in zip(tables, paths, strict=True) for path in own]
-    usual = [targets] if "targets" in options else (*TARGETS, "character")
     trained = max(1, sum(_part_of(file) == "train" for file in listed))
     columns: Columns = {inputs: images, targets: _names(tables, "targets", usual, trained)}
     if "groups" in options:
         columns[options["groups"]] = _names(tables, "groups", [options["groups"]], trained)
     rows_by_part: dict[str, list[int]] = {}
-    for row, part in enumerate(_parts(listed, tables, paths)):
+    for row, part in enumerate(_parts(listed, tables, paths, columns[targets])):
         rows_by_part.setdefault(part, []).append(row)
     _check_apart(tables, images, rows_by_part)
     return {
@@ -51,24 +57,65 @@ def _part_of(file: Path) -> str | None:
     return next(filter(None, map(part_named, reversed(file.parts[:-1]))), None)
 
 
-def _parts(listed: Sequence[Path], tables: Sequence[Rows], paths: Sequence[Sequence[Path]]) -> list[str]:
+def _parts(
+    listed: Sequence[Path], tables: Sequence[Rows], paths: Sequence[Sequence[Path]], labels: Sequence[Any]
+) -> list[str]:
     """The part of each row: from the folder of its table, from a column, or from the folder of its image."""
-    parts, named = [], any(map(_part_of, listed))
-    for file, rows, own in zip(listed, tables, paths, strict=True):
-        column = rows.find(["split", "part", "subset", "set"])
-        stated = [part_named(cell) for cell in rows.texts(column)] if column else []
-        folders = [_part_of(path) for path in own]
-        if named and (len(listed) > 1 or _part_of(file) != "train"):
-            parts += [_part_of(file) or file.parent.name or "other"] * len(rows)
-        elif "train" in stated:
-            if None in stated:
-                raise UserError(f"{rows.where(stated.index(None))}: '{column}' must be train, validation or test")
-            parts += filter(None, stated)
-        elif "train" in folders and None not in folders:
-            parts += filter(None, folders)
+    images = [file.parent / path for file, own in zip(listed, paths, strict=True) for path in own]
+    found = _parts_by_folder(images, labels)
+    if len(set(found)) == 1 and not any(map(_part_of, listed)):  # a single folder is no part, whatever its name
+        found = [None] * len(found)
+    parts: list[str] = []
+    for file, rows in zip(listed, tables, strict=True):
+        own = slice(len(parts), len(parts) + len(rows))
+        is_of_a_part = _part_of(file) and (len(listed) > 1 or _part_of(file) != "train")
+        if not is_of_a_part and (stated := _stated_parts(rows)):
+            parts += stated
+        elif "train" in found:
+            parts += [part or image.parent.name or "other" for part, image in zip(found[own], images[own], strict=True)]
         else:
-            parts += ["train"] * len(rows)
+            parts += [part or "train" for part in found[own]]
     return parts
+
+
+def _stated_parts(rows: Rows) -> list[str]:
+    """The parts that a column states, if any. Other words in it are parts with their own names."""
+    for column in filter(None, (rows.find([name]) for name in SPLITS)):
+        cells = rows.texts(column)
+        parts = {cell: part_named(cell) or tidy(cell) for cell in set(cells)}
+        has_parts = all(map(part_named, parts)) or any(part_named(cell, only=True) for cell in parts)
+        if has_parts and (len(parts) > 1 or "train" in parts.values()):
+            stated = [parts[cell] for cell in cells]
+            if "" in stated:
+                raise UserError(f"{rows.where(stated.index(''))}: '{column}' must be train, validation or test")
+            return stated
+    return []
+
+
+def _parts_by_folder(images: Sequence[Path], labels: Sequence[Any]) -> list[str | None]:
+    """The part that the folders around each image state. A class can be called train, too."""
+    found: list[str | None] = [None] * len(images)
+    for level in range(max(len(image.parts) for image in images) - 1):
+        folders = [image.parts[level] if len(image.parts) > level + 1 else "" for image in images]
+        if not _are_classes(folders, labels):
+            named = {folder: part_named(folder) for folder in set(folders)}
+            found = [named[folder] or outer for folder, outer in zip(folders, found, strict=True)]
+        if len(set(found) - {None}) > 1:
+            break
+    return found
+
+
+def _are_classes(folders: Sequence[str], labels: Sequence[Any]) -> bool:
+    """Whether each folder has the images of one class, and they are not all called like parts."""
+    pairs = {(folder, label) for folder, label in zip(folders, labels, strict=True) if folder and label is not None}
+    names, classes = {folder for folder, _ in pairs}, {label for _, label in pairs}
+    return len(pairs) == len(names) and len(classes) > 1 and not all(part_named(name, only=True) for name in names)
+
+
+def _is_beside_classes(listed: Sequence[Path], files: Sequence[Path]) -> bool:
+    """Whether the tables are outside a folder for training, which has a folder for each class."""
+    folders = {file.parent for file in files if any(part_named(name) == "train" for name in file.parts[:-2])}
+    return len(folders) > 1 and not any(map(_part_of, listed))
 
 
 def _paths(rows: Rows, column: str) -> list[Path]:
@@ -98,6 +145,9 @@ def _names(tables: Sequence[Rows], option: str, usual: Sequence[str], trained: i
             raise UserError(f"{problem}: fill it in, or remove the row")
         warn([f"{problem}, so the row is skipped ({names.count(None):,} in all)"])
     given = {name for name in names if name is not None}
+    if option == "targets" and -1 in given and given != {-1, 1}:
+        problem = f"{where(having, names.index(-1))}: -1 means that there is no class"
+        warn([f"{problem}, so the row is skipped ({names.count(-1):,} in all); to keep it, rename the class"])
     if not words and {str(name).lower() for name in given} <= {"true", "false"}:
         names = [name and name.lower() == "true" for name in names]
     elif not words and option == "targets" and all(isinstance(name, str) and is_number(name) for name in given):
