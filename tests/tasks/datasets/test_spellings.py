@@ -99,6 +99,8 @@ def test_speeds(tmp_path: Path) -> None:
         ("school\nb\na\nb\na", [1, 0, 1, 0]),
         ("# of May\nb\na\nb\nc", [1, 0, 1, 2]),
         ("label,Writer\n1,b\n1,a\n0,b\n0,a", [1, 0, 1, 0]),
+        ("Group,writer\nb,x\na,x\nb,y\na,y", [1, 0, 1, 0]),
+        (",0\n0,7\n1,5\n2,7\n3,5", [1, 0, 1, 0]),
         ("user\nadmin\nuser\nguest", [2, 0, 2, 1]),
         (f"{10**19}\n{9 * 10**18}\n7\n7", [2, 1, 0, 0]),
     ],
@@ -106,6 +108,14 @@ def test_speeds(tmp_path: Path) -> None:
 def test_lists_of_groups(content: str, groups: list[int], tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(content, encoding="utf-8")
     assert read_groups(tmp_path / "a.txt", 4).tolist() == groups
+
+
+def test_groups_in_another_order_than_their_lines_are_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "a.csv").write_text(",writer\n2,a\n0,a\n3,b\n1,b")
+    assert read_groups(tmp_path / "a.csv", 4).tolist() == [0, 1, 0, 1]
+    assert "column 1 decide the order" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

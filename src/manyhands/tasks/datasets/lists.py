@@ -57,6 +57,8 @@ def _without_titles(file: Path, records: list[Record], samples: int) -> tuple[li
     for place, (_, cells) in enumerate(records[: min(10, max(1, len(records) - samples))]):
         if any(map(_is_title, cells)) and (counts[tuple(cells)] == 1 or len(records) > samples):
             return [record for record in records[place:] if record[1] != cells], cells
+    if len(records) == samples + 1 and records[0][1] == ["", "0"]:  # pandas, for a series without a name
+        return records[1:], records[0][1]
     above = max(1, len(records) - samples)
     top, body = records[:above], records[above:]
     if not body or above > 10 or any(counts[tuple(cells)] > 1 or any(map(is_number, cells)) for _, cells in top):
@@ -78,6 +80,7 @@ def _column(
     columns = [[cells[place] if place < len(cells) else "" for _, cells in body] for place in range(width)]
     distinct = [place for place, column in enumerate(columns) if len(set(column)) == len(body) or _counts(column)]
     titled = [place for place, name in enumerate(title) if _is_title(name)]
+    titled = [place for place in titled if loose(title[place]) == "group"] or titled
     left = titled or [place for place in range(width) if place not in distinct and any(columns[place])]
     lines = [whole_lines[line - 1].strip() for line, _ in body]
     if len(title) < 2 and ((len(set(lines)) < len(lines) and not _counts(columns[0])) or not left):
@@ -93,7 +96,10 @@ def _column(
         )
     for place in range(width):
         if place not in left and _counts(columns[place]):
-            return columns[left[0]], _in_order(file, body, columns[place])
+            numbered = _in_order(file, body, columns[place])
+            if numbered != order:  # it can also be an index that pandas has shuffled together with the samples
+                warn([f"{file}: the numbers in column {place + 1} decide the order of the samples, not the lines"])
+            return columns[left[0]], numbered
     return columns[left[0]], order
 
 
