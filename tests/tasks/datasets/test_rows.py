@@ -30,6 +30,8 @@ SAME = {
     "thousands": PLAIN.replace("1200.25", '"1,200.25"'),
     "hint for Excel": "sep=|\n" + PLAIN.replace(",", "|"),
     "title": "Study of 2024,,\n\n" + PLAIN,
+    "title with a comma": "Exported on May 3, 2024\n" + PLAIN,
+    "title in two cells": "Author:,Anna,\nDate:,May,\n" + PLAIN,
     "spaces and capitals": PLAIN.replace(",", " , ").replace("dose", "Dose"),
     "empty rows and columns": PLAIN.replace("\n", ",,\n,,,,\n"),
     "index of pandas": ",dose,cost,site\n0,0.5,1200.25,Zürich\n1,-2,30,east\n2,1.5,7,east\n",
@@ -48,6 +50,10 @@ def test_all_forms_give_the_same_rows(form: str, tmp_path: Path) -> None:
     assert found.column("inputs", ["dose"]) == dose
     assert found.numbers([dose, cost], None, "").tolist() == [[0.5, 1200.25], [-2, 30], [1.5, 7]]
     assert names_of(found.texts(site)) == ["Zürich", "east", "east"]
+
+
+def test_the_names_can_be_a_comment_as_numpy_writes_it(tmp_path: Path) -> None:
+    assert rows(tmp_path, "# of May\n# a,b\n1,2\n3,4\n").columns == {"a": ["1", "3"], "b": ["2", "4"]}
 
 
 def test_texts_are_kept_as_they_are(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from types import NoneType
 from typing import Any
@@ -326,6 +326,8 @@ def _delimited(file: Path, text: str, indented: bool) -> Rows:
         return Rows(file, {}, [])
     first = _header(records[:SNIFFED])
     top, header = records[first][0], [name.strip() for name in records[first][1]]
+    if len(header) > 1:
+        header[0] = header[0].removeprefix("# ")
     if all(map(is_number, filter(None, header))):
         raise UserError(f"{file}, line {top} has numbers, but it must have the names of the columns: add such a line")
     if twice := [name for name, count in Counter(filter(None, header)).items() if count > 1]:
@@ -384,12 +386,21 @@ def _width(cells: Sequence[str]) -> int:
 
 
 def _header(records: Sequence[Record]) -> int:
-    """The place of the row with the names. Titles and comments above it have a single cell, or begin with #."""
+    """The place of the row with the names. Titles and comments above it have fewer cells, or begin with #."""
     if sum(_width(cells) > 1 for _, cells in records) * 2 <= len(records):
         return 0
-    wide = (place for place, (_, cells) in enumerate(records) if _width(cells) > 1 and not cells[0].startswith("# "))
-    first = next(wide, 0)
-    return first if first < 10 else 0
+    rows = [cells for _, cells in records]
+    first = next((place for place, cells in enumerate(rows) if _width(cells) > 1 and not cells[0].startswith("# ")), 0)
+    if first >= 10:
+        return 0
+    if first and _width(rows[first - 1]) == _width(rows[first]) and all(map(is_number, rows[first])):
+        return first - 1  # NumPy writes the names as a comment
+    for place, (cells, below) in enumerate(pairwise(rows[first:11]), first):
+        if _width(cells) > _width(rows[first]):  # a title can have the delimiter, too: May 3, 2024
+            has_names = all(cell.strip() and not is_number(cell) for cell in cells[1 : _width(cells)])
+            is_above_numbers = not is_number(cells[0]) and any(map(is_number, below))
+            return place if has_names and is_above_numbers else first
+    return first
 
 
 def _delimiter(file: Path, text: str) -> str:
