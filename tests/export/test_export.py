@@ -193,6 +193,7 @@ def test_mlflow_takes_any_folder_and_class_and_a_deleted_experiment(
     pytest.importorskip("mlflow")
     from mlflow.tracking import MlflowClient
 
+    monkeypatch.chdir(tmp_path)  # with this store, MLflow keeps files in ./mlruns
     monkeypatch.setenv("MLFLOW_TRACKING_URI", uri := f"sqlite:///{tmp_path / 'mlflow.db'}")
     runs = [write_run(tmp_path / name / "run") for name in ("Ann's runs", "Ann_s runs")]
     classes = [".", "..", "", "a//b/", "c+", "c#", "c_", "x" * 300]
