@@ -4,10 +4,11 @@ import os
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 from unittest import mock
 
 import pytest
-from torch.distributed import TCPStore
+from torch.distributed import Store, TCPStore
 
 from manyhands.clusters.processes import meeting
 from manyhands.clusters.processes.worker_process import ProcessRank
@@ -72,10 +73,17 @@ def test_a_rank_says_that_it_cannot_reach_the_first_host_long_before_it_gives_up
             take_part(1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("port")
 def test_all_learn_which_rank_cannot_reach_which_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The port of the second to come is closed, as by a firewall."""
+    """The port of rank 0 is closed, as by a firewall. It tries to connect only when rank 1 has left for that reason."""
+    connect_all = meeting._connect_all
+
+    def late(store: Store, rank: int, *others: Any) -> dict[int, socket.socket]:
+        assert rank == 1 or until(first.done)
+        return connect_all(store, rank, *others)
+
+    monkeypatch.setattr(meeting, "_connect_all", late)
+    monkeypatch.setattr(meeting, "NAP", 0.005)
     deaf = socket.socket()
     deaf.bind(("127.0.0.1", 0))
     listeners, address = [deaf, network.listen(0)], f"127.0.0.1:{deaf.getsockname()[1]}"

@@ -185,7 +185,7 @@ def _connect_all(
     store: Store, rank: int, members: Sequence[Member], sockets: ExitStack, timeout: float
 ) -> dict[int, socket.socket]:
     """Connect to all others. If any process cannot, all raise RunError."""
-    connections, failure = {}, ""
+    connections = {}
     for other, member in enumerate(members):
         try:
             if other != rank:
@@ -195,15 +195,15 @@ def _connect_all(
                 f"rank {rank} cannot reach rank {other} at {member.address}:{member.port} ({_cause(error)}): "
                 "choose the network of all hosts with --cluster.interface, and open all ports between them"
             )
-            store.compare_set("unreachable", "", failure)
+            store.compare_set("unreachable", "", failure)  # the first counts: its rank leaves, and so causes others
             break
     else:
         store.set(f"connected/{rank}", "")
     keys = [f"connected/{other}" for other in range(len(members))]
 
     def missing() -> str:
-        if failure or store.check(["unreachable"]):
-            first = failure or store.get("unreachable").decode()
+        if store.check(["unreachable"]):
+            first = store.get("unreachable").decode()
             time.sleep(20 * NAP if rank == 0 else 0)  # the store may end with it, and the others must read this too
             raise RunError(first)
         absent = () if store.check(keys) else (other for other, key in enumerate(keys) if not store.check([key]))
