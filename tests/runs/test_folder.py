@@ -92,6 +92,29 @@ def test_a_command_that_has_lost_its_lock_changes_nothing(folder: RunFolder) -> 
     assert {name: (folder.path / name).read_bytes() for name in files(folder)} == before
 
 
+@pytest.mark.parametrize("replaced", [1, 2, 3], ids=["tensors", "state", "checkpoint"])
+def test_a_command_that_stands_still_in_a_checkpoint_leaves_those_of_the_next_owner(
+    replaced: int, folder: RunFolder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after Ctrl-Z on another host, when it has just ``replaced`` so many files."""
+    replace, done = os.replace, []
+
+    def stand_still(source: Path, target: Path) -> None:
+        replace(source, target)
+        done.append(target)
+        if len(done) == replaced:
+            monkeypatch.setattr(os, "replace", replace)
+            next(folder.path.glob(".lock*")).unlink()
+            with (other := RunFolder(folder.path)).locked():
+                for completed in (2, 3):
+                    other.write_checkpoint({"completed": completed}, [b"theirs"])
+
+    monkeypatch.setattr(os, "replace", stand_still)
+    with folder.locked(), pytest.raises(BusyError, match="another command has taken over"):
+        folder.write_checkpoint({"completed": 2}, [b"late"])
+    assert [(path / "tensors.safetensors").read_bytes() for path in folder.checkpoints()] == [b"theirs"] * 2
+
+
 def test_rows_are_read_up_to_the_last_whole_one(folder: RunFolder) -> None:
     assert folder.read_rows("order.jsonl") == []
     for number in range(3):

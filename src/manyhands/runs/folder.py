@@ -142,9 +142,16 @@ class RunFolder:
     def _changing(self) -> Iterator[None]:
         """For each change of the folder. A command that stood still for long may have lost its lock."""
         with disk_errors(self.path):
-            if self._claim and not self._claim.exists():
-                raise BusyError(f"another command has taken over {self.path}, or it was deleted: this one stops")
-            yield
+            self._require_lock()
+            try:
+                yield
+            except (OSError, UserError):
+                self._require_lock()  # the next owner deletes what this one had begun to write
+                raise
+
+    def _require_lock(self) -> None:
+        if self._claim and not self._claim.exists():
+            raise BusyError(f"another command has taken over {self.path}, or it was deleted: this one stops")
 
     def is_begun(self, kind: Literal["run", "study"] = "run") -> bool:
         """Whether the folder has a run, or a study. Raises UserError if it has something else."""
@@ -255,21 +262,22 @@ class RunFolder:
                 yield piece
 
         with self._changing():
-            scratch = folder / f".{name}.new"
-            shutil.rmtree(scratch, ignore_errors=True)
+            scratch = folder / f".{name}.{secrets.token_hex(6)}.new"
             try:
                 scratch.mkdir(parents=True)
                 RunFolder(scratch).write_bytes(TENSORS, summed())
                 state = _compact(data | {"checksum": checksum})
                 RunFolder(scratch).write_bytes("state.json", state)
+                self._require_lock()  # writing can take long
                 shutil.rmtree(folder / name, ignore_errors=True)
                 when_closed(os.replace, scratch, folder / name)
             except BaseException:
                 shutil.rmtree(scratch, ignore_errors=True)
                 raise
             kept = [path.name for path in self.checkpoints() if path.name <= name][-CHECKPOINTS:]
-            for other in folder.iterdir():
-                if other.name not in kept and re.fullmatch(r"\d+|\.\d+\.new", other.name):
+            for other in list(folder.iterdir()):
+                if other.name not in kept and re.fullmatch(r"\d+|\.\d+(\.\w+)?\.new", other.name):
+                    self._require_lock()
                     when_closed(shutil.rmtree, other)
 
     def checkpoints(self) -> list[Path]:
