@@ -10,6 +10,7 @@ from torch._C._distributed_c10d import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.clusters.processes.account import Moment, Timer, Transfer
+from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.collectives import NATIVE, HalfRing, Native
 from manyhands.nodes.node import Node
@@ -37,11 +38,11 @@ class DdpGradient:
         self.learner.collect(self.gradient)
         if self.module is None:
             self.timer.arithmetic()
-            with self.timer.paused("preparing"):
+            with self.timer.paused("preparing"), waiting(group=self.group):
                 self.module = self._wrap(batch)
         self.learner.clear(self.gradient)
         self._starts, self._ends = [], {}
-        with expecting():
+        with expecting(), waiting(group=self.group):  # it computes too, but cannot end before all have begun
             loss = self.learner.autograd(batch, node.rank, self.module)
         starts, ends, end = self._starts, self._ends, self.timer.moment()
 
