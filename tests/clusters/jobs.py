@@ -3,6 +3,7 @@
 import gc
 import os
 import socket
+import sys
 import time
 from pathlib import Path
 
@@ -92,16 +93,36 @@ class Deadlock(LocalSGD):
             await node.receive(1 - node.rank)  # here
 
 
+class OneStepMore(LocalSGD):
+    """Worker 0 wants a mean gradient, and the other one takes no part in it."""
+
+    async def worker(self, node: Node) -> None:
+        async for batch in node.batches():
+            if node.rank == 0:
+                await node.mean_gradient(batch)  # here
+            else:
+                await node.receive(0)  # here
+
+
+def hold_the_gil(seconds: float) -> None:
+    """Compute, and let no other thread run, as a long call of an extension does."""
+    usual, end = sys.getswitchinterval(), time.monotonic() + seconds
+    sys.setswitchinterval(10 * seconds)
+    while time.monotonic() < end:
+        pass
+    sys.setswitchinterval(usual)
+
+
 class LongEpoch(LocalSGD):
-    """Worker 0 sleeps for longer than the test's timeout, while the other one waits for it."""
+    """Worker 0 computes for longer than the test's timeout and cannot send beats, while the other one waits for it."""
 
     async def worker(self, node: Node) -> None:
         async for _ in node.epochs():
             if node.rank == 0:
-                await node.sleep(4)
+                hold_the_gil(1.5)
                 await node.send(1)
             else:
-                await node.receive(0)
+                await node.receive(0)  # here
 
 
 def die(place: ProcessRank, rank: int) -> None:

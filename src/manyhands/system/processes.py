@@ -10,6 +10,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing import connection
+from multiprocessing.process import BaseProcess
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -47,6 +48,16 @@ def end_with_parent() -> None:
 def wait_for_any(pipes: Sequence[connection.Connection], seconds: float) -> None:
     """Wait for so many seconds at most; less if there is something to read in one of the pipes."""
     connection.wait(pipes[:MOST_PIPES] if sys.platform == "win32" else pipes, seconds)
+
+
+def is_computing(process: BaseProcess) -> bool:
+    """Whether it runs, or waits for a core or a disk. Outside Linux, nearly all do that are not stopped."""
+    import psutil
+
+    try:
+        return psutil.Process(process.pid).status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
+    except psutil.Error:
+        return False
 
 
 def cause_of_end(code: int | None) -> str:

@@ -6,7 +6,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +19,7 @@ from safetensors.torch import load
 
 from manyhands import lab
 from manyhands.clusters.processes.backend import TorchrunBackend
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.heartbeat import Monitor
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
@@ -29,6 +29,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.strategies import FedAvg, LocalSGD, ParameterServer, Strategy, parse_strategy
 from manyhands.system.network import loopback_interface
+from manyhands.system.processes import is_computing
 from waiting import until
 
 
@@ -168,44 +169,65 @@ def test_a_node_that_is_killed_again_and_again_ends_the_run_and_is_named(tmp_pat
     assert RunFolder(tmp_path / "run").read_run()["status"] == "failed"
 
 
-@pytest.fixture
-def started() -> Iterator[ProcessPool]:
-    """Two processes that have met before, so that a short timeout does not count for their start."""
-    with ProcessPool(2, Processes(threads=1)) as pool:
-        pool.call(jobs.total, 1)
-        yield pool
+HASTY = Processes(threads=1, timeout=0.5)
+HERE = [
+    f"at jobs.py:{number}"
+    for number, line in enumerate(Path(jobs.__file__).read_text().splitlines(), 1)
+    if line.endswith("  # here")
+]
+
+
+def judge(monkeypatch: pytest.MonkeyPatch, when: Callable[[list[bool]], object], silent: int | None = None) -> None:
+    """Let a short timeout count only for what a test is about, and not for the pauses of a busy machine.
+
+    ``when`` gets whether each node waits at a marked line. Only the node ``silent`` can be lost.
+    """
+    verdict, name = Monitor.verdict, f"manyhands-node-{silent}"
+
+    def verdict_if_due(monitor: Monitor) -> str:
+        return verdict(monitor) if when([beat.text.endswith(tuple(HERE)) for beat in monitor._beats.values()]) else ""
+
+    monkeypatch.setattr(Monitor, "verdict", verdict_if_due)
+    monkeypatch.setattr(
+        "manyhands.clusters.processes.pool.is_computing", lambda process: process.name != name or is_computing(process)
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.unix
-def test_a_node_that_hangs_is_given_up_after_the_timeout(started: ProcessPool, tmp_path: Path) -> None:
+def test_a_node_that_hangs_is_given_up_after_the_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker stands still; that is noticed after the time it was given."""
     saboteur = Saboteur(rank=0, number=signal.SIGSTOP)
-    cluster = Processes(threads=1, timeout=5)
-    with pytest.raises(RunError, match=r"^node 0 is lost: no sign of life for 5 s \(--cluster.timeout\)$"):
-        lab.train(
-            specify(ParameterServer(), workers=1, epochs=10_000, cluster=cluster),
-            out=tmp_path / "run",
-            observer=saboteur,
-            pool=started,
-        )
+    judge(monkeypatch, lambda _: saboteur.pids, silent=0)
+    specification = specify(ParameterServer(), workers=1, epochs=10_000, cluster=HASTY)
+    with pytest.raises(RunError, match=r"^node 0 is lost: no sign of life for 0.5 s \(--cluster.timeout\)$"):
+        lab.train(specification, out=tmp_path / "run", observer=saboteur)
     saboteur.assert_nothing_is_left()
 
 
 @pytest.mark.slow
-def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(started: ProcessPool, tmp_path: Path) -> None:
-    (line,) = [n for n, text in enumerate(Path(jobs.__file__).read_text().splitlines(), 1) if text.endswith("  # here")]
-    waits = "; ".join(f"node {rank} waits for node {1 - rank} at jobs.py:{line}" for rank in range(2))
-    with pytest.raises(RunError, match=f"^all nodes have waited for each other for 5 s .*: {waits}$"):
-        lab.train(specify(jobs.Deadlock(), cluster=Processes(threads=1, timeout=5)), out=tmp_path / "run", pool=started)
+@pytest.mark.parametrize(
+    ("strategy", "waits"),
+    [
+        (jobs.Deadlock(), f"node 0 waits for node 1 {HERE[0]}; node 1 waits for node 0 {HERE[0]}"),
+        (jobs.OneStepMore(), f"node 0 waits for the other nodes {HERE[1]}; node 1 waits for node 0 {HERE[2]}"),
+    ],
+    ids=["messages", "gradient"],
+)
+def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(
+    strategy: Strategy, waits: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    judge(monkeypatch, all)
+    with pytest.raises(RunError, match=f"^all nodes have waited for each other for 0.5 s .*: {waits}$"):
+        lab.train(specify(strategy, cluster=HASTY), out=tmp_path / "run")
 
 
 @pytest.mark.slow
-def test_a_node_may_take_longer_than_the_timeout(started: ProcessPool, tmp_path: Path) -> None:
-    specification = specify(jobs.LongEpoch(), epochs=1, cluster=Processes(threads=1, timeout=3))
-    run = RunFolder(lab.train(specification, out=tmp_path / "run", pool=started))
+def test_a_node_may_take_longer_than_the_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    judge(monkeypatch, any, silent=0)
+    run = RunFolder(lab.train(specify(jobs.LongEpoch(), epochs=1, cluster=HASTY), out=tmp_path / "run"))
     assert run.is_finished()
-    assert run.read_last_row()["seconds"] > 3
+    assert run.read_last_row()["seconds"] > 1
 
 
 def test_gloo_can_have_several_interfaces() -> None:

@@ -108,12 +108,18 @@ class Monitor:
     """Judges the beats of nodes. ``names``: what messages call them, by rank.
 
     ``start``: seconds that a node has for its first beat, in addition to the ``timeout``.
+    ``computes``: whether the system says so of a rank. A call that holds the GIL stops the beats of a healthy node.
     """
 
     def __init__(
-        self, names: Mapping[int, str], timeout: float, start: float = 0.0, clock: Callable[[], float] = time.monotonic
+        self,
+        names: Mapping[int, str],
+        timeout: float,
+        start: float = 0.0,
+        computes: Callable[[int], bool] = lambda rank: False,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._names, self._timeout, self._clock = names, timeout, clock
+        self._names, self._timeout, self._computes, self._clock = names, timeout, computes, clock
         self._looked = clock()
         self._silence = dict.fromkeys(names, -start)
         """seconds since the last beat of each node that has not finished"""
@@ -138,6 +144,9 @@ class Monitor:
         passed = min(now - self._looked, 2 * period(self._timeout))  # more if this process has stood still too
         self._looked = now
         for rank, before in self._silence.items():
+            if before + passed > 2 * period(self._timeout) and self._computes(rank):
+                self.hear(rank, Beat())
+                continue
             self._silence[rank] = before + passed
             if before + passed > self._timeout:
                 return f"{self._names[rank]} is lost: no sign of life for {self._timeout:g} s (--cluster.timeout)"

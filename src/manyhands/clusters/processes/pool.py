@@ -37,7 +37,7 @@ from manyhands.experiment.members import Members
 from manyhands.experiment.recorder import Follower, Observer, RunProgress, Starter
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
-from manyhands.system.processes import cause_of_end, starter, wait_for_any
+from manyhands.system.processes import cause_of_end, is_computing, starter, wait_for_any
 from manyhands.system.signals import interrupts_blocked
 
 GRACE = 5.0
@@ -310,7 +310,8 @@ class ProcessPool:
 
     def _wait(self, workers: list[_Worker], look: Callable[[], None], timeout: float) -> list[Any]:
         """Wait for the results; raises RunError as soon as it is clear which node failed first."""
-        deadline, monitor = None, Monitor({rank: f"node {rank}" for rank in range(len(workers))}, timeout, START)
+        deadline, names = None, {rank: f"node {rank}" for rank in range(len(workers))}
+        monitor = Monitor(names, timeout, START, lambda rank: is_computing(workers[rank].process))
         while True:
             codes = [worker.process.exitcode for worker in workers]  # before `listen`, so no last message is missed
             for rank, worker in enumerate(workers):
