@@ -2,9 +2,10 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE
@@ -68,12 +69,13 @@ def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path:
 
 
 @contextmanager
-def launched(*flags: str | Path) -> Iterator[list[subprocess.Popen[str]]]:
+def launched(*flags: str | Path, program: Sequence[str] = TRAIN[:2]) -> Iterator[list[subprocess.Popen[str]]]:
     """Two processes that have only the four variables of PyTorch, as from a script for srun."""
-    with network.listen(0) as free:
-        given = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
-    command = [sys.executable, *TRAIN, "--cluster.interface", network.loopback_interface(), *flags]
-    with ExitStack() as stack:
+    command = [sys.executable, *program, *TRAIN[2:], "--cluster.interface", network.loopback_interface(), *flags]
+    with socket.socket() as reserved, ExitStack() as stack:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # rank 0 can have its port, other tests cannot
+        reserved.bind(("127.0.0.1", 0))
+        given = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserved.getsockname()[1])}
         processes = []
         for rank in "01":
             environment = ENVIRONMENT | given | {"RANK": rank}
@@ -92,14 +94,28 @@ def test_the_processes_of_a_plain_launcher_share_one_run(tmp_path: Path) -> None
     assert_trained(tmp_path / "run", tmp_path)
 
 
+PATIENT_UNTIL = """
+import os, sys
+from manyhands.cli.main import main
+from manyhands.clusters.processes import heartbeat, meeting, peers
+
+verdict = heartbeat.Monitor.verdict
+heartbeat.Monitor.verdict = lambda monitor: verdict(monitor) if os.path.exists({file!r}) else ""
+meeting.LATE, peers.GRACE = 1000, 0.1
+sys.exit(main())
+"""
+"""manyhands, whose timeout counts only when a file exists"""
+
+
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
 def test_a_process_that_falls_silent_is_named_by_its_peer(tmp_path: Path) -> None:
     """Its connections stay open, as if its host had lost power."""
-    run, lost = RunFolder(tmp_path / "run"), "node 1 at 127.0.0.1 is lost: no sign of life for 5 s (--cluster.timeout)"
-    with launched("--epochs", "10000", "--cluster.timeout", "5", "--out", run.path) as (lead, other):
+    run, lost = RunFolder(tmp_path / "run"), "node 1 at 127.0.0.1 is lost: no sign of life for 1 s (--cluster.timeout)"
+    program = "-c", PATIENT_UNTIL.format(file=str(tmp_path / "stopped"))
+    with launched("--epochs", "10000", "--cluster.timeout", "1", "--out", run.path, program=program) as (lead, other):
         assert until(lambda: len(run.read_history()) > 2 or lead.poll() is not None)
         other.send_signal(signal.SIGSTOP)
+        (tmp_path / "stopped").touch()
         assert lead.communicate()[1].endswith(f"manyhands: error: {lost}\n")
         assert lead.returncode == 2
     assert (run.read_run()["status"], run.read_run()["error"]) == ("failed", lost)
@@ -121,7 +137,6 @@ sys.exit(main())
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM")
 def test_a_second_sigterm_does_not_end_the_grace_under_a_launcher(tmp_path: Path) -> None:
     """Slurm can signal all processes, and torchrun passes its own signal on."""
     command = [sys.executable, "-c", TOLD_TWICE, *TRAIN[2:], "--grace", "300", "--out", tmp_path / "run"]
