@@ -219,7 +219,7 @@ def test_nodes_that_wait_for_each_other_name_the_lines_of_their_strategy(
 ) -> None:
     judge(monkeypatch, all)
     with pytest.raises(RunError, match=f"^all nodes have waited for each other for 0.5 s .*: {waits}$"):
-        lab.train(specify(strategy, cluster=HASTY), out=tmp_path / "run")
+        lab.train(specify(strategy, cluster=HASTY, kernels="torch"), out=tmp_path / "run")  # these use DDP
 
 
 @pytest.mark.slow
