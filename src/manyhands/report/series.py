@@ -17,6 +17,7 @@ from typing import Literal
 from manyhands.config.json_files import Json, flatten
 from manyhands.config.values import write
 from manyhands.measures import Measure
+from manyhands.runs.format import without_memory
 from manyhands.runs.reading import BASELINE, RunView, condition
 from manyhands.runs.statistics import Estimate, estimate
 
@@ -264,7 +265,7 @@ def _is_plain(record: Json) -> bool:
 
 
 def _factors(run: RunView) -> Json:
-    return {key: value for key, value in run.specification.items() if key != "seed"}
+    return {key: value for key, value in without_memory(run.specification).items() if key != "seed"}
 
 
 def _written(run: RunView) -> dict[str, str]:

@@ -388,6 +388,12 @@ def clock_of(record: Mapping[str, Any]) -> str:
     return str(record.get("clock", usual))
 
 
+def without_memory(specification: Mapping[str, Any]) -> dict[str, Any]:
+    """A specification without ``--memory``, which changes no result, and can be raised in the middle of a study."""
+    cluster = {key: value for key, value in specification["cluster"].items() if key != "memory"}
+    return {**specification, "cluster": cluster}
+
+
 def identity(specification: Mapping[str, Any] | None, source: Mapping[str, Any] | None) -> str:
     """A digest that two runs share if they have the same specification and source, whatever their files are called.
 

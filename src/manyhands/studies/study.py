@@ -15,7 +15,7 @@ from manyhands.experiment.recorder import Observer
 from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
-from manyhands.runs.format import StudyRecord, identity
+from manyhands.runs.format import StudyRecord, identity, without_memory
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
@@ -162,7 +162,7 @@ class _Planned:
 
     @property
     def identity(self) -> str:
-        return identity(with_defaults(self.content), self.source)
+        return identity(without_memory(with_defaults(self.content)), self.source)
 
     def has_options_of(self, record: dict[str, Any]) -> bool:
         return stored_options(record, self.content) == self.content

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands import lab
+from manyhands import compare, lab
 from manyhands.cli.main import main
 from manyhands.clusters.simulated import footprint
 from manyhands.clusters.simulated.footprint import Footprint, plan_memory
@@ -22,6 +22,8 @@ from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import AdamW
+from manyhands.report.series import collect_series
+from manyhands.runs.reading import RunView, find_runs
 from manyhands.strategies import DiLoCo, FedAvg
 from manyhands.system import spill
 from manyhands.tasks.task import Task
@@ -107,6 +109,15 @@ def test_after_a_full_disk_the_run_goes_on_with_more_memory(
     go_on(tmp_path / "broken")
     assert json.loads((tmp_path / "broken" / "run.json").read_text())["resumed"]
     assert results(tmp_path / "broken") == results(whole)
+
+
+@pytest.mark.slow
+def test_a_study_that_goes_on_with_more_memory_keeps_its_seeds_together(tmp_path: Path) -> None:
+    for memory, seeds in (("1GB", [0]), ("2GB", [0, 1])):
+        compare([specify(memory, workers=2, epochs=1)], seeds=seeds, task=TASK, out=tmp_path, jobs=1)
+    (series,) = collect_series([RunView.read(folder) for folder in find_runs(tmp_path)])
+    assert [run.specification["cluster"]["memory"] for run in series.runs] == ["1GB", "2GB"]
+    assert series.label == "diloco"
 
 
 @pytest.mark.slow

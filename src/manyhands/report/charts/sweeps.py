@@ -21,6 +21,7 @@ from manyhands.report.series import Series, prefixes, styles
 from manyhands.report.tables import Column, Row, Table, on_one_clock, sweep_columns
 from manyhands.runs import reading
 from manyhands.runs.files import finite
+from manyhands.runs.format import without_memory
 from manyhands.runs.reading import RunView
 
 Quantity = Callable[[RunView], float | None]
@@ -182,7 +183,8 @@ def wide_columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
 
 
 def _options(series: Series) -> Json:
-    return {key: value for key, value in flatten(series.runs[0].specification).items() if key != "seed"}
+    options = flatten(without_memory(series.runs[0].specification))
+    return {key: value for key, value in options.items() if key != "seed"}
 
 
 def _value(series: Series, key: str) -> float | None:
