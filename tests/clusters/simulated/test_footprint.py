@@ -4,7 +4,7 @@ import errno
 import json
 import shutil
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
-from manyhands.optim.optimizers import AdamW
+from manyhands.optim.optimizers import SGD, AdamW, State
 from manyhands.report.series import collect_series
 from manyhands.runs.reading import RunView, find_runs
 from manyhands.strategies import DiLoCo, FedAvg
@@ -53,8 +53,17 @@ def results(folder: Path) -> list[bytes]:
 
 
 def test_the_estimate_counts_all_nodes_that_have_state() -> None:
-    assert Footprint.of(runtime()).state == 8 * 3 * WEIGHTS
+    assert Footprint.of(runtime()).state == 8 * (3 * WEIGHTS + 4), "AdamW also counts its steps"
     assert Footprint.of(runtime(strategy=FedAvg(fraction=0.5))).state == (4 + 1) * WEIGHTS
+
+
+def test_the_state_of_your_own_optimizer_counts_as_it_is() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Sketched(SGD):
+        def init(self, parameters: torch.Tensor) -> State:
+            return {"table": torch.zeros(5000), "norms": parameters.view(-1, 250).norm(dim=1)}
+
+    assert Footprint.of(runtime(optimizer=Sketched())).state == 8 * (WEIGHTS + 4 * (5000 + 100))
 
 
 def test_fewer_threads_compute_if_memory_is_short(tmp_path: Path) -> None:

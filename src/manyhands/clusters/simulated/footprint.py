@@ -17,7 +17,6 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.system import spill
 from manyhands.system.files import is_on_local_disk
 from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, used_memory
-from manyhands.training.torch_optimizer import TorchOptimizer
 from manyhands.training.trial import EVALUATED_BYTES
 
 SURE = 0.9
@@ -65,11 +64,9 @@ class Footprint:
 
 
 def _optimizer_bytes(runtime: Runtime) -> int:
-    optimizer, probe = runtime.experiment.optimizer, torch.zeros(64)
-    sizes = [tensor.nbytes for tensor in optimizer.state_like(probe).values()]
-    if isinstance(optimizer, TorchOptimizer):
-        return sum(sizes)
-    return sum(size for size in sizes if size >= len(probe)) * runtime.experiment.layout.parameters // len(probe)
+    """Asked with the real number of parameters: the state of your own optimizer need not be proportional to it."""
+    state = runtime.experiment.optimizer.state_like(torch.zeros(runtime.experiment.layout.parameters))
+    return sum(tensor.nbytes for tensor in state.values())
 
 
 def _evaluation_bytes(runtime: Runtime) -> int:
