@@ -166,6 +166,11 @@ _at_rest = 0
 _resting = RLock()
 
 
+def has_files() -> bool:
+    """Whether this process keeps any tensors in files."""
+    return bool(_files)
+
+
 def rest() -> None:
     """Say that the tensors in files are idle. This loses nothing, even if another thread is using them.
 

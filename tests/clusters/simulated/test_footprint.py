@@ -1,8 +1,10 @@
 """``--memory``: a run is refused, or computes less at a time, or keeps state on disk; its result stays the same."""
 
 import errno
+import gc
 import json
 import shutil
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -69,6 +71,24 @@ def test_the_state_of_your_own_optimizer_counts_as_it_is() -> None:
 def test_fewer_threads_compute_if_memory_is_short(tmp_path: Path) -> None:
     need = Footprint.of(runtime())
     assert plan_memory(runtime(f"{need.common + 3.5 * need.thread}B"), tmp_path, threads=16).threads == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_what_an_earlier_run_has_left_is_freed(on_disk: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its nodes refer to each other, so they outlive it, above all if it has failed."""
+    planned = runtime("1GB")
+    gc.disable()
+    try:
+        nodes: list[object] = [spill.Spill(tmp_path if on_disk else None, room=0).hold(torch.zeros(WEIGHTS))]
+        nodes.append(nodes)
+        left = weakref.ref(nodes[0])
+        del nodes
+        monkeypatch.setattr(footprint, "used_memory", lambda: 0 if on_disk or left() is None else 2 * 10**9)
+        plan_memory(planned, tmp_path, threads=1)
+        assert left() is None
+    finally:
+        gc.enable()
 
 
 def test_a_run_that_cannot_fit_is_refused_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

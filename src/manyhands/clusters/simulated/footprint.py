@@ -1,5 +1,6 @@
 """How much memory a whole simulation needs, and how it stays within its budget."""
 
+import gc
 import shutil
 from dataclasses import dataclass
 from math import inf
@@ -16,7 +17,7 @@ from manyhands.experiment.evaluator import AT_ONCE
 from manyhands.experiment.runtime import Runtime
 from manyhands.system import spill
 from manyhands.system.files import is_on_local_disk
-from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, used_memory
+from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, return_freed_memory, used_memory
 from manyhands.training.trial import EVALUATED_BYTES
 
 SURE = 0.9
@@ -92,8 +93,12 @@ def plan_memory(runtime: Runtime, folder: Path, threads: int) -> Budget:
     weights = 4 * (layout.parameters + layout.buffers)
     if runtime.device.type != "cpu" or (weights + 4 * layout.frozen < spill.LEAST and not given):
         return Budget(None, spill.NO_SPILL)
-    need, used, disk = Footprint.of(runtime), used_memory(), shutil.disk_usage(folder).free
+    need = Footprint.of(runtime)
     limit = bytes_of(given) if given else min((memory_gib() or inf) * 2**30, job_memory())
+    if used_memory() > limit / 4 or spill.has_files():  # what earlier runs have left must not count, or fill the disk
+        gc.collect()
+        return_freed_memory()
+    used, disk = used_memory(), shutil.disk_usage(folder).free
     has = f"--memory is {given}" if given else f"this machine has {format_size(limit)}"
     if used + need.least > limit:
         raise UserError(
