@@ -1,6 +1,6 @@
 """What the nodes of a simulated run did, for references of asynchronous methods: these repeat the order of a run."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, NamedTuple
 from unittest.mock import patch
@@ -28,7 +28,7 @@ def recorded() -> Iterator[list[Event]]:
     """
     events: list[Event] = []
     gradient, train, send, take = SimulatedNode.gradient, SimulatedNode._train, SimulatedNode.send, SimulatedNode._take
-    act = SimulatedNode._act
+    act, broadcast = SimulatedNode._act, SimulatedNode.broadcast
 
     async def noted_gradient(node: SimulatedNode, *arguments: Any) -> Tensor:
         events.append(Event("gradient", node.rank))
@@ -42,6 +42,12 @@ def recorded() -> Iterator[list[Event]]:
         if tensors:
             events.append(Event("send", node.rank, to))
         await send(node, to, *tensors, tag=tag)
+
+    async def noted_broadcast(node: SimulatedNode, to: Iterable[int], *tensors: Tensor, tag: int = 0) -> None:
+        to = list(to)
+        if tensors and node.shares_broadcasts:  # otherwise it calls `send`
+            events.extend(Event("send", node.rank, rank) for rank in to)
+        await broadcast(node, to, *tensors, tag=tag)
 
     async def noted_take(node: SimulatedNode, *arguments: Any) -> Message | None:
         message = await take(node, *arguments)
@@ -59,6 +65,7 @@ def recorded() -> Iterator[list[Event]]:
         "gradient": noted_gradient,
         "_train": noted_train,
         "send": noted_send,
+        "broadcast": noted_broadcast,
         "_take": noted_take,
         "_act": noted_act,
     }
