@@ -168,7 +168,7 @@ REFUSED: list[tuple[Any, dict[str, Any], str]] = [
     (FedPer, {"layers": -1}, "--strategy.layers of fedper must be at least 0, not -1"),
     (FedSGD, {"local_epochs": 2}, "fedsgd takes no local steps, only one gradient over all of a client's samples"),
     (FedSGD, {"local_steps": 2}, "fedsgd takes no local steps"),
-    (FedAvg, {"local_steps": -2}, "--strategy.local-steps of fedavg must be at least 0, not -2"),
+    (FedAvg, {"local_steps": -2}, "--strategy.local-steps of fedavg must be from 0 to 10,000,000, not -2"),
     (ServerSGD, {"lr": 0}, "lr must be above 0, not 0"),
     (ServerAdam, {"beta2": 1}, "beta2 must be at least 0 and below 1, not 1"),
     (ServerAdagrad, {"tau": 0}, "tau must be above 0 and at most"),

@@ -99,7 +99,7 @@ def test_gossip_sends_to_the_neighbours_after_each_step(tmp_path: Path) -> None:
         ({"fraction": 0}, r"--strategy.fraction of fedavg must be above 0 and at most 1, not 0"),
         ({"fraction": 1.5}, r"--strategy.fraction of fedavg must be above 0 and at most 1, not 1.5"),
         ({"fraction": float("nan")}, "--strategy.fraction of fedavg must be above 0 and at most 1"),
-        ({"local_epochs": 0}, "--strategy.local-epochs of fedavg must be at least 1, not 0"),
+        ({"local_epochs": 0}, "--strategy.local-epochs of fedavg must be from 1 to 100,000, not 0"),
     ],
 )
 def test_fedavg_refuses_invalid_options(options: dict[str, Any], complaint: str) -> None:

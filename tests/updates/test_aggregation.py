@@ -306,7 +306,7 @@ def test_robust_aggregations_take_longer_than_the_mean() -> None:
         ("krum", "needs attackers"),
         ("multi-krum:1", "needs taken"),
         ("multi-krum:1,0", "taken must be at least 1, not 0"),
-        ("geometric-median:0", "iterations must be at least 1, not 0"),
+        ("geometric-median:0", "iterations must be from 1 to 1,000,000, not 0"),
         ("geometric-median:smoothing=0", "smoothing must be above 0, not 0"),
         ("clipped:0", "norm must be above 0, not 0"),
         ("clipped:nan", "norm must be above 0, not nan"),
