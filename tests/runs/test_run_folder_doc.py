@@ -52,7 +52,8 @@ def test_every_file_is_documented(runs: list[Path]) -> None:
 def test_rows_of_the_history_are_flat_and_have_the_documented_fields(runs: list[Path]) -> None:
     rows = [json.loads(line) for run in runs for line in (run / "history.jsonl").read_text().splitlines()]
     of_your_code = {"test_NAME", "validation_NAME", "logged"}
-    assert {name for row in rows for name in row} == first_column("## `history.jsonl`") - of_your_code - {"exchange"}
+    of_local_steps = {"exchange", "unpaid"}
+    assert {name for row in rows for name in row} == first_column("## `history.jsonl`") - of_your_code - of_local_steps
     for row in rows:
         figures = row.pop("figures", {})
         assert all(value is None or type(value) in (int, float) for value in (*row.values(), *figures.values()))

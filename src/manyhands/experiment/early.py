@@ -54,10 +54,11 @@ def position(experiment: Experiment, step: int) -> Json:
     if exchanges is None:
         return {"step": step}
     done = bisect_right(exchanges, step)
-    if not step or (done and exchanges[done - 1] == step):
+    since = step - exchanges[done - 1] if done else step
+    if not since:
         return {"step": step, "exchange": done}
     unpaid = done * TOLERANCE < 1 and len(experiment.coordinators) > 1
-    return {"step": step, "unpaid": True} if unpaid else {"step": step}
+    return {"step": step, "unpaid": since} if unpaid else {"step": step}
 
 
 def _wanted_steps(experiment: Experiment, held: bool) -> Sequence[int]:
