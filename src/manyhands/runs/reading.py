@@ -384,20 +384,24 @@ def may_have_touched(run: RunView, target: float) -> bool:
     """Whether a step without an evaluation may have reached ``target`` more than `TOLERANCE` before the known time.
 
     It may if an evaluation beside it came within twice the noise of the curve. The noise is taken from how far the
-    nearest seven evaluations lie from the mean of their neighbours, which a steady rise hardly changes.
+    nearest seven evaluations lie from the mean of their neighbours, and there is none if all of them improve.
     """
     seconds, headline = seconds_to_target(run, target), run.headline
     if not seconds:
         return False
     key = headline.validation_key if judged_on(run) == "validation" else headline.key
     rows = [row for row in run.evaluations if None not in (row.get(key), row.get("seconds")) and not row.get("unpaid")]
-    rises = [after[key] - before[key] for before, after in pairwise(rows)]
+    sign = 1 if headline.higher_is_better else -1
+    rises = [sign * (after[key] - before[key]) for before, after in pairwise(rows)]
     bends = [((first - second) / 2) ** 2 for first, second in pairwise(rises)]
     for place, (before, row) in enumerate(pairwise(rows)):
         if (1 + TOLERANCE) * row["seconds"] >= seconds or not bends:
             break
-        noise = sqrt(fmean(bends[max(0, place - 3) : place + 4]) / 1.5)  # independent errors give 1.5 variances
-        if min(abs(target - one[key]) for one in (before, row)) <= 2 * noise and not _are_consecutive(run, before, row):
+        first, last = max(0, place - 3), place + 4
+        if _are_consecutive(run, before, row) or min(rises[first : last + 1]) >= 0:
+            continue
+        noise = sqrt(fmean(bends[first:last]) / 1.5)  # independent errors give 1.5 variances
+        if min(abs(target - one[key]) for one in (before, row)) <= 2 * noise:
             return True
     return False
 
