@@ -112,6 +112,16 @@ def test_a_period_longer_than_an_epoch_reaches_no_target_before_its_first_exchan
     assert bytes_to_target(run, 0.3) > 31_400
 
 
+def test_no_exchange_is_unseen_if_epochs_end_between_them(tmp_path):
+    def noisy(row):
+        return row | {"test_accuracy": 0.9 if row["step"] == 48 else 0.89 - 0.05 * (row["step"] % 2)}
+
+    run = RunView.read(train(specify("local-sgd:period=3", epochs=6, evaluate_every="1step"), out=tmp_path / "run"))
+    run = replace(run, history=list(map(noisy, run.history)), early=list(map(noisy, run.early)))
+    assert not may_have_touched(run, 0.9)
+    assert may_have_touched(replace(run, early=run.early[::2]), 0.9)
+
+
 def test_a_worker_that_has_crashed_still_counts(tmp_path):
     run = RunView.read(train(specify(faults=(FAULTS.parse("crash:1@step:3"),)), out=tmp_path / "run"))
     for key in ("samples", "bytes"):

@@ -391,6 +391,9 @@ def may_have_touched(run: RunView, target: float) -> bool:
         return False
     key = headline.validation_key if judged_on(run) == "validation" else headline.key
     rows = [row for row in run.evaluations if None not in (row.get(key), row.get("seconds")) and not row.get("unpaid")]
+    if (exchanges := [row["exchange"] for row in rows if row.get("exchange")]) and len(exchanges) == exchanges[-1]:
+        seen = max(place for place, row in enumerate(rows) if "exchange" in row)  # until here, no exchange is unseen
+        rows = [row for place, row in enumerate(rows) if "exchange" in row or place > seen]
     sign = 1 if headline.higher_is_better else -1
     rises = [sign * (after[key] - before[key]) for before, after in pairwise(rows)]
     bends = [((first - second) / 2) ** 2 for first, second in pairwise(rises)]
