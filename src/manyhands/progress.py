@@ -18,6 +18,7 @@ from manyhands.report.numbers import count, duration, measured
 from manyhands.studies.grid import ScoredOn
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
+from manyhands.system.threads import alongside
 
 LONG = 3600.0
 """seconds from which the user is told how long the work will take"""
@@ -121,24 +122,21 @@ class Watcher:
     @contextmanager
     def _forecasting(self, run: "_OfRun", specification: Specification) -> Iterator[None]:
         """Look at a run now and then, whether or not a bar is drawn, and say if the work will take hours."""
-        over, start = threading.Event(), time.monotonic()
+        start = time.monotonic()
 
         def tell() -> None:
             if news := self._forecast.news(may_stop_early=specification.may_stop_early):
                 terminal.tell(news)
 
-        def look() -> None:
+        def look(over: threading.Event) -> None:
             while not over.wait(PAUSE):
                 self._forecast.see(run, run.share(), time.monotonic())
                 tell()
 
-        thread = threading.Thread(target=look, daemon=True)
-        thread.start()
         try:
-            yield
+            with alongside(look):
+                yield
         finally:
-            over.set()
-            thread.join()
             self._forecast.end(run, time.monotonic() - start)
         tell()
 

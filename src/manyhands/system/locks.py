@@ -25,6 +25,7 @@ from pathlib import Path
 
 from manyhands.errors import BusyError
 from manyhands.system import terminal
+from manyhands.system.threads import alongside
 
 RENEWAL = 1.0
 """seconds after which the owner renews its claim"""
@@ -108,20 +109,13 @@ def _create(file: Path) -> int:
 
 @contextmanager
 def _renewing(claim: Path) -> Iterator[None]:
-    over = threading.Event()
-
-    def renew() -> None:
+    def renew(over: threading.Event) -> None:
         while not over.wait(RENEWAL):
             with suppress(OSError):  # the next time may succeed
                 os.utime(claim)
 
-    thread = threading.Thread(target=renew, daemon=True)
-    thread.start()
-    try:
+    with alongside(renew):
         yield
-    finally:
-        over.set()
-        thread.join()
 
 
 # ---- whether the owner of a claim lives

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from manyhands.nodes.where import runs_at
+from manyhands.system.threads import alongside
 
 FOREVER = timedelta(days=21)
 """about the most that torch takes: it counts milliseconds in 32 bits"""
@@ -84,21 +85,16 @@ def beat_of(thread: int) -> Beat:
 @contextmanager
 def beating(send: Callable[[Beat], None], timeout: float) -> Iterator[None]:
     """Send the beats of this thread's node, until the block ends or nobody listens any more."""
-    node, over = threading.get_ident(), threading.Event()
+    node = threading.get_ident()
 
-    def beat() -> None:
+    def beat(over: threading.Event) -> None:
         with suppress(OSError):
             send(Beat())
             while not over.wait(period(timeout)):
                 send(beat_of(node))
 
-    thread = threading.Thread(target=beat, daemon=True)
-    thread.start()
-    try:
+    with alongside(beat):
         yield
-    finally:
-        over.set()
-        thread.join()
 
 
 # ---- at whoever listens
