@@ -17,7 +17,8 @@ from typing import Any
 from manyhands import train
 from manyhands.errors import RunError
 from manyhands.experiment.specification import Specification
-from manyhands.runs.reading import RunView, crossing
+from manyhands.runs.reading import RunView
+from manyhands.runs.targets import crossing
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import FIRST, RATES, until_first_target
 

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from manyhands import RunView, Specification, lab, train
 from manyhands.experiment.early import marked_steps
-from manyhands.runs.reading import TOLERANCE, may_have_touched, seconds_to_target
+from manyhands.runs.targets import TOLERANCE, may_have_touched, seconds_to_target
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.registry import outline_task
 

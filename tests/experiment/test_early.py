@@ -14,7 +14,7 @@ from manyhands.experiment.early import marked_steps
 from manyhands.nodes.faults import FAULTS
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.retime import retime
-from manyhands.runs.reading import bytes_to_target, may_have_touched, seconds_to_target
+from manyhands.runs.targets import bytes_to_target, may_have_touched, seconds_to_target
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.registry import outline_task
 

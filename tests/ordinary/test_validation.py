@@ -9,6 +9,7 @@ from manyhands.cli.main import main
 from manyhands.errors import UserError
 from manyhands.measures import LOSS
 from manyhands.runs import reading
+from manyhands.runs.targets import seconds_to_target
 
 MISLEADING = Task(model=mlp, validation=(X[48:], 2 - Y[48:]), metrics=(LOSS,), **DATA)
 """the validation gets worse, and the test better"""
@@ -34,7 +35,7 @@ def test_patience_and_the_best_weights(way, tmp_path):
 def test_until_looks_at_the_validation(tmp_path):
     run = RunView.read(train(specify(epochs=8, lr=0.5, until=0.8), task=MISLEADING, out=tmp_path / "run"))
     assert run.history[-2]["test_loss"] < 0.8
-    assert (run.history[-1]["completed"], run.record["reached"], reading.seconds_to_target(run, 0.8)) == (
+    assert (run.history[-1]["completed"], run.record["reached"], seconds_to_target(run, 0.8)) == (
         8,
         False,
         None,

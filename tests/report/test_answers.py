@@ -13,8 +13,9 @@ from scipy.stats import ttest_rel
 from manyhands.report import numbers
 from manyhands.report.answers import comparison_tables, differences_for_terminal, find_answers
 from manyhands.report.tables import Row, summary_rows
-from manyhands.runs.reading import RunView, seconds_to_target
+from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, Interval
+from manyhands.runs.targets import seconds_to_target
 
 RowsOf = Callable[[Path], list[Row]]
 

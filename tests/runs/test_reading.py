@@ -14,6 +14,7 @@ from manyhands.errors import UserError
 from manyhands.report.series import find_baseline
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView, StudyView, find_runs
+from manyhands.runs.targets import Crossing, crossing, seconds_to_target
 
 ROWS = [
     {"seconds": 10.0 * epoch, "epoch": epoch, "test_loss": 2.3 - epoch, "test_accuracy": 0.1 + 0.4 * epoch}
@@ -241,8 +242,8 @@ def test_quantities_are_the_last_evaluations(tmp_path: Path) -> None:
     run = RunView.read(write(tmp_path / "run", rows=rows))
     assert reading.final(run, "test_accuracy") == 0.5  # not the best, 0.9
     assert reading.seconds(run) == 30.0
-    assert reading.crossing(run, 0.5) == reading.Crossing(0.0, 10.0, None)
-    assert reading.seconds_to_target(run, 0.95) is None
+    assert crossing(run, 0.5) == Crossing(0.0, 10.0, None)
+    assert seconds_to_target(run, 0.95) is None
 
 
 @pytest.mark.parametrize(("epoch", "expected"), [(0, 0.0), (0.5, 5.0), (2, 20.0), (2.1, None)])

@@ -18,7 +18,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.source import source_of
 from manyhands.measures import ACCURACY, LOSS
 from manyhands.report.page import write_report
-from manyhands.runs.reading import seconds_to_target
+from manyhands.runs.targets import seconds_to_target
 from manyhands.strategies import FedAvg, Gossip, Single, Strategy
 from manyhands.tasks.partition import Dirichlet
 from manyhands.training.loss import CrossEntropy

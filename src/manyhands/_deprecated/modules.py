@@ -120,6 +120,9 @@ moved("clusters.simulated.rendezvous", "clusters.simulated.collective_calls")
 renamed("lab", rehearse="lab.dry_run")
 moved("runs.ledger", "nodes.ledger")
 moved("runs.trace", "nodes.trace")
+renamed(
+    "runs.reading", seconds_to_target="runs.targets.seconds_to_target", bytes_to_target="runs.targets.bytes_to_target"
+)
 moved("training.contrast", "training.loss")
 moved("training.objective", "training.loss")
 moved("training.plan", "optim.schedule")

@@ -17,7 +17,7 @@ from manyhands.config.json_files import Json
 from manyhands.experiment.experiment import Experiment
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
-from manyhands.runs.reading import TOLERANCE
+from manyhands.runs.targets import TOLERANCE
 
 GROWTH = 1.15
 """of the steps from one evaluation to the next, so that a time is known to less than a fifth"""

@@ -12,6 +12,7 @@ from manyhands.report.target import goal
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Difference, difference
+from manyhands.runs.targets import bytes_to_target, seconds_to_target
 
 
 class Quantity(NamedTuple):
@@ -38,8 +39,8 @@ def quantities(target: float | None, headline: Measure) -> list[Quantity]:
         ]
     to = f"to {goal(target, headline)}"
     return [
-        Quantity(f"Time {to}", partial(reading.seconds_to_target, target=target), numbers.duration),
-        Quantity(f"Bytes per worker {to}", partial(reading.bytes_to_target, target=target), numbers.size),
+        Quantity(f"Time {to}", partial(seconds_to_target, target=target), numbers.duration),
+        Quantity(f"Bytes per worker {to}", partial(bytes_to_target, target=target), numbers.size),
         final_score(headline),
     ]
 

@@ -12,6 +12,7 @@ from manyhands.report.target import Needed, common_target, goal, missed, speedup
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, Interval, estimate
+from manyhands.runs.targets import bytes_crossing
 from manyhands.system.terminal import COLUMNS as WIDTH
 from manyhands.system.terminal import printable, wrapped
 
@@ -331,7 +332,7 @@ def _row(series: Series, target: float | None) -> Row:
         series=series,
         target=target,
         time=time_needed(series, target),
-        traffic=None if target is None else Needed.of(series, lambda run: reading.bytes_crossing(run, target)),
+        traffic=None if target is None else Needed.of(series, lambda run: bytes_crossing(run, target)),
         speedups=tuple(speedups(series, target)),
         score=series.estimate(lambda run: reading.final(run, series.headline.key)),
         loss=series.estimate(lambda run: reading.final(run, "test_loss")),

@@ -12,6 +12,7 @@ from manyhands.report.tables import Row
 from manyhands.runs import reading
 from manyhands.runs.quantities import noted
 from manyhands.runs.reading import RunView
+from manyhands.runs.targets import crossing
 
 _ALWAYS = ("strategy", "workers", "seed")
 
@@ -34,7 +35,7 @@ def with_options(runs: Sequence[RunView], rows_of: Callable[[RunView], Iterable[
 def results(run: RunView, rows: Sequence[Row]) -> Json:
     """The results of a run, which is in one of the ``rows``, with the last value of everything that it has logged."""
     target = next((row.target for row in rows if any(one.folder == run.folder for one in row.series.runs)), None)
-    time = None if target is None else reading.crossing(run, target)
+    time = None if target is None else crossing(run, target)
     return {
         run.headline.name: reading.final(run, run.headline.key),
         **({} if run.acts else {"loss": reading.final(run, "test_loss")}),

@@ -10,8 +10,8 @@ from manyhands.report import numbers
 from manyhands.report.series import UNDISTURBED, Series, conditions
 from manyhands.report.tables import MEASURED, Row, Table, for_terminal
 from manyhands.report.target import Needed, aim, data_of, goal, missed, needed_as_json, time_needed
-from manyhands.runs.reading import crossing, seconds_to_target
 from manyhands.runs.statistics import Estimate, estimate
+from manyhands.runs.targets import crossing, seconds_to_target
 
 if TYPE_CHECKING:
     import rich.console

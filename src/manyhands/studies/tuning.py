@@ -16,6 +16,7 @@ from manyhands.runs import reading
 from manyhands.runs.folder import TUNING, RunFolder
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
+from manyhands.runs.targets import crossing
 from manyhands.studies.grid import ScoredOn, StudyPlan, Tuning, differences, distinct, with_seeds
 
 SEED = 100
@@ -176,7 +177,7 @@ def _outcome(trial: RunView) -> tuple[float | None, float | None]:
         return None, None
     until = trial.specification["until"]
     key = trial.headline.validation_key if reading.is_validated(trial) else trial.headline.key
-    time = None if until is None else reading.crossing(trial, until)
+    time = None if until is None else crossing(trial, until)
     return None if time is None else time.value or time.high, reading.final(trial, key)
 
 

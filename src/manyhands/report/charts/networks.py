@@ -15,8 +15,9 @@ from manyhands.report.ranking import rank
 from manyhands.report.series import Series, in_text, prefixes
 from manyhands.report.tables import Row, Table
 from manyhands.report.target import Needed, aim, data_of, goal, missed, time_needed, too_far_apart
-from manyhands.runs.reading import RunView, seconds_to_target
+from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, difference
+from manyhands.runs.targets import seconds_to_target
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)
 ON_NETWORK = "learning_on_network"

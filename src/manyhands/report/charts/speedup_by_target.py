@@ -9,7 +9,8 @@ from manyhands.report.charts.figure import Figure, Line, Point, lines
 from manyhands.report.series import INK
 from manyhands.report.tables import Row
 from manyhands.report.target import data_of, speedups
-from manyhands.runs.reading import RunView, guessed, judged_on
+from manyhands.runs.reading import RunView, guessed
+from manyhands.runs.targets import judged_on
 
 SPEEDUP = Axis(title="Speedup", unit="×", write=numbers.times)
 TARGETS = 20

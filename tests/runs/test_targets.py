@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from manyhands.runs.reading import Crossing, RunView, crossing, has_learned_nothing
+from manyhands.runs.reading import RunView, has_learned_nothing
+from manyhands.runs.targets import Crossing, crossing
 
 
 def run_of(rows: list[dict[str, Any]], early: list[dict[str, Any]] | None = None, **more: Any) -> RunView:
