@@ -118,7 +118,7 @@ def test_only_texts_can_be_continued(tmp_path: Path, capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("shakespeare/lenet5", "or one of shakespeare, addition with gpt or lstm"),
+        ("shakespeare/lenet5", "or one of shakespeare, addition with one of gpt, lstm, llama"),
         ("mnist/gpt", "unknown task 'mnist/gpt'"),
         ("addition/gpt:heads=3", "width 128 cannot be divided among 3 heads"),
         ("addition/gpt:layers=many", "layers must be a whole number"),

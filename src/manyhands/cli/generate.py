@@ -70,7 +70,8 @@ def run(argv: Sequence[str]) -> int:
     except RuntimeError:
         raise UserError(f"{options.run / 'model.safetensors'} does not fit {name}: it has different tensors") from None
     start = torch.from_numpy(encode(options.prompt, card))
-    codes = continue_text(module, start, length, card.input_shape[0], options.temperature, options.seed)
+    context, characters = card.input_shape[0], len(card.classes)
+    codes = continue_text(module, start, length, context, options.temperature, options.seed, characters)
     text = "".join(card.classes[code] for code in codes.tolist())
     print(json.dumps({"folder": str(options.run), "text": text}) if options.json else text)
     if card.format == "sums":

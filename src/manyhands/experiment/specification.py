@@ -78,6 +78,12 @@ class Training:
     """the weights to save: those at the end, or those with the best first metric on the validation data"""
     accumulate: Count = 1
     """batches whose gradients a worker accumulates for one step; batch norm treats each batch separately"""
+    micro_batch: Count | None = None
+    """with a pipeline or tensor parallelism, the samples of each pass through the model; the step stays the same"""
+    recompute: Literal["none", "full"] = "none"
+    """full: keep only the inputs of each block, and compute it again in the backward pass, to save memory"""
+    sequence_parallel: bool = False
+    """with tensor parallelism, workers also divide the positions of a text between the layers that they split"""
     lr: Positive | None = None
     """learning rate for a worker's batch; default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
     torch: its own"""
@@ -103,6 +109,8 @@ class Training:
     """crop and flip the training images at random"""
     precision: Literal["fp32", "bf16", "auto"] = "fp32"
     """precision of the computation; auto measures which one is faster"""
+    wire: Literal["fp32", "bf16"] = "fp32"
+    """precision in which all-reduce and divided models send gradients, weights and activations"""
     kernels: Literal["auto", "native", "cuda-graph", "torch"] = "auto"
     """what computes gradients. torch: PyTorch; native: this package's kernels for small models on processors;
     cuda-graph: recorded steps of PyTorch on a CUDA GPU; auto: what is probably fastest for the model"""

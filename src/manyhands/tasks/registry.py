@@ -30,7 +30,7 @@ from manyhands.config.own_code import DRIVE, errors_name_the_line, file_of, run_
 from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
-from manyhands.tasks.models import MODEL_NAMES, TEXT, whole
+from manyhands.tasks.models import MODEL_NAMES, TEXT, text_option
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -84,7 +84,7 @@ def card_of(name: str) -> Card:
         return card
     from manyhands.tasks.datasets.texts import in_pieces
 
-    return in_pieces(card, whole("context", options["context"]))
+    return in_pieces(card, text_option("context", options["context"]))
 
 
 def outline_task(name: str) -> Task:
@@ -201,7 +201,7 @@ def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
     if not (acts(name) or pretrained or (images and model in MODEL_NAMES) or (texts and model in TEXT)):
         raise UserError(
             f"unknown task '{name}': write DATASET/MODEL, where DATASET is one of {', '.join(CARDS)} and MODEL "
-            f"is one of {', '.join(MODEL_NAMES)}; or one of {', '.join(TEXTS)} with {' or '.join(TEXT)}; "
+            f"is one of {', '.join(MODEL_NAMES)}; or one of {', '.join(TEXTS)} with one of {', '.join(TEXT)}; "
             f"or one of {', '.join(ENVIRONMENT_NAMES)} with mlp; "
             "for a data set of the Hugging Face hub write hf:NAME/MODEL; for a model of the hub, DATA/hf:MODEL; "
             "for a table, FILE.csv/mlp; for your own task write FILE.py:NAME"

@@ -66,7 +66,8 @@ class _FusedAttention(TorchFunctionMode):
         self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         options = options or {}
-        if function is F.scaled_dot_product_attention and arguments[0].is_meta and options.keys() <= {"is_causal"}:
+        plain = options.keys() <= {"is_causal", "enable_gqa"}
+        if function is F.scaled_dot_product_attention and arguments[0].is_meta and plain:
             fused = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
             return fused(*arguments[:3], 0.0, options.get("is_causal", False))[0]
         return function(*arguments, **options)

@@ -110,12 +110,12 @@ def _text(
 ) -> "Task":
     """The texts one after another, in samples of the same length. The characters are those of the training text."""
     from manyhands.tasks.datasets.texts import windows
-    from manyhands.tasks.models import build, whole
+    from manyhands.tasks.models import build, text_option
     from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.models.text import METRICS, next_character
     from manyhands.tasks.task import Samples, Task
 
-    context = whole("context", chosen.get("context", str(CONTEXT)))
+    context = text_option("context", chosen.get("context", str(CONTEXT)))
     parts = parts_of(name, dataset, loader(dataset, chosen, data_dir, images=False, built_in=True), chosen)
     whole_texts = ["\n".join(_lines(name, part, chosen)) for part in parts]
     characters = sorted(set(whole_texts[0]))

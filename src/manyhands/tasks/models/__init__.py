@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from manyhands.config.values import read
 from manyhands.errors import UserError
 
 if TYPE_CHECKING:
@@ -17,8 +18,16 @@ RESNETS: dict[str, tuple[str, tuple[int, ...]]] = {  # block and depths: He et a
     "resnet101": ("bottleneck", (3, 4, 23, 3)),
     "resnet152": ("bottleneck", (3, 8, 36, 3)),
 }
-TEXT: dict[str, tuple[str, ...]] = {"gpt": ("layers", "heads", "width"), "lstm": ("layers", "width")}
+_TRANSFORMER = ("layers", "heads", "width")
+TEXT: dict[str, tuple[str, ...]] = {
+    "gpt": _TRANSFORMER,
+    "lstm": ("layers", "width"),
+    "llama": (*_TRANSFORMER, "kv_heads", "head_width", "hidden", "vocabulary", "theta", "gated", "tied"),
+}
 """models of texts, and their options"""
+_SWITCHES = ("gated", "tied")
+_LARGEST = {"width": 99_999, "hidden": 999_999, "vocabulary": 9_999_999, "theta": 999_999_999, "context": 100_000}
+"""of the options of language models that can have more than four digits"""
 RESNET_OPTIONS = ("block", "depths", "width", "norm")
 MODEL_NAMES: tuple[str, ...] = (*SIMPLE, *RESNETS)
 
@@ -34,7 +43,7 @@ def build(name: str, input_shape: tuple[int, ...], classes: int, **options: str 
         raise UserError(f"unknown model '{name}': choose from {', '.join((*MODEL_NAMES, *TEXT))}")
     takes = RESNET_OPTIONS if name in RESNETS else TEXT.get(name, ())
     for option in options:
-        if option not in takes:
+        if option.replace("-", "_") not in takes:
             raise UserError(f"model '{name}' has no option '{option}'; it takes {', '.join(takes) or 'none'}")
     try:
         if name in RESNETS:
@@ -44,15 +53,22 @@ def build(name: str, input_shape: tuple[int, ...], classes: int, **options: str 
             chosen: dict[str, Any] = {"block": block, "depths": depths, **options}
             return resnet.resnet(input_shape, classes, **chosen)
         if name in TEXT:
-            from manyhands.tasks.models import text
+            from manyhands.tasks.models import llama, text
 
-            numbers = {option: whole(option, value) for option, value in options.items()}
-            return text.BUILDERS[name](input_shape[0], classes, **numbers)
+            shape: dict[str, Any] = {key.replace("-", "_"): text_option(key, value) for key, value in options.items()}
+            return (llama.llama if name == "llama" else text.BUILDERS[name])(input_shape[0], classes, **shape)
         from manyhands.tasks.models import simple
 
         return simple.BUILDERS[name](input_shape, classes)
     except UserError as error:
         raise UserError(f"model '{name}': {error}") from None
+
+
+def text_option(option: str, value: str | int) -> int:
+    """The value of an option of a language model; raises UserError if it cannot have it."""
+    if option in _SWITCHES:
+        return bool(read(option, bool, str(value).lower()))
+    return whole(option, value, _LARGEST.get(option, 9_999))
 
 
 def whole(option: str, value: str | int, most: int = 9_999) -> int:

@@ -69,11 +69,12 @@ class Attention(nn.Module):
 
 
 class Dense(nn.Module):
-    """The feed-forward block of a transformer. Its hidden layer is four times as wide."""
+    """The feed-forward block of a transformer. By default, its hidden layer is four times as wide."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, width: int, hidden: int | None = None) -> None:
         super().__init__()
-        self.up, self.down = nn.Linear(width, 4 * width, bias=False), nn.Linear(4 * width, width, bias=False)
+        hidden = hidden or 4 * width
+        self.up, self.down = nn.Linear(width, hidden, bias=False), nn.Linear(hidden, width, bias=False)
 
     def forward(self, vectors: Tensor) -> Tensor:
         changed: Tensor = self.down(F.gelu(self.up(vectors)))
@@ -148,12 +149,23 @@ METRICS = {"text": (LOSS, PERPLEXITY), "sums": (RIGHT, LOSS)}
 
 
 @torch.no_grad()
-def continue_text(module: nn.Module, text: Tensor, length: int, context: int, temperature: float, seed: int) -> Tensor:
-    """Continue a text, int64 [t], by ``length`` characters. Temperature 0 always takes the most likely one."""
+def continue_text(
+    module: nn.Module,
+    text: Tensor,
+    length: int,
+    context: int,
+    temperature: float,
+    seed: int,
+    characters: int | None = None,
+) -> Tensor:
+    """Continue a text, int64 [t], by ``length`` characters. Temperature 0 always takes the most likely one.
+
+    ``characters``: how many there are, if the model has more tokens.
+    """
     generator = torch.Generator().manual_seed(seed)
     module.eval()
     for _ in range(length):
-        logits = module(text[None, -context:])[0, -1].double()
+        logits = module(text[None, -context:])[0, -1, :characters].double()
         if temperature:  # without the maximum, a tiny temperature would give inf - inf
             drawn = ((logits - logits.max()) / temperature).softmax(0).multinomial(1, generator=generator)
         else:

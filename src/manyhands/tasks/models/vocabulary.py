@@ -1,0 +1,76 @@
+"""The first and the last layer of a language model, and their shares if workers divide the vocabulary.
+
+As in Megatron-LM (Shoeybi et al. 2019, https://arxiv.org/abs/1909.08053, section 3), each worker has the rows of some
+tokens. No worker has all logits: for each position, n workers add up n + 1 numbers, from which the loss follows.
+"""
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from manyhands.errors import UserError
+from manyhands.system.tensors import shard
+from manyhands.tasks.datasets.texts import IGNORED
+
+
+class TokenEmbedding(nn.Embedding):
+    """An embedding whose rows workers can divide: tokens [b, t] to [b, t, width]."""
+
+
+class Head(nn.Module):
+    """The last norm and the output layer: [b, t, width] to logits [b, t, vocabulary]."""
+
+    def __init__(self, norm: nn.Module, width: int, vocabulary: int) -> None:
+        super().__init__()
+        self.norm, self.dense = norm, nn.Linear(width, vocabulary, bias=False)
+
+    def forward(self, vectors: Tensor) -> Tensor:
+        logits: Tensor = self.dense(self.norm(vectors))
+        return logits
+
+
+class _Rows(nn.Module):
+    """The rows of one worker of a matrix [vocabulary, width]."""
+
+    def __init__(self, weight: Tensor, place: int, ways: int) -> None:
+        super().__init__()
+        if len(weight) < ways:
+            raise UserError(f"a vocabulary of {len(weight)} tokens cannot be divided among {ways} workers")
+        own = shard(len(weight), place, ways)
+        self.place, self.ways, self.first = place, ways, own.start
+        self.weight = nn.Parameter(weight.detach()[own].clone(), requires_grad=weight.requires_grad)
+
+    def find(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
+        """For each token [b, t], its row here or any other one, and whether it is here."""
+        rows = tokens - self.first
+        nearest = rows.clamp(0, len(self.weight) - 1)
+        return nearest, nearest == rows
+
+
+class EmbeddingShare(_Rows):
+    """The vectors of this worker's tokens, and zeros for all others."""
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        rows, here = self.find(tokens)
+        return F.embedding(rows, self.weight) * here[..., None]
+
+
+class HeadShare(_Rows):
+    """Computes the logits of this worker's tokens, and returns what the loss needs of them: float32 [b, t, ways + 1].
+
+    The log of the sum of their exponentials is at this worker's place. The last number is the logit of the target, if
+    that is here. All other numbers are zero. Without targets, only the shape is right.
+    """
+
+    def forward(self, vectors: Tensor, targets: Tensor | None = None) -> Tensor:
+        logits = F.linear(vectors, self.weight).float()
+        rows, here = self.find(logits.new_zeros(logits.shape[:2], dtype=torch.int64) if targets is None else targets)
+        normaliser = F.pad(logits.logsumexp(2, keepdim=True), (self.place, self.ways - 1 - self.place))
+        return torch.cat([normaliser, logits.gather(2, rows[..., None]) * here[..., None]], dim=2)
+
+
+def next_token_of_shares(sums: Tensor, targets: Tensor) -> Tensor:
+    """`text.next_character`, from the sum of what all `HeadShare`s return."""
+    counted = targets != IGNORED
+    losses = sums[..., :-1].logsumexp(2) - sums[..., -1]
+    return (losses * counted).sum(1) / counted.sum(1)
