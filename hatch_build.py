@@ -1,4 +1,4 @@
-"""Compiles `src/manyhands/training/kernels.cpp` when the package is built; see docs/design.md.
+"""Compiles the C++ files in `src/manyhands/training/` when the package is built; see docs/design.md.
 
     python hatch_build.py          compile the kernels for this machine into the source tree
     python hatch_build.py wheels   build the wheels of a release for all platforms, in dist/
@@ -23,7 +23,7 @@ try:
 except ModuleNotFoundError:  # it is not needed to compile for this machine
     BuildHookInterface = object
 
-SOURCE = Path(__file__).parent / "src" / "manyhands" / "training" / "kernels.cpp"
+FOLDER = Path(__file__).parent / "src" / "manyhands" / "training"
 FLAGS = (  # never -ffast-math: it may lose the NaN by which a run notices that it has diverged
     *("-std=c++17", "-O2", "-shared", "-fPIC", "-ffreestanding", "-fno-exceptions", "-fno-rtti"),
     "-ffp-contract=off",  # the code says where products and sums are fused, so that every compiler gives the same bits
@@ -50,10 +50,12 @@ TARGET = "MANYHANDS_PLATFORM"
 
 def compile_kernels(compiler: list[str], processor: str) -> None:
     """Compile all variants for a processor, next to their source; raises OSError or CalledProcessError."""
-    version = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:8]
+    sources = sorted([*FOLDER.glob("*.cpp"), *FOLDER.glob("*.h")])
+    version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:8]
+    units = [str(source) for source in sources if source.suffix == ".cpp"]
     _remove("kernels-*.so")
     commands = [
-        [*compiler, *FLAGS, *flags, str(SOURCE), "-o", str(SOURCE.with_name(f"kernels-{name}-{version}.so"))]
+        [*compiler, *FLAGS, *flags, *units, "-o", str(FOLDER / f"kernels-{name}-{version}.so")]
         for name, flags in INSTRUCTIONS.get(processor, {}).items()
     ]
     running = [subprocess.Popen(command) for command in commands]
@@ -65,7 +67,7 @@ def compile_kernels(compiler: list[str], processor: str) -> None:
 
 
 def _remove(pattern: str) -> None:
-    for old in SOURCE.parent.glob(pattern):
+    for old in FOLDER.glob(pattern):
         old.unlink()
 
 
@@ -113,7 +115,7 @@ def build_wheels() -> None:
 
     for target in PLATFORMS:
         os.environ[TARGET] = target
-        print(*WheelBuilder(str(SOURCE.parents[3])).build(versions=["standard"]))
+        print(*WheelBuilder(str(FOLDER.parents[2])).build(versions=["standard"]))
 
 
 if __name__ == "__main__":

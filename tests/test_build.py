@@ -23,8 +23,9 @@ def build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     assert specification.loader
     module = module_from_spec(specification)
     specification.loader.exec_module(module)
-    copy(ROOT / "src" / "manyhands" / "training" / "kernels.cpp", tmp_path)
-    monkeypatch.setattr(module, "SOURCE", tmp_path / "kernels.cpp")
+    for source in (*module.FOLDER.glob("*.cpp"), *module.FOLDER.glob("*.h")):
+        copy(source, tmp_path)
+    monkeypatch.setattr(module, "FOLDER", tmp_path)
     return module
 
 

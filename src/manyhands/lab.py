@@ -194,7 +194,8 @@ def evaluate(
     """
     run = RunFolder(Path(folder))
     specification = read_specification(run, trust=trust, trained=False)
-    experiment = _prepare(Experiment, as_chosen(run, specification), task, data_dir, trains=False)
+    specification = replace(as_chosen(run, specification), kernels="torch")  # the others compute only gradients
+    experiment = _prepare(Experiment, specification, task, data_dir, trains=False)
     runtime = Runtime(experiment, choose_hardware(experiment))
     learner = runtime.make_learner()
     try:

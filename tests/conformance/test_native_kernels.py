@@ -7,21 +7,27 @@ from pathlib import Path
 
 import pytest
 from pool import ProcessPool
-from table import distance, specify, train
+from table import Interrupt, Run, distance, specify, train
 
+from manyhands import lab
+from manyhands.experiment.cluster import Simulated
 from manyhands.tasks.registry import load_task
 from manyhands.training.kernels import NoKernel, library
 
 GetPool = Callable[[int], ProcessPool]
 
 
-@pytest.mark.fast_cases("scaffold")
-@pytest.mark.parametrize("name", ["all-reduce", "gossip", "scaffold", "fedprox:mu=0.1"])
-def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, tmp_path: Path) -> None:
+@pytest.fixture(autouse=True)
+def compiled() -> None:
     try:
         library()
     except NoKernel as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
+
+
+@pytest.mark.fast_cases("scaffold")
+@pytest.mark.parametrize("name", ["all-reduce", "gossip", "scaffold", "fedprox:mu=0.1"])
+def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, tmp_path: Path) -> None:
     task = load_task("mnist-mini/lenet5").first(120)
     task = replace(task, test=task.test.first(30))
     specification = specify(name, workers=3, lr=0.05, kernels="native")
@@ -38,3 +44,22 @@ def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, 
         ]
     for run in (simulated, real):
         assert json.loads((run.folder / "run.json").read_text())["kernels"] == {"chosen": "native", "why": "asked for"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["all-reduce", "diloco:period=5", "fedprox:mu=0.1,fraction=1"])
+def test_a_transformer_gets_the_same_bits_on_more_cores_and_after_an_interruption(
+    name: str, pool: GetPool, tmp_path: Path
+) -> None:
+    task = load_task("addition/gpt:layers=1,width=16,heads=2").first(210)
+    task = replace(task, test=task.test.first(30))
+    specification = specify(name, workers=3, batch_size=2, lr=0.01)
+    whole = train(specification, task, tmp_path / "whole")
+    assert json.loads((whole.folder / "run.json").read_text())["kernels"]["chosen"] == "native"
+    with pytest.raises(KeyboardInterrupt):
+        train(replace(specification, cluster=Simulated(threads=3)), task, tmp_path / "parts", observer=Interrupt(1))
+    assert Run(lab.resume(tmp_path / "parts", task=task)).files() == whole.files()
+    plain = train(replace(specification, kernels="torch"), task, tmp_path / "plain")
+    real = pool(specification.nodes).train(specification, task, tmp_path / "real")
+    assert 0 < distance(plain.weights, whole.weights) < 1e-4
+    assert distance(real.weights, whole.weights) < 1e-4

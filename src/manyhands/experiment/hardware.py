@@ -91,7 +91,17 @@ def kernels_for(
         device,
         threads=threads,
         obstacle="no worker has the whole model" if experiment.placement.divided else obstacle,
+        steps=gradients_in(experiment),
     )
+
+
+def gradients_in(experiment: Experiment) -> int:
+    """About how many gradients all workers compute, unless the run stops early."""
+    specification, strategy = experiment.specification, experiment.specification.strategy
+    if local_steps := getattr(strategy, "local_steps", 0) if strategy.unit == "round" else 0:
+        return specification.total * strategy.cohort_size(specification.size) * local_steps
+    samples = specification.total * strategy.epochs_per_round() * len(experiment.task.train)
+    return round(samples / specification.batch_size)
 
 
 def step_seconds(experiment: Experiment, precision: Precision, device: torch.device) -> float:

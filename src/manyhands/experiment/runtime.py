@@ -23,7 +23,7 @@ from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
 from manyhands.training.division import Division
-from manyhands.training.fast_learners import LEARNERS
+from manyhands.training.fast_learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import loss_of
 from manyhands.training.memory import activation_bytes
@@ -61,7 +61,7 @@ class Runtime:
 
     def make_learner(self) -> Learner:
         """A new instance of the model. One thread at a time may compute with it."""
-        return LEARNERS[self.hardware.kernels.name](
+        return learner_for(self.hardware.kernels.name, self.task)(
             self.task,
             loss=loss_of(self.task, self.experiment.specification.loss),
             precision=self.hardware.precision,

@@ -1,5 +1,6 @@
 """Learners with a faster way to compute gradients than PyTorch's backward pass. `kernels.choose_kernels` picks one."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from math import isfinite, prod
 
@@ -8,8 +9,9 @@ from torch import Tensor
 
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
+from manyhands.tasks.task import Task
 from manyhands.training.cuda_graph import CudaGraph
-from manyhands.training.kernels import NativeGradient
+from manyhands.training.kernels import NativeGradient, TransformerGradient, takes_tokens
 from manyhands.training.learner import Learner, total_loss
 from manyhands.training.loss import PLAIN, Contrast, Objective
 
@@ -17,12 +19,8 @@ FETCHED = 2**20
 """the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
 
 
-class NativeLearner(Learner):
-    """Computes with the native kernels, which need no module: they work on the vector of weights."""
-
-    def _prepare(self) -> None:
-        self._native = NativeGradient(self.module, self.task, self.loss)
-        self.loader.input_shape = self._native.input_shape
+class VectorLearner(Learner, ABC):
+    """Computes with kernels that need no module: they work on the vector of weights."""
 
     @property
     def overlaps(self) -> bool:
@@ -36,8 +34,25 @@ class NativeLearner(Learner):
         assert self.state.weights is not None
         return self._add(self.state.gradient, self.state.weights, batch, rank)
 
+    @abstractmethod
     def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
-        """Add the gradient of a batch at ``weights`` to ``gradient``; returns the loss."""
+        """Add the gradient of a batch at ``weights`` to ``gradient``, which is zero; returns the loss."""
+
+    def _add_eagerly(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """The same with PyTorch's backward pass."""
+        self.bind(weights)
+        self.collect(gradient)
+        return self.autograd(batch, rank)
+
+
+class NativeLearner(VectorLearner):
+    """Computes with the native kernels for chains of layers."""
+
+    def _prepare(self) -> None:
+        self._native = NativeGradient(self.module, self.task, self.loss)
+        self.loader.input_shape = self._native.input_shape
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
         losses, parts = [], self.loader.micro_batches(batch)
         self.loader.read_ahead(parts, rank)
         for part in parts:
@@ -73,6 +88,20 @@ class NativeLearner(Learner):
         return losses
 
 
+class TransformerLearner(VectorLearner):
+    """Computes with the native kernels for transformers. They take a few texts at a time, so no batch is split."""
+
+    def _prepare(self) -> None:
+        self._native = TransformerGradient(self.module, self.task, self.loss)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """PyTorch computes texts of another length, and reports tokens that do not exist."""
+        parts = self.loader.micro_batches(batch)
+        self.loader.read_ahead(parts, rank)
+        loss = self._native.add(gradient, weights, [self.loader.inputs(part, rank) for part in parts])
+        return self._add_eagerly(gradient, weights, batch, rank) if loss is None else loss
+
+
 class GraphLearner(Learner):
     """Gives a GPU all the work of a gradient in one call, as a CUDA graph."""
 
@@ -102,3 +131,8 @@ class GraphLearner(Learner):
 
 LEARNERS: dict[str, type[Learner]] = {"torch": Learner, "native": NativeLearner, "cuda-graph": GraphLearner}
 """by the name of their kernels"""
+
+
+def learner_for(kernels: str, task: Task) -> type[Learner]:
+    """The kind of learner that computes a task with the kernels of this name."""
+    return TransformerLearner if kernels == "native" and takes_tokens(task) else LEARNERS[kernels]

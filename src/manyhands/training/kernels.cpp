@@ -2,61 +2,8 @@
 // manyhands_train also takes the steps of stochastic gradient descent, on any number of batches.
 //
 // Activations are stored as [channels, rows, columns, samples], so that all vectors run over samples, whatever the
-// shapes. Every processor and every compiler gives the same bits: products are added with fused multiply-adds, and sums
-// over samples have 16 parts, which are added up in a fixed order.
-#include <stdint.h>
-
-typedef int64_t i64;
-
-// LANES: floats in a vector. SUMS: vectors that can stay in registers, such as those of TALL outputs and WIDE vectors.
-#if defined(__AVX512F__)
-#include <immintrin.h>
-enum { LANES = 16, TALL = 12, WIDE = 2, SUMS = 24 };
-typedef float V __attribute__((vector_size(64)));
-typedef int32_t M __attribute__((vector_size(64)));
-static inline V all(float a) { return (V)_mm512_set1_ps(a); }
-static inline V fma(V a, V b, V c) { return (V)_mm512_fmadd_ps((__m512)a, (__m512)b, (__m512)c); }
-#elif defined(__AVX2__) && defined(__FMA__)
-#include <immintrin.h>
-enum { LANES = 8, TALL = 6, WIDE = 2, SUMS = 12 };
-typedef float V __attribute__((vector_size(32)));
-typedef int32_t M __attribute__((vector_size(32)));
-static inline V all(float a) { return (V)_mm256_set1_ps(a); }
-static inline V fma(V a, V b, V c) { return (V)_mm256_fmadd_ps((__m256)a, (__m256)b, (__m256)c); }
-#elif defined(__aarch64__)
-#include <arm_neon.h>
-enum { LANES = 4, TALL = 6, WIDE = 4, SUMS = 24 };
-typedef float V __attribute__((vector_size(16)));
-typedef int32_t M __attribute__((vector_size(16)));
-static inline V all(float a) { return (V)vdupq_n_f32(a); }
-static inline V fma(V a, V b, V c) { return (V)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b); }
-#else
-#error "these kernels need AVX-512, AVX2 with FMA, or 64-bit ARM"
-#endif
-
-#define UNROLL _Pragma("GCC unroll 8")
-#define OUT_OF_LINE __attribute__((noinline))  // a copy at every call would be no faster, and slow to compile
-
-static inline V load(const float *from) { V v; __builtin_memcpy(&v, from, sizeof v); return v; }
-static inline void save(float *to, V v) { __builtin_memcpy(to, &v, sizeof v); }
-static inline V load(const float *from, i64 count) {  // fewer numbers than a vector has, or all
-  if (count >= LANES) return load(from);
-  V v = {};
-  for (i64 i = 0; i < count; i++) v[i] = from[i];
-  return v;
-}
-static inline void save(float *to, V v, i64 count) {
-  if (count >= LANES) return save(to, v);
-  for (i64 i = 0; i < count; i++) to[i] = v[i];
-}
-static inline i64 smaller(i64 a, i64 b) { return a < b ? a : b; }
-static inline i64 larger(i64 a, i64 b) { return a > b ? a : b; }
-
-static inline float total(float *parts) {  // of 16 numbers
-  for (int half = 8; half; half /= 2)
-    for (int i = 0; i < half; i++) parts[i] += parts[i + half];
-  return parts[0];
-}
+// shapes.
+#include "vectors.h"
 
 enum Kind : i64 { CONVOLUTION, LINEAR, POOLING, RELU, DROPOUT };
 
@@ -189,10 +136,6 @@ static void samples_first(float *to, const float *from, i64 size, i64 n) {
       for (i64 i = start; i < smaller(start + 16, size); i++) to[s * size + i] = from[i * n + s];
 }
 
-static void clear(float *x, i64 size) {
-  for (i64 i = 0; i < size; i += LANES) save(x + i, V{});
-}
-
 // The gradient of the weights of O outputs of a convolution, from images x with rows of `xrow` numbers
 template <int O>
 OUT_OF_LINE static void weights_of(const Layer &l, float *gradient, const float *x, i64 height, i64 xrow,
@@ -293,28 +236,7 @@ static void drop(float *x, const float *mask, i64 size, i64 count, float *scratc
   for (i64 i = 0; i < size * n; i += LANES) save(x + i, load(x + i) * load(scratch + i));
 }
 
-// ---- the loss; exp and log use the polynomials of Cephes (S. L. Moshier), with relative errors of at most 1e-7
-
-static inline V exp(V x) {  // of numbers up to 0
-  const float factors[] = {1.3981999507e-3f, 8.3334519073e-3f, 4.1665795894e-2f, 1.6666665459e-1f,
-                           5.0000001201e-1f, 1,                1};
-  x = x < -87.0f ? all(-87.0f) : x;
-  const V rounded = fma(x, all(1.44269504f), all(12582912.0f)), twos = rounded - 12582912.0f;
-  const V rest = fma(twos, all(2.12194440e-4f), fma(twos, all(-0.693359375f), x));
-  V sum = all(1.9875691500e-4f);
-  for (float factor : factors) sum = fma(sum, rest, all(factor));
-  return sum * (V)(((M)rounded - 0x4B400000 + 127) << 23);
-}
-
-static inline V log(V x) {  // of numbers from 1
-  const float factors[] = {-1.1514610310e-1f, 1.1676998740e-1f,  -1.2420140846e-1f, 1.4249322787e-1f, -1.6668057665e-1f,
-                           2.0000714765e-1f,  -2.4999993993e-1f, 3.3333331174e-1f,  -0.5f};
-  const M bits = (M)x - 0x3F3504F3;  // so that the mantissa is from 0.707 to 1.414
-  const V twos = __builtin_convertvector(bits >> 23, V), rest = (V)((bits & 0x7FFFFF) + 0x3F3504F3) - 1.0f;
-  V sum = all(7.0376836292e-2f);
-  for (float factor : factors) sum = fma(sum, rest, all(factor));
-  return fma(twos, all(0.693147181f), fma(sum * rest, rest, rest)) + (x - x);  // NaN for NaN and infinity
-}
+// ---- the loss
 
 // The sum of the samples' cross-entropy, from logits z [classes, n]; and d, `share` times its gradient
 static double cross_entropy(const float *z, float *d, i64 classes, const i64 *targets, i64 count, i64 n,

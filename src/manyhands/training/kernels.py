@@ -1,6 +1,6 @@
 """Gradients of small networks, two to four times as fast as PyTorch computes them on a processor.
 
-`kernels.cpp` computes them. This module decides whether a run uses the kernels or PyTorch.
+`kernels.cpp` and `transformer.cpp` compute them. This module decides whether a run uses the kernels or PyTorch.
 """
 
 import ctypes
@@ -8,7 +8,7 @@ import hashlib
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import ClassVar, Self
 
@@ -19,16 +19,22 @@ from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.system.tensors import trainable
+from manyhands.tasks.batches import is_flat
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.task import Task
-from manyhands.training.layer_table import NoKernel, describe
+from manyhands.training.layer_table import BATCH, NoKernel, describe
 from manyhands.training.loss import CrossEntropy, Objective
 from manyhands.training.precision import Precision
 from manyhands.training.traits import irregularity, is_known
+from manyhands.training.transformer_table import describe_transformer
 
 MOST_WEIGHTS = 500_000
 """``auto`` leaves larger models to PyTorch, which computes them about as fast"""
+MOST_TRANSFORMER_WEIGHTS, LONGEST_TEXT = 2_000_000, 256
+"""and larger transformers, and longer texts, whose attention it computes in less memory"""
+FEWEST_TRANSFORMER_STEPS = 200
+"""and transformers in runs with fewer gradients, which would gain too little to round differently"""
 MOST_THREADS = 4
 """and also those of processes with more threads than this, because the kernels use only one (assumed, not measured)"""
 TOGETHER = 32
@@ -63,11 +69,13 @@ def choose_kernels(
     *,
     threads: int = 1,
     obstacle: str = "",
+    steps: int = 0,
 ) -> Kernels:
     """The kernels with this name: ``native``, ``cuda-graph``, ``torch``, or with ``auto`` those that are faster.
 
     ``threads``: how many threads PyTorch would use for a gradient. ``obstacle``: why the strategy of the run needs
-    PyTorch, if it does. Raises UserError if those that are wanted cannot train the task.
+    PyTorch, if it does. ``steps``: about how many gradients all workers compute in the run. Raises UserError if those
+    that are wanted cannot train the task.
     """
     if wanted == "torch":
         return Kernels(name="torch", why="asked for")
@@ -88,13 +96,13 @@ def choose_kernels(
         if obstacle:
             raise NoKernel(obstacle)
         library()
-        if wanted == "auto" and _weights(task) > MOST_WEIGHTS:
-            raise NoKernel(f"as fast for models with more than {MOST_WEIGHTS:,} weights")
-        if wanted == "auto" and threads > MOST_THREADS:
-            raise NoKernel(f"each process has {threads} threads, and the kernels use only one")
+        if wanted == "auto" and (reason := _no_gain(task, threads)):
+            raise NoKernel(reason)
         with seeds.seeded(0):
             module = task.model()
-        describe(module, task, loss)
+        (describe_transformer if takes_tokens(task) else describe)(module, task, loss)
+        if wanted == "auto" and takes_tokens(task) and steps < FEWEST_TRANSFORMER_STEPS:
+            raise NoKernel(f"native kernels gain little in fewer than {FEWEST_TRANSFORMER_STEPS} steps")
     except NoKernel as reason:
         if wanted == "native":
             raise UserError(f"--kernels native cannot train {task.name}: {reason}; use --kernels torch") from None
@@ -102,6 +110,22 @@ def choose_kernels(
     return Kernels(
         name="native", why="asked for" if wanted == "native" else "auto: faster than PyTorch for small models"
     )
+
+
+def takes_tokens(task: Task) -> bool:
+    """Whether the inputs are sequences of whole numbers, so that only the kernels for transformers may suit."""
+    batch = task.example(BATCH)
+    return is_flat(batch) and batch[0].dim() == 2 and not batch[0].is_floating_point()
+
+
+def _no_gain(task: Task, threads: int) -> str:
+    """Why the native kernels would not be better than PyTorch; empty if they would."""
+    tokens = takes_tokens(task)
+    if _weights(task) > (most := MOST_TRANSFORMER_WEIGHTS if tokens else MOST_WEIGHTS):
+        return f"as fast for models with more than {most:,} weights"
+    if tokens and task.example(BATCH)[0].shape[1] > LONGEST_TEXT:
+        return f"needs less memory for texts of more than {LONGEST_TEXT} tokens"
+    return f"each process has {threads} threads, and the kernels use only one" if threads > MOST_THREADS else ""
 
 
 def _no_graph(task: Task, loss: object, device: torch.device, wanted: str) -> str:
@@ -137,15 +161,10 @@ class NativeGradient:
         assert isinstance(loss, CrossEntropy)
         self.input_shape = task.input_shape
         self._table, self._smoothing = describe(module, task, loss), loss.label_smoothing
-        try:
-            self._library = library()
-        except NoKernel as reason:
-            raise UserError(f"{reason}, but node 0 has them: use --kernels torch") from None
+        self._library = _chosen_library()
         self._layers = torch.tensor(self._table.layers)
         self._network = self._layers.data_ptr(), len(self._layers), self._table.numbers
-        # Vectors are read as a whole, so there are 16 numbers after the end. 16 more let it begin at a multiple of 64.
-        self._memory = torch.zeros((2 * self._table.numbers + self._table.scratch) * TOGETHER + 32)
-        self._arena = -(-self._memory.data_ptr() // 64) * 64
+        self._memory, self._arena = _arena((2 * self._table.numbers + self._table.scratch) * TOGETHER)
 
     def add(self, gradient: Tensor, weights: Tensor, inputs: Tensor, targets: Tensor, whole: int) -> Tensor:
         """Add the gradient of some samples to ``gradient``, float32 [T], and return their loss, a scalar.
@@ -200,6 +219,51 @@ class NativeGradient:
         return found
 
 
+class TransformerGradient:
+    """As `NativeGradient`, for a transformer that predicts a class for each token of a text."""
+
+    def __init__(self, module: nn.Module, task: Task, loss: object) -> None:
+        self._network, self._numbers = describe_transformer(module, task, loss)
+        self._library = _chosen_library()
+
+    @cached_property
+    def _memory(self) -> tuple[Tensor, int]:
+        """Learners that only evaluate need none."""
+        return _arena(self._numbers)
+
+    def add(self, gradient: Tensor, weights: Tensor, parts: Sequence[Sequence[Tensor]]) -> Tensor | None:
+        """Add the gradient of a whole batch to ``gradient``, float32 [T], and return its loss, a scalar.
+
+        ``weights`` are float32 [P]. Each of the ``parts`` of the batch has tokens and targets, int64 [b, t]. Returns
+        None, and adds nothing, if the kernels cannot take them.
+        """
+        assert gradient.stride() == weights.stride() == (1,)
+        context = self._network.context
+        if any(one.dtype != torch.int64 or one.shape != (len(part[0]), context) for part in parts for one in part):
+            return None
+        tokens, targets = (torch.cat(tensors).contiguous() for tensors in zip(*parts, strict=True))
+        loss = torch.empty((), dtype=torch.float32)
+        vectors = _addresses(weights, gradient, tokens, targets)
+        done = self._library.manyhands_transformer(
+            ctypes.byref(self._network), *vectors, len(tokens), self._memory[1], loss.data_ptr()
+        )
+        return loss if done else None
+
+
+def _arena(numbers: int) -> tuple[Tensor, int]:
+    """Zeros for the kernels to work in, and the address of the first."""
+    # Vectors are read as a whole, so there are 16 numbers after the end. 16 more let it begin at a multiple of 64.
+    memory = torch.zeros(numbers + 32, dtype=torch.float32)
+    return memory, -(-memory.data_ptr() // 64) * 64
+
+
+def _chosen_library() -> ctypes.CDLL:
+    try:
+        return library()
+    except NoKernel as reason:
+        raise UserError(f"{reason}, but node 0 has them: use --kernels torch") from None
+
+
 def _addresses(*tensors: Tensor | None) -> list[int | None]:
     return [None if tensor is None else tensor.data_ptr() for tensor in tensors]
 
@@ -224,9 +288,10 @@ def library_file() -> Path:
         instructions = torch.backends.cpu.get_cpu_capability().lower()
         if instructions not in ("avx2", "avx512"):
             raise NoKernel("the kernels need a processor with AVX2")
-    source = Path(__file__).with_suffix(".cpp")
-    version = hashlib.sha256(source.read_bytes()).hexdigest()[:8]
-    return source.with_name(f"kernels-{instructions}-{version}.so")
+    folder = Path(__file__).parent
+    sources = sorted([*folder.glob("*.cpp"), *folder.glob("*.h")])
+    version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:8]
+    return folder / f"kernels-{instructions}-{version}.so"
 
 
 @cache
@@ -248,4 +313,6 @@ def library() -> ctypes.CDLL:
     library.manyhands_gradient.argtypes = [*network, *vectors, number, real, real, address, *arena]
     library.manyhands_train.restype = number
     library.manyhands_train.argtypes = [*network, *model, *batches, real, address, address, *arena]
+    library.manyhands_transformer.restype = number
+    library.manyhands_transformer.argtypes = [address, *vectors, number, address, address]
     return library

@@ -29,19 +29,10 @@ def describe(module: nn.Module, task: Task, loss: object) -> "LayerTable":
     """Describe a model for the kernels, from one forward pass; raises NoKernel if they cannot compute its gradients."""
     if type(loss) is not CrossEntropy:
         raise NoKernel("there is a kernel only for the cross-entropy")
-    if task.traits and not task.traits.direct:
-        raise NoKernel(irregularity(task))
+    check_model(module, task)
     inputs, *extra, targets = task.example(BATCH)
     if extra or inputs.dtype != torch.float32 or targets.dim() != 1:
         raise NoKernel("there are no kernels for several inputs or targets, or for whole numbers")
-    if getattr(task.train, "collate", None):
-        raise NoKernel("collate may make batches of different shapes")
-    if any(isinstance(layer, Adapter) for layer in module.modules()):
-        raise NoKernel("there is no kernel for the adapters of --lora")
-    if any(map(hooks_of, [*module.modules(), *module.parameters()])):
-        raise NoKernel("the model has hooks")
-    if any(one.dtype != torch.float32 for one in module.parameters()):
-        raise NoKernel("some weights are not float32")
     table = LayerTable(module, inputs)
     try:
         with torch.random.fork_rng(devices=[]), table:
@@ -51,11 +42,30 @@ def describe(module: nn.Module, task: Task, loss: object) -> "LayerTable":
             hook.remove()
     if outputs is not table.now or outputs.shape != (BATCH, len(task.classes)) or not table.layers:
         raise NoKernel("the model does not end with one number for each class")
+    check_code(module, task)
+    return table
+
+
+def check_model(module: nn.Module, task: Task) -> None:
+    """Raise NoKernel if a forward pass could not show all that the model does."""
+    if task.traits and not task.traits.direct:
+        raise NoKernel(irregularity(task))
+    if getattr(task.train, "collate", None):
+        raise NoKernel("collate may make batches of different shapes")
+    if any(isinstance(layer, Adapter) for layer in module.modules()):
+        raise NoKernel("there is no kernel for the adapters of --lora")
+    if any(map(hooks_of, [*module.modules(), *module.parameters()])):
+        raise NoKernel("the model has hooks")
+    if any(one.dtype != torch.float32 for one in module.parameters()):
+        raise NoKernel("some weights are not float32")
+
+
+def check_code(module: nn.Module, task: Task) -> None:
+    """Raise NoKernel if the model may compute something else in another step."""
     if may_branch(map(type, module.modules())):
         raise NoKernel("the model has code with conditions, which may do something else in another step")
     if reason := irregularity(task):
         raise NoKernel(reason)
-    return table
 
 
 class LayerTable(TorchFunctionMode):
