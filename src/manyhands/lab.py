@@ -45,6 +45,7 @@ from manyhands.tasks.task import Metric, Task
 from manyhands.training.adoption import adopt, made_once
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.reader import holds_open_files
+from manyhands.training.recomputation import blocks_to_recompute
 from manyhands.training.trial import examine
 
 if TYPE_CHECKING:
@@ -321,6 +322,9 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
         yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
     if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
         yield f"reports assume that a higher '{first.name}' is better; if not, write Metric(…, higher_is_better=False)"
+    splits = specification.strategy.divided_axis == "tensor" or (specification.mesh and specification.mesh.tensor > 1)
+    if specification.recompute == "full" and not splits and not blocks_to_recompute(without_weights(task.model)):
+        yield "--recompute full saves nothing, because the model has no list of blocks with several layers each"
     flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
     if isinstance(task.train, Items) and (specification.partition.skews or flips):
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"

@@ -164,13 +164,13 @@ def check_division(experiment: Experiment) -> None:
     """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
     spec, divided = experiment.specification, experiment.placement.divided
     if divided and divided.divided_axis == "pipeline":
-        most = divided.micro_batches * spec.accumulate
+        most = divided.micro_batches * experiment.placement.accumulated
         for parts in {min(samples, most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
     if not (division := experiment.placement.division):
         return
     division.check(spec.chosen_optimizer, spec.strategy.compression)
-    if divided and divided.micro_batches > 1:
+    if divided and divided.micro_batches * experiment.placement.accumulated > spec.accumulate:
         _check_micro_batches(division.skeleton)
     traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
     if traits and (traits.touches_gradients or trainer_of(division.skeleton)):

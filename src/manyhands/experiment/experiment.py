@@ -22,7 +22,9 @@ from manyhands.tasks.sampler import micro_sizes
 from manyhands.tasks.task import Task
 from manyhands.training.lightning import planned
 from manyhands.training.loss import CrossEntropy, OwnLoss, loss_of
+from manyhands.training.memory import activation_bytes
 from manyhands.training.mesh import Mesh, Ranks
+from manyhands.training.precision import Precision
 from manyhands.training.torch_optimizer import FlatOptimizer, TorchOptimizer
 
 
@@ -171,10 +173,16 @@ class Experiment:
         """The sizes of all computations of the workers."""
         spec, drawn = self.specification, self.drawn
         if self.placement.divided:
-            parts = spec.accumulate * self.placement.divided.micro_batches
+            parts = self.placement.accumulated * self.placement.divided.micro_batches
             return {max(1, samples // parts) for samples in drawn} | {ceil(samples / parts) for samples in drawn}
         drawn = {samples // self.draws_for for samples in drawn}
         return {size for samples in drawn for size in micro_sizes(samples, spec.batch_size)}
+
+    def activation_bytes(self, precision: Precision) -> int:
+        """The most that a worker with the whole model keeps for a backward pass."""
+        if recomputation := self.placement.recomputation(precision):
+            return (recomputation.kept + recomputation.largest) * max(self.batch_sizes)
+        return activation_bytes(self.task, max(self.batch_sizes), precision)
 
     # ---- the optimizer
 

@@ -83,6 +83,8 @@ def kernels_for(
 ) -> Kernels:
     """The kernels of the specification. Raises UserError if it asks for some that cannot train the task."""
     obstacle = "clients have a contrastive loss" if experiment.specification.strategy.contrastive else ""
+    if experiment.placement.recomputation():
+        obstacle = "the run recomputes blocks"
     return choose_kernels(
         experiment.specification.kernels,
         experiment.task,

@@ -1,7 +1,8 @@
 """Which part of the model each worker has."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import ceil
 
 from torch import nn
 
@@ -10,12 +11,17 @@ from manyhands.experiment.specification import Specification
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.tensor_parallel import TensorParallel
+from manyhands.strategies.zero import Zero
+from manyhands.tasks.models.llama import TransformerLayer
 from manyhands.tasks.models.shapes import blocks_of, without_weights
+from manyhands.tasks.models.text import next_character
 from manyhands.tasks.task import Task
 from manyhands.training.division import Division, example_for, weighted_blocks, why_blocks_fail, why_no_chain
 from manyhands.training.loss import CrossEntropy, OwnLoss
 from manyhands.training.mesh import Mesh
 from manyhands.training.precision import FP32, Precision
+from manyhands.training.recomputation import Recomputation
+from manyhands.training.splitting import Splitting, ends_of
 from manyhands.training.step import TaskStep
 from manyhands.training.traced_division import TracedDivision, Tracer
 from manyhands.training.trial import skeleton
@@ -35,7 +41,8 @@ class Architecture:
     dry: bool = False
     """whether it is for dry runs, whose models may not fit into memory"""
     precision: Precision = FP32
-    """in which a dry run counts the bytes of a traced model"""
+    """in which a dry run counts the bytes of a traced model, or of recomputed blocks"""
+    _recomputations: dict[tuple[Precision, bool], Recomputation] = field(default_factory=dict, init=False)
 
     @cached_property
     def meta_module(self) -> nn.Module:
@@ -59,6 +66,22 @@ class Architecture:
         """What finds out where such a model can be divided."""
         return Tracer(TaskStep(self.task, self.loss), self.precision, dry=self.dry)
 
+    @cached_property
+    def has_vocabulary(self) -> bool:
+        """Whether workers that split layers can also divide the embedding, the head and the loss."""
+        return self.task.loss is next_character and ends_of(blocks_of(self.meta_module)) is not None
+
+    def recomputation(self, precision: Precision, *, flat: bool) -> Recomputation:
+        """See `Recomputation.of`."""
+        if (precision, flat) not in self._recomputations:
+            self._recomputations[precision, flat] = Recomputation.of(self.task, precision, flat=flat)
+        return self._recomputations[precision, flat]
+
+    @cached_property
+    def recomputing_skeleton(self) -> nn.Module:
+        """Another `skeleton` of a chain, whose blocks are recomputed."""
+        return self.recomputation(self.precision, flat=True).apply(skeleton(self.task.model).train())
+
 
 @dataclass(frozen=True, eq=False)
 class Placement:
@@ -70,6 +93,20 @@ class Placement:
     """how several workers compute a gradient together; None if each has the whole model"""
     shared_by: int = 1
     """the number of workers that own a share of each weight"""
+    accumulated: int = 1
+    """the parts of a step that a copy of the model computes in turn, each in the micro-batches of `divided`"""
+    by_block: bool = False
+    """see `Division`"""
+    recompute: bool = False
+    sequence_parallel: bool = False
+
+    def recomputation(self, precision: Precision | None = None) -> Recomputation | None:
+        """The blocks that recompute themselves, if any. Workers that split layers do so together: see `Splitting`."""
+        if not self.recompute or self.mesh.tensor > 1:
+            return None
+        model = self.architecture
+        found = model.recomputation(precision or model.precision, flat=bool(self.divided and not model.no_chain))
+        return found if found.blocks else None
 
     @cached_property
     def division(self) -> Division | None:
@@ -78,25 +115,86 @@ class Placement:
             return None
         model, mesh, chunks = self.architecture, self.mesh, self.divided.schedule.chunks
         if not model.no_chain:
-            return Division(model.skeleton, example_for(model.task), mesh, chunks=chunks, shared_by=self.shared_by)
+            return Division(
+                model.recomputing_skeleton if self.recomputation() else model.skeleton,
+                example_for(model.task),
+                mesh,
+                chunks=chunks,
+                shared_by=self.shared_by,
+                by_block=self.by_block,
+                splitting=self._splitting() if mesh.tensor > 1 else None,
+            )
         if mesh.tensor > 1:
             raise UserError(
                 f"workers can only split the layers of an nn.Sequential, but {model.no_chain}: use zero or pipeline"
             )
         return TracedDivision(model.tracer, mesh, chunks=chunks, shared_by=self.shared_by)
 
+    def _splitting(self) -> Splitting:
+        model, ways = self.architecture, self.mesh.tensor
+        if self.sequence_parallel:
+            body = [block for block in blocks_of(model.meta_module) if list(block.parameters())][1:-1]
+            if not (model.has_vocabulary and all(isinstance(block, TransformerLayer) for block in body)):
+                raise UserError(
+                    f"--sequence-parallel needs the model llama, but {model.task.name} has another: remove it"
+                )
+            if (length := example_for(model.task).shape[1]) % ways:
+                raise UserError(
+                    f"--sequence-parallel cannot divide {length} positions equally among {ways} workers: "
+                    "change the context"
+                )
+        return Splitting(vocabulary=model.has_vocabulary, positions=self.sequence_parallel, recompute=self.recompute)
+
 
 def place_model(specification: Specification, architecture: Architecture) -> Placement:
     """Arrange the workers as the run says, or as its strategy usually does."""
     mesh, strategy = _mesh(specification, architecture), specification.strategy
+    _check_options(specification, mesh)
+    whole = Placement(
+        architecture, mesh, accumulated=specification.accumulate, recompute=specification.recompute == "full"
+    )
     if mesh.holders == 1 and not isinstance(strategy, DividedModel):
-        return Placement(architecture, mesh)
+        return whole
     divided: DividedModel
     if isinstance(strategy, Pipeline):
         divided = strategy
     else:
         divided = Pipeline(micro_batches=BUSY * mesh.pipeline) if mesh.pipeline > 1 else TensorParallel()
-    return Placement(architecture, mesh, divided, shared_by=mesh.copies if strategy.shares_weights else 1)
+    accumulated = specification.accumulate
+    if specification.micro_batch:
+        accumulated = ceil(specification.samples_per_step * mesh.holders / specification.micro_batch)
+        divided = replace(divided, micro_batches=1) if isinstance(divided, Pipeline) else divided
+    return replace(
+        whole,
+        divided=divided,
+        shared_by=mesh.copies if strategy.shares_weights else 1,
+        accumulated=accumulated,
+        by_block=isinstance(strategy, Zero) and strategy.stage > 1,
+        sequence_parallel=specification.sequence_parallel,
+    )
+
+
+def _check_options(specification: Specification, mesh: Mesh) -> None:
+    """Raise UserError if an option would have no effect on workers that are arranged like this."""
+    strategy = specification.strategy
+    if specification.sequence_parallel and mesh.tensor == 1:
+        raise UserError("--sequence-parallel needs workers that split layers: add --mesh tensor=2 or more")
+    if specification.micro_batch and mesh.holders == 1:
+        raise UserError(
+            "--micro-batch is for pipelines and tensor parallelism, but each worker here computes the whole model: "
+            "use --batch-size and --accumulate"
+        )
+    if (
+        specification.micro_batch
+        and isinstance(strategy, Pipeline)
+        and strategy.micro_batches != Pipeline.micro_batches
+    ):
+        raise UserError("use --micro-batch or --strategy.micro-batches, not both")
+    if specification.wire != "fp32" and mesh.holders == 1 and not strategy.rounds_to_wire:
+        raise UserError(
+            f"--wire {specification.wire} is for divided models, and for all-reduce without compression or adasum: "
+            f"with {strategy}, remove it, or use --strategy.compression bf16"
+        )
 
 
 def _mesh(specification: Specification, model: Architecture) -> Mesh:

@@ -19,16 +19,18 @@ from manyhands.system.cores import available_cores
 from manyhands.system.forks import can_fork
 from manyhands.system.spill import rest
 from manyhands.tasks.acting.actor import Actor
+from manyhands.tasks.models.vocabulary import next_token_of_shares
 from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
 from manyhands.training.division import Division
 from manyhands.training.fast_learners import learner_for
 from manyhands.training.learner import Learner
-from manyhands.training.loss import loss_of
-from manyhands.training.memory import activation_bytes
+from manyhands.training.loss import OwnLoss, loss_of
 from manyhands.training.reader import Reader, holds_open_files
+from manyhands.training.recomputation import Recomputation
 from manyhands.training.stage import Stage
+from manyhands.training.step import TaskStep
 from manyhands.training.traced_division import TracedDivision
 from manyhands.training.traced_stage import PipelineStage, ZeroStage
 
@@ -55,7 +57,13 @@ class Runtime:
     @cached_property
     def task(self) -> Task:
         """The task as the workers see it, on the device."""
-        return self.experiment.planned(self.experiment.split.changed_task.to(self.device))
+        task = self.experiment.planned(self.experiment.split.changed_task.to(self.device))
+        return task.with_model(self.recomputation.apply) if self.recomputation else task
+
+    @property
+    def recomputation(self) -> Recomputation | None:
+        """The blocks of the model that recompute themselves, if any."""
+        return self.experiment.placement.recomputation(self.hardware.precision)
 
     # ---- what computes
 
@@ -90,11 +98,7 @@ class Runtime:
     @cached_property
     def activations(self) -> int:
         """The bytes that a worker with the whole model keeps from a forward pass for the backward pass."""
-        return (
-            0
-            if self.experiment.placement.division
-            else activation_bytes(self.experiment.task, max(self.experiment.batch_sizes), self.hardware.precision)
-        )
+        return 0 if self.experiment.placement.division else self.experiment.activation_bytes(self.hardware.precision)
 
     # ---- nodes
 
@@ -111,7 +115,7 @@ class Runtime:
         experiment, layout = self.experiment, Layout.of(learner.module)
         spec, mesh, samples = experiment.specification, experiment.mesh, experiment.split.sizes
         mask = decay_mask(learner.module).to(learner.device) if spec.chosen_optimizer.needs_decay_mask else None
-        accumulated = min(spec.accumulate, *filter(None, samples))  # the same at all workers
+        accumulated = min(experiment.placement.accumulated, *filter(None, samples))  # the same at all workers
 
         def make(rank: int) -> Node:
             works = rank < spec.size
@@ -128,6 +132,7 @@ class Runtime:
                 accumulated=accumulated,
                 optimizer=experiment.optimizer,
                 compression=spec.strategy.compression,
+                wire=torch.bfloat16 if spec.wire == "bf16" else None,
                 faults=experiment.faults.get(rank, ()),
                 sampler=self._sampler(rank),
                 samples_per_worker=samples,
@@ -144,6 +149,7 @@ class Runtime:
                 node.groups = mesh.groups_of(rank) | ({"model": experiment.workers} if division.shared_by > 1 else {})
                 node.part_gradient = partial(divided.gradient, node)
                 node.ties = division.ties(rank)
+                node.recomputed_bytes = self.recomputation.largest if self.recomputation else 0
                 node.hold(*self._part(node, learner, division))
             return node
 
@@ -162,11 +168,12 @@ class Runtime:
             kind = partial(
                 ZeroStage if division.pauses else PipelineStage, load=partial(learner.loader.inputs, rank=node.place)
             )
+        step = TaskStep(learner.task, OwnLoss(next_token_of_shares)) if division.splitting.vocabulary else learner.step
         stage = kind(
             division.part(learner.module, node.rank),
             self.hardware.precision,
             self.device,
-            step=learner.step,
+            step=step,
             traits=learner.traits,
             model=learner.module,
             place=node.groups["pipeline"].index(node.rank),

@@ -167,12 +167,12 @@ class Specification(Training, Variables):
         mesh, axis = mesh.of(self.size), self.strategy.divided_axis
         if axis and self.size > 1 and getattr(mesh, axis) == 1:
             raise UserError(f"{self.strategy.name} needs --mesh with {axis}=2 or more: without it, use all-reduce")
-        if mesh.holders > 1 and not self.strategy.divisible:
+        if self.strategy.shares_weights:
+            if mesh.pipeline > 1 and not self.strategy.divisible:
+                raise UserError(f"{self.strategy} cannot form a pipeline: use --strategy.stage 1")
+        elif mesh.holders > 1 and not self.strategy.divisible:
             able = ", ".join(name for name, kind in STRATEGIES.items() if kind().divisible)
-            raise UserError(
-                f"{self.strategy} needs the whole model at each worker: with --mesh, use {able}, "
-                "or zero with --strategy.stage 1"
-            )
+            raise UserError(f"{self.strategy} needs the whole model at each worker: with --mesh, use {able}, or zero")
 
     @property
     def size(self) -> int:

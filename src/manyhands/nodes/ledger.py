@@ -235,12 +235,16 @@ class NodeAccount:
         Its time is hidden until ``since``, when the node began to wait for it, and exposed or waiting after that.
         Messages can travel at the same time; each counts from the end of the one before.
         """
-        start, name = max(arrival.start, self.travelled), f"from {arrival.source}"
-        self.book("hidden", start, min(arrival.end, since), name)
-        self.book("waiting", since, start, f"for {arrival.source}")
-        self.book("exposed", max(start, since), arrival.end, name)
-        self.travelled = max(self.travelled, arrival.end)
-        return max(since, arrival.end)
+        return self.book_transfer(since, arrival.start, arrival.end, f"from {arrival.source}", str(arrival.source))
+
+    def book_transfer(self, since: int, start: int, end: int, name: str, awaited: str = "all") -> int:
+        """As `book_arrival`, for anything that travelled from ``start`` to ``end``, such as a collective operation."""
+        start = max(start, self.travelled)
+        self.book("hidden", start, min(end, since), name)
+        self.book("waiting", since, start, f"for {awaited}")
+        self.book("exposed", max(start, since), end, name)
+        self.travelled = max(self.travelled, end)
+        return max(since, end)
 
 
 def segments(size: int, messages: int) -> int:

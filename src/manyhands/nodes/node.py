@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from math import fsum, inf, isfinite
-from typing import Any, Literal, overload
+from typing import Any, Literal, TypeVar, overload
 
 import numpy as np
 import torch
@@ -36,12 +36,12 @@ from manyhands.nodes.trace import Kind
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Plan
 from manyhands.system.spill import NO_SPILL, Spill, rest
-from manyhands.system.tensors import shard
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
-from manyhands.training.division import Chunk, Tie
+from manyhands.training.division import Tie
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.mesh import Axis, Ranks
+from manyhands.training.splitting import Chunk, blocks_in
 from manyhands.training.stage import Of, Stage
 from manyhands.training.step import StepOutput, naming_faults
 from manyhands.training.weighing import Weighing
@@ -49,6 +49,9 @@ from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompre
 from manyhands.updates.statistics import attach, detach, join, split
 
 Role = Literal["worker", "server"]
+T = TypeVar("T")
+Started = Callable[[], Awaitable[T]]
+"""a collective operation that goes on while the node computes; call it once, to wait for its result"""
 EVERYTHING = slice(None)
 READ_TOGETHER = 50
 """losses of a node to read from a GPU at once"""
@@ -372,10 +375,15 @@ class Node:
         """
         await self._act_for(batch)
         if self.groups:
-            return await self.clip(await self.mean(await self.part_gradient(batch), collective))
+            return await self.clip(await self._mean_on_wire(await self.part_gradient(batch), collective))
         if isinstance(collective, Native) and isinstance(self.compression, Uncompressed):
             return await self._overlapped_mean_gradient(batch)
-        return await self.mean(await self.gradient(batch), collective)
+        return await self._mean_on_wire(await self.gradient(batch), collective)
+
+    async def _mean_on_wire(self, gradient: Tensor, collective: Collective = NATIVE) -> Tensor:
+        if self.wire is None or len(self.workers) == 1 or not isinstance(self.compression, Uncompressed):
+            return await self.mean(gradient, collective)
+        return (await self.mean(self.rounded(gradient), collective)).to(gradient.dtype)
 
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
         """Take one step of the node's own optimizer; gradient float32 [T], learning rate times ``scale``."""
@@ -522,6 +530,10 @@ class Node:
     async def all_gather(self, tensor: Tensor, sizes: Sequence[int] | None = None) -> list[Tensor]:
         """The tensors of all workers, by rank. They have one shape, or are vectors of these sizes."""
         return await collectives.all_gather(self, tensor)
+
+    def rounded(self, tensor: Tensor) -> Tensor:
+        """A tensor in the type of ``--wire``. `mean_gradient` and `gather_weights` use it; `send` does not."""
+        return tensor.to(self.wire) if self.wire and tensor.is_floating_point() and tensor.itemsize > 2 else tensor
 
     async def all_combine(self, tensor: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
         """What a function makes of the tensors of all workers, by rank; simulated workers all get the same object."""
@@ -672,6 +684,10 @@ class Node:
         """The layers of this node, in the chunks that its strategy wants."""
         return self.held.chunks
 
+    def blocks(self, chunk: Chunk) -> Sequence[Chunk]:
+        """The layers of a chunk, by the block of the model that they come from."""
+        return blocks_in(chunk)
+
     def micro_batches(self, batch: Batch, count: int | None = None) -> list[Batch]:
         """Cut a batch into ``count`` micro-batches (default: one per accumulated batch) of at least one sample each."""
         parts = batch.split(count or self.accumulated)
@@ -683,13 +699,24 @@ class Node:
         """What the first layer of the model takes for a micro-batch, and what `compare` takes."""
         return self.held.data(part) or await self.load(part)
 
-    async def forward(self, layer: nn.Module, part: Batch, inputs: Tensor) -> Tensor:
-        """The outputs of a layer for a micro-batch. The node keeps what the backward pass needs."""
-        compute = partial(self.held.forward, layer, part, inputs, partial(part.seed, self.seed, self.place))
+    async def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, *more: Tensor) -> Tensor:
+        """The outputs of a layer for a micro-batch. The node keeps what the backward pass needs.
+
+        ``more``: further arguments of the layer, which need no gradient.
+        """
+        compute = partial(self.held.forward, layer, part, inputs, partial(part.seed, self.seed, self.place), *more)
         outputs = await self._pass("F", layer, part, naming_faults(part, self.rank)(compute))
-        self.account.ledger.hold("activations", self.held.peak)
+        self.account.ledger.hold("activations", self.held.peak + self.recomputed_bytes * len(part))
         assert outputs is not None
         return outputs
+
+    def set_aside(self, block: Chunk, part: Batch, inputs: Tensor) -> None:
+        """Keep only the inputs of some layers that have computed a micro-batch forward. `take_up` returns them."""
+        self.held.set_aside(block, part.part, inputs)
+
+    def take_up(self, block: Chunk, part: Batch) -> Tensor:
+        """The inputs with which these layers must compute the micro-batch again, before its backward pass."""
+        return self.held.take_up(block, part.part)
 
     async def backward(
         self, layer: nn.Module, part: Batch, gradient: Tensor | None = None, of: Of = "all"
@@ -744,8 +771,11 @@ class Node:
         """A vector of zeros to add gradients to, float32. The optimizer skips tensors to which nothing is added."""
         return self.initial_weights.new_full((size,), self.held.zero)
 
-    def collect(self, number: int | None = None) -> Tensor:
-        """A vector of zeros, float32, to which backward passes will add the gradients of all chunks, or of one."""
+    def collect(self, number: int | None = None, travelling: int = 0) -> Tensor:
+        """A vector of zeros, float32, to which backward passes will add the gradients of all chunks, or of one.
+
+        ``travelling``: bytes of other gradients that the node holds meanwhile.
+        """
         numbers = range(len(self.chunks)) if number is None else [number]
         sizes = [self.held.sizes[each] for each in numbers]
         self.held.release()
@@ -753,12 +783,19 @@ class Node:
         for each, part in zip(numbers, torch.split(gradient, sizes), strict=True):
             self.held.collect(each, part)
         more = 0 if number is None else len(self.parameters) + (self.held.outer if number else 0)
-        self.account.ledger.hold("gradients", gradient.nbytes + more * gradient.element_size())
+        self.account.ledger.hold("gradients", gradient.nbytes + more * gradient.element_size() + travelling)
         return gradient
 
     def by_chunk(self, gradient: Tensor) -> Sequence[Tensor]:
         """Split a gradient into one part for each chunk: views."""
         return torch.split(gradient, self.held.sizes)
+
+    async def add_up_norms(self, gradients: Mapping[int, Tensor]) -> None:
+        """Complete the gradients of these chunks. With sequence parallelism, each norm sees only some positions."""
+        if parts := [gradient[place] for number, gradient in gradients.items() for place in self.held.norms[number]]:
+            total = await self.add_up(torch.cat(parts), "tensor")
+            for part, summed in zip(parts, torch.split(total, [len(part) for part in parts]), strict=True):
+                part.copy_(summed)
 
     async def clip(self, gradient: Tensor) -> Tensor:
         """The gradient of this part, scaled down if that of the whole model is longer than the optimizer allows."""
@@ -776,10 +813,25 @@ class Node:
     async def gather_weights(self, number: int) -> None:
         """Gather the weights of a chunk from the workers, which own a share each, unless this node has them already."""
         if not self.held.has_weights(number):
-            size, workers = self.held.sizes[number], len(self.workers)
-            sizes = [each.stop - each.start for each in (shard(size, place, workers) for place in range(workers))]
-            self.held.set_weights(number, await self.all_gather(self.parameters[self.share(number)], sizes))
-            self.account.ledger.hold("weights", self.model_bytes + self.held.weights_held)
+            started = self._prefetched.pop(number, None)
+            self.held.set_weights(number, await (started() if started else self.all_gather(*self._shares(number))))
+            self._note_weights()
+
+    async def prefetch_weights(self, number: int) -> None:
+        """Start to gather the weights of a chunk while this node computes. `gather_weights` must follow."""
+        if not (self.held.has_weights(number) or number in self._prefetched):
+            self._prefetched[number] = await self.start_all_gather(*self._shares(number))
+            self._note_weights()
+
+    def _shares(self, number: int) -> tuple[Tensor, list[int]]:
+        """This node's share of the weights of a chunk as it travels, and the sizes of all shares."""
+        each, longer = divmod(self.held.sizes[number], len(self.workers))
+        sizes = [each + 1] * longer + [each] * (len(self.workers) - longer)
+        return self.rounded(self.parameters[self.share(number)]), sizes
+
+    def _note_weights(self) -> None:
+        coming = sum([self.held.sizes[number] for number in self._prefetched]) * (self.wire or self.weights).itemsize
+        self.account.ledger.hold("weights", self.model_bytes + self.held.weights_held + coming)
 
     def free_weights(self, number: int) -> None:
         """Free the gathered weights of a chunk, unless others still need them. This node keeps its own share."""
@@ -905,11 +957,29 @@ class Node:
         """Wait until all coordinators are here. Then workers crash or return, and the strategy starts again."""
         raise missing("crash")
 
-    # ---- if it is faster that way: this one, `ask`, and the collective operations
+    # ---- if it is faster that way: these, `ask`, and the collective operations
 
     async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
         """The mean gradient. A cluster that can do so averages each part while it computes the next one."""
-        return await self.all_reduce(await self.gradient(batch))
+        return await self._mean_on_wire(await self.gradient(batch))
+
+    async def start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
+        """Start an `all_gather`. All workers must start their operations, and wait for them, in the same order."""
+        return partial(_done, await self.all_gather(tensor, sizes))
+
+    async def start_reduce_scatter(self, vector: Tensor) -> Started[Tensor]:
+        """Start a `reduce_scatter` in the same way. The vector must not change until it has ended."""
+        return partial(_done, await self.reduce_scatter(vector))
+
+    async def add_up_positions(self, tensor: Tensor) -> Tensor:
+        """This worker's positions [b, t / n, …] of the sum of a tensor [b, t, …] over its tensor axis."""
+        ranks = self.groups["tensor"]
+        return (await self.add_up(tensor, "tensor")).tensor_split(len(ranks), dim=1)[ranks.index(self.rank)].clone()
+
+    async def gather_positions(self, tensor: Tensor) -> Tensor:
+        """The positions [b, t / n, …] of all n workers of the tensor axis together, [b, t, …]."""
+        parts = [tensor if rank == self.rank else torch.zeros_like(tensor) for rank in self.groups["tensor"]]
+        return await self.add_up(torch.cat(parts, dim=1), "tensor")
 
     # ======== What a cluster sets and reads. Strategies do not need it
 
@@ -928,6 +998,10 @@ class Node:
     """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
     reads_ahead: bool = False
     """whether each batch names the one after it, so that a Dataset can be read in the meantime"""
+    wire: torch.dtype | None = None
+    """see `rounded`; None: tensors keep their types"""
+    recomputed_bytes: int = 0
+    """with a part of the model: what the backward pass of a block that recomputes itself needs for each sample"""
     activations: int = 0
     """bytes that a forward pass of the whole model keeps for the backward pass; 0 for nodes that compute none"""
     evaluates_after: Callable[[int], bool] = field(default=lambda completed: True)
@@ -1044,6 +1118,7 @@ class Node:
     optimizer_state: dict[str, Tensor] = field(default_factory=dict)
     _weights: Tensor | None = None
     _pending: PendingAllReduce | None = None
+    _prefetched: dict[int, Started[list[Tensor]]] = field(default_factory=dict)
 
     @property
     def holds_weights(self) -> bool:
@@ -1099,3 +1174,7 @@ class Node:
         self._pending = PendingAllReduce.take_from(self.state, self)
         if self.sampler and self.sampler.actor:
             self.sampler.actor.restore(experience, self.initial_weights.device)
+
+
+async def _done(result: T) -> T:
+    return result

@@ -50,6 +50,10 @@ class AllReduce(Strategy):
 
     divisible = symmetric = averages_gradients
 
+    @from_options
+    def rounds_to_wire(self) -> bool:
+        return self.combine == "mean" and isinstance(self.compression, Uncompressed)
+
     @property
     def sends(self) -> str:
         return "log₂ n · G per step" if self.combine == "adasum" else "2 (n − 1)/n · G per step"

@@ -104,6 +104,8 @@ class Strategy(Component):
     """whether each worker owns only a part of the weights, as with ZeRO"""
     divisible: ClassVar[bool] = False
     """whether it works with `--mesh`, where several workers hold each copy of the model together"""
+    rounds_to_wire: ClassVar[bool] = False
+    """whether it sends everything through calls that follow `--wire`, such as `Node.mean_gradient`"""
     divided_axis: ClassVar[Literal["", "pipeline", "tensor"]] = ""
     """the axis of `--mesh` that the strategy is about"""
 
@@ -256,6 +258,7 @@ class DividedModel(Strategy):
 
     needs = frozenset({"forward"})
     divisible = True
+    rounds_to_wire = True
     averages_gradients = True
     supported_faults = frozenset[str]()
 

@@ -85,6 +85,7 @@ class Pipeline(DividedModel):
                     await mail.send(before, passed, "B", number, place - 1)
             else:
                 await backward(node, chunk, part, None, "weights")
+        await node.add_up_norms(dict(enumerate(node.by_chunk(total))))
         await add_tied(node, total)
         return total.mul_(await correction(node, total)) if node.weighing else total
 
@@ -93,7 +94,7 @@ async def add_tied(node: "Node", gradient: "Tensor") -> None:
     """Add up the gradients of tied weights over the workers that have a copy of them, so the copies stay equal."""
     stages = node.groups["pipeline"]
     for place, holders in node.ties:
-        ranks, own = [stages[holder] for holder in holders], gradient[place]
+        ranks, own = [stages[holder] for holder in holders], node.rounded(gradient[place])
         for rank in ranks:
             if rank != node.rank:
                 await node.send(rank, own)
@@ -132,17 +133,22 @@ class Mail:
         self.here[tag(kind, number, place)] = tensor
 
     async def send(self, to: int, tensor: "Tensor", kind: str, number: int, place: int) -> None:
-        """Send a worker what its chunk, at this place in the model, needs to compute a micro-batch."""
+        """Send a worker what its chunk, at this place in the model, needs to compute a micro-batch.
+
+        If it is rounded on the way, an empty tensor tells the receiver its own type.
+        """
         if to == self.node.rank:
             self.keep(tensor, kind, number, place)
         else:
-            await self.node.send(to, tensor, tag=tag(kind, number, place))
+            sent = self.node.rounded(tensor)
+            own_type = () if sent is tensor else (tensor.new_empty(0),)
+            await self.node.send(to, sent, *own_type, tag=tag(kind, number, place))
 
     async def take(self, source: int, kind: str, number: int, place: int) -> "Tensor":
         while tag(kind, number, place) not in self.here:
             await self.ask(source)
             message = await self.node.receive(source)
-            (self.here[message.tag],) = message.tensors
+            self.here[message.tag] = message.tensors[0].to(message.tensors[-1].dtype)
         return self.here.pop(tag(kind, number, place))
 
 

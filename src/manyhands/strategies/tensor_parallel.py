@@ -1,6 +1,7 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from manyhands.errors import RunError
 from manyhands.strategies.base import DividedModel, register
 from manyhands.training.mesh import Mesh
 
@@ -9,7 +10,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
-    from manyhands.training.division import Chunk
+    from manyhands.training.splitting import Chunk, Layer
     from manyhands.training.stage import Of
 
 
@@ -41,15 +42,34 @@ class TensorParallel(DividedModel):
             gradient: Tensor | None = node.compare(part, values, targets, batch)
             for chunk in reversed(node.chunks):
                 gradient = await backward(node, chunk, part, gradient)
+        await node.add_up_norms(dict(enumerate(node.by_chunk(total))))
         return total.mul_(node.correction) if node.weighing else total
 
 
 async def forward(node: "Node", chunk: "Chunk", part: "Batch", inputs: "Tensor") -> "Tensor":
-    """The outputs of a chunk for a micro-batch. All workers that split the chunk call this, and all get the outputs."""
-    for layer in chunk:
+    """The outputs of a chunk for a micro-batch. All workers that split the chunk call this, and all get the outputs.
+
+    With sequence parallelism, each has only its own positions of the inputs and outputs.
+    """
+    for block in node.blocks(chunk):
+        outputs = await _forward(node, block, part, inputs)
+        if block[0].recomputed:
+            node.set_aside(block, part, inputs)
+        inputs = outputs
+    return inputs
+
+
+async def _forward(node: "Node", block: "Chunk", part: "Batch", inputs: "Tensor") -> "Tensor":
+    for layer in block:
         outputs = await node.forward(layer.whole, part, inputs) if layer.whole else inputs
         if layer.share:
-            outputs = await node.add_up(await node.forward(layer.share, part, outputs), "tensor")
+            if layer.kind != "embedding":
+                outputs = await _gather(node, layer, outputs)
+            if layer.kind == "head":  # the loss needs a few exact numbers of all positions
+                _, targets = await node.inputs_and_targets(part)
+                outputs = await node.add_up(await node.forward(layer.share, part, outputs, targets), "tensor")
+            else:
+                outputs = await _add_up(node, layer, await node.forward(layer.share, part, outputs))
         inputs = inputs + outputs if layer.adds else outputs
     return inputs
 
@@ -58,13 +78,31 @@ async def backward(
     node: "Node", chunk: "Chunk", part: "Batch", gradient: "Tensor | None", of: "Of" = "all"
 ) -> "Tensor | None":
     """The gradient for the inputs of a chunk, from the gradient for its outputs."""
-    for layer in reversed(chunk):
-        inner = gradient
-        if layer.share:
-            inner = await node.backward(layer.share, part, inner, of)
-            if inner is not None:
-                inner = await node.add_up(inner, "tensor")
-        if layer.whole:
-            inner = await node.backward(layer.whole, part, inner, of)
-        gradient = gradient + inner if layer.adds and gradient is not None and inner is not None else inner
+    for block in reversed(node.blocks(chunk)):
+        if block[0].recomputed and of != "weights":
+            await _forward(node, block, part, node.take_up(block, part))
+        for layer in reversed(block):
+            inner = gradient
+            if layer.share:
+                if inner is not None and layer.kind != "head":
+                    inner = await _gather(node, layer, inner)
+                inner = await node.backward(layer.share, part, inner, of)
+                if inner is not None:
+                    inner = await _add_up(node, layer, inner)
+            if layer.whole:
+                inner = await node.backward(layer.whole, part, inner, of)
+            gradient = gradient + inner if layer.adds and gradient is not None and inner is not None else inner
     return gradient
+
+
+async def _gather(node: "Node", layer: "Layer", values: "Tensor") -> "Tensor":
+    """What goes into a share: all positions."""
+    return (await node.gather_positions(node.rounded(values))).to(values.dtype) if layer.by_position else values
+
+
+async def _add_up(node: "Node", layer: "Layer", values: "Tensor") -> "Tensor":
+    """The sum of what comes out of all shares."""
+    sent = node.rounded(values)
+    if layer.by_position and (length := sent.shape[1]) % len(node.groups["tensor"]):
+        raise RunError(f"--sequence-parallel cannot divide a batch of {length} positions equally: pad the texts")
+    return (await (node.add_up_positions(sent) if layer.by_position else node.add_up(sent, "tensor"))).to(values.dtype)

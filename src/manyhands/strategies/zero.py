@@ -2,13 +2,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
+from manyhands.errors import UserError
 from manyhands.strategies.base import DividedModel, from_options, register
 from manyhands.strategies.tensor_parallel import backward, forward
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.nodes.node import Node
+    from manyhands.nodes.node import Node, Started
     from manyhands.tasks.sampler import Batch
 
 
@@ -27,10 +28,17 @@ class Zero(DividedModel):
 
     stage: Literal[1, 2, 3] = 2
     """what the workers divide: 1 the optimizer's state, 2 also the gradients, 3 also the weights"""
+    overlap: bool = False
+    """in stages 2 and 3: while a block computes, gather the next one and average the last gradient, as in FSDP"""
 
     paper = "Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models"
     url = "https://arxiv.org/abs/1910.02054"
     shares_weights = True
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.overlap and self.stage == 1:
+            raise UserError("--strategy.overlap needs workers that go block by block: use --strategy.stage 2 or 3")
 
     @from_options
     def divisible(self) -> bool:
@@ -53,12 +61,12 @@ class Zero(DividedModel):
         for block in range(len(node.chunks)):
             await node.gather_weights(block)
         for block, gradient in enumerate(node.by_chunk(await node.part_gradient(batch))):
-            own[node.share(block)] = await node.reduce_scatter(gradient)
+            own[node.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
         return own
 
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
         """The same, block by block: no worker ever has all gradients or, in stage 3, all weights."""
-        own, parts = node.no_gradient(len(node.parameters)), node.micro_batches(batch)
+        means, parts = Means(node, self.overlap), node.micro_batches(batch)
         if node.weighing:  # gradients cannot be weighed after they are averaged
             for part in parts[1:]:
                 await node.weigh(part, partial(self.outputs, node))
@@ -66,20 +74,58 @@ class Zero(DividedModel):
             values, targets = await self.outputs(node, part)
             gradient: Tensor | None = node.compare(part, values, targets, batch)
             for block in reversed(range(len(node.chunks))):
-                await node.gather_weights(block)
-                whole = node.collect(block)
+                await self.gather(node, block, then=block - 1)
+                whole = node.collect(block, means.travelling)
                 gradient = await backward(node, node.chunks[block], part, gradient)
-                own[node.share(block)] += await node.reduce_scatter(whole)
+                await node.add_up_norms({block: whole})
+                await means.add(block, whole)
                 if self.stage == 3:
                     node.free_weights(block)
-        return own
+            await means.wait()
+        return means.own
+
+    async def gather(self, node: "Node", block: int, then: int) -> None:
+        """Get the weights of a block. With ``overlap``, those of the one that follows it start to travel."""
+        await node.gather_weights(block)
+        if self.overlap and 0 <= then < len(node.chunks):
+            await node.prefetch_weights(then)
 
     async def outputs(self, node: "Node", part: "Batch") -> "tuple[Tensor, Tensor]":
         """The forward pass of a micro-batch: the outputs of the model, and the targets."""
         values, targets = await node.inputs_and_targets(part)
         for block, chunk in enumerate(node.chunks):
-            await node.gather_weights(block)
+            await self.gather(node, block, then=block + 1)
             values = await forward(node, chunk, part, values)
             if self.stage == 3:
                 node.free_weights(block)
         return values, targets
+
+
+class Means:
+    """Adds up the mean gradients for a worker's shares. With ``overlap``, one can be on its way."""
+
+    def __init__(self, node: "Node", overlap: bool) -> None:
+        self.node, self.overlap = node, overlap
+        self.own = node.no_gradient(len(node.parameters))
+        self.travelling = 0
+        """bytes of the gradient that is on its way"""
+        self._started: tuple[int, Started[Tensor]] | None = None
+
+    async def add(self, block: int, gradient: "Tensor") -> None:
+        """Average the gradient of a whole block over all workers."""
+        sent = on_wire(self.node, gradient)
+        if self.overlap:
+            await self.wait()
+            self._started, self.travelling = (block, await self.node.start_reduce_scatter(sent)), sent.nbytes
+        else:
+            self.own[self.node.share(block)] += await self.node.reduce_scatter(sent)
+
+    async def wait(self) -> None:
+        if self._started:
+            (block, result), self._started, self.travelling = self._started, None, 0
+            self.own[self.node.share(block)] += await result()
+
+
+def on_wire(node: "Node", gradient: "Tensor") -> "Tensor":
+    """A gradient as it travels to the other workers, if there are any."""
+    return node.rounded(gradient) if len(node.workers) > 1 else gradient

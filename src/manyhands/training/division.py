@@ -1,17 +1,13 @@
 """Divides a model among workers: consecutive blocks along a pipeline, and shares of layers along a tensor axis.
 
 Here the model is an ``nn.Sequential``, whose blocks a worker can call itself; `training.traced_division` divides all
-other models. Layers are split as in Megatron-LM (Shoeybi et al. 2019,
-https://arxiv.org/abs/1909.08053, section 3). Of two dense layers with an activation between them, each worker has some
-columns of the first and the same rows of the second. The sum of all workers' outputs is the output of both layers.
-Attention is split by heads. Your own modules can be split if they have a method ``share(place, ways)`` that returns the
-part of one worker.
+other models. `training.splitting` makes the shares.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from functools import cache, cached_property
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -23,47 +19,20 @@ from manyhands.optim.optimizers import Optimizer
 from manyhands.system.tensors import floating, shard, trainable
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.models.shapes import blocks_of, copy_of
-from manyhands.tasks.models.shares import columns, rows
 from manyhands.tasks.models.simple import Dropout
-from manyhands.tasks.models.text import Residual
 from manyhands.tasks.task import Task
 from manyhands.training.blocks import lists_of
 from manyhands.training.passes import try_pass
+from manyhands.training.splitting import Chunk, Splitting, blocks_in, ends_of, modules_of, parameters_of
 from manyhands.training.trial import device_of
 from manyhands.updates.compression import Compression, Uncompressed
 
 if TYPE_CHECKING:
     from manyhands.training.mesh import Mesh
 
-BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
-"""element-wise activation functions: only these can be between two dense layers that workers split"""
-
 MORE_BLOCKS = "it must be an nn.Sequential or have an nn.ModuleList with more blocks, which pass on one tensor"
 
 DROPOUTS = (Dropout, nn.modules.dropout._DropoutNd)
-
-
-@runtime_checkable
-class Shareable(Protocol):
-    """A module that workers can split."""
-
-    def share(self, place: int, ways: int) -> nn.Module:
-        """The part of worker ``place`` of ``ways``. The outputs of all parts must add up to the module's output."""
-
-
-class Layer(NamedTuple):
-    """One worker's part of some layers: x → f(whole(x)), or x + f(whole(x)), where f sums the outputs of all shares."""
-
-    whole: nn.Module | None
-    """layers that each worker of the tensor axis computes in full; None if the split layers come first"""
-    share: nn.Module | None = None
-    """this worker's share of the layers after them; None if no layer is split"""
-    adds: bool = False
-    """whether the result is added to the input, as in a residual block"""
-
-
-Chunk = Sequence[Layer]
-"""consecutive layers that a worker computes one after another"""
 
 
 class Tie(NamedTuple):
@@ -85,6 +54,12 @@ def weighted(module: nn.Module) -> int:
     return sum(any(True for _ in each.parameters(recurse=False)) for each in module.modules())
 
 
+def tied_embedding(blocks: Sequence[nn.Module]) -> Tensor | None:
+    """The matrix of a language model's embedding, if its head has the same one."""
+    ends = ends_of(blocks)
+    return ends[0].weight if ends and ends[0].weight is ends[1].dense.weight else None
+
+
 def why_no_chain(task: Task, model: nn.Module) -> str:
     """Why a step is more than one tensor that goes through the `blocks_of` a model to a loss; empty if it is not."""
     blocks, example = blocks_of(model), task.example(1)
@@ -95,9 +70,11 @@ def why_no_chain(task: Task, model: nn.Module) -> str:
     if blocks == [model] and lists_of(model):
         return "this model has a forward pass of its own"
     owners: dict[Tensor, int] = {}
+    embedding = tied_embedding(blocks)
     for place, block in enumerate(blocks):
         for tensor in (*block.parameters(), *floating(block)):
-            if (first := owners.setdefault(tensor, place)) != place:
+            is_tied_head = tensor is embedding and block is blocks[-1]
+            if (first := owners.setdefault(tensor, place)) != place and not is_tied_head:
                 return f"blocks {first} and {place} of the model share weights"
     inside = {module for block in blocks for module in block.modules()}
     for outer in (module for module in model.modules() if module not in inside):
@@ -148,11 +125,22 @@ class Division:
 
     Each worker has this number of ``chunks``. Consecutive chunks are at consecutive workers of the pipeline; after the
     last worker comes the first one again. With ZeRO, the weights are ``shared_by`` several workers: each owns a share
-    of every block, and each block is a chunk.
+    of every chunk. Then each block is a chunk if the workers go ``by_block``, or if each computes the whole model.
     """
 
-    def __init__(self, model: nn.Module, example: Tensor, mesh: "Mesh", *, chunks: int = 1, shared_by: int = 1) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        example: Tensor,
+        mesh: "Mesh",
+        *,
+        chunks: int = 1,
+        shared_by: int = 1,
+        by_block: bool = False,
+        splitting: Splitting | None = None,
+    ) -> None:
         self.mesh, self.chunks, self.shared_by = mesh, chunks, shared_by
+        self.by_block, self.splitting = by_block and shared_by > 1, splitting or Splitting()
         self.skeleton = model
         """the model, perhaps without its weights"""
         self._cuts = self._cut(example)
@@ -196,18 +184,23 @@ class Division:
             dropout.number = number  # so that it draws the same numbers wherever it is
         blocks, (stage, place) = blocks_of(model), divmod(rank % self.mesh.holders, self.mesh.tensor)
         cuts, ways = self._cuts[stage], self.mesh.tensor
-        chunks: list[Chunk] = [list(_layers(blocks[cut.start : cut.stop], place, ways)) for cut in cuts]
-        if ways > 1 and not any(layer.share for chunk in chunks for layer in chunk):
+        chunks: list[Chunk] = [list(self.splitting.layers(blocks[cut.start : cut.stop], place, ways)) for cut in cuts]
+        shares = {layer.kind: layer.share for chunk in chunks for layer in chunk if layer.share}
+        if tied_embedding(blocks) is not None and {"embedding", "head"} <= shares.keys():
+            shares["head"].weight = shares["embedding"].weight
+        if ways > 1 and self.by_block:
+            chunks = [block for chunk in chunks for block in blocks_in(chunk)]
+        if ways > 1 and not shares and not self._splits_any:
             raise UserError(
-                f"{ways} workers can split attention and pairs of dense layers, but there are none in blocks "
-                f"{cuts[0].start} to {cuts[-1].stop - 1} of the model"
+                f"{ways} workers can split attention and pairs of dense layers, but there are none in "
+                f"{'any stage of ' * (self.mesh.pipeline > 1)}the model"
             )
         made = [dropout for dropout in _dropouts(modules_of(chunks)) if "number" not in vars(dropout)]
         for number, dropout in enumerate(made, len(dropouts)):  # of modules that `Shareable.share` has made
             dropout.number = number
         copies = iter(copy_of(modules_of(chunks)))
         chunks = [
-            [Layer(layer.whole and next(copies), layer.share and next(copies), layer.adds) for layer in chunk]
+            [layer._replace(whole=layer.whole and next(copies), share=layer.share and next(copies)) for layer in chunk]
             for chunk in chunks
         ]
         for module in modules_of(chunks).modules():
@@ -215,11 +208,23 @@ class Division:
                 module.inplace = False  # type: ignore[assignment]
         return chunks
 
+    @cached_property
+    def _splits_any(self) -> bool:
+        """Whether some stage has a layer that its workers split. Those of other stages all compute the same."""
+        blocks, ways = blocks_of(self.skeleton), self.mesh.tensor
+        chunks = (self.splitting.layers(blocks[cut.start : cut.stop], 0, ways) for own in self._cuts for cut in own)
+        return any(layer.share for chunk in chunks for layer in chunk)
+
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         """Raise UserError if the workers cannot hold the model like this, or do not have what the options need."""
-        for rank in range(self.mesh.holders):
+        for rank in range(0, self.mesh.holders, self.mesh.tensor):
             self.part(self.skeleton, rank)
         self._check_options(optimizer, compression)
+        if self.ties(0) and not isinstance(compression, Uncompressed):
+            raise UserError(
+                "two stages have a copy of the tied embedding, and compression would make the copies different: "
+                "remove --strategy.compression"
+            )
 
     def _check_options(self, optimizer: Optimizer, compression: Compression) -> None:
         if optimizer.layerwise and (self.shared_by > 1 or self.mesh.tensor > 1):
@@ -234,7 +239,12 @@ class Division:
 
     def ties(self, rank: int) -> list[Tie]:
         """The parameters of a worker that other stages of its pipeline have too, in the same order at all of them."""
-        return []
+        (stage, place), last = divmod(rank % self.mesh.holders, self.mesh.tensor), self.mesh.pipeline - 1
+        matrix = tied_embedding(blocks_of(self.skeleton))
+        if matrix is None or not matrix.requires_grad or not last or stage not in (0, last):
+            return []
+        size = (matrix[shard(len(matrix), place, self.mesh.tensor)] if self.splitting.vocabulary else matrix).numel()
+        return [Tie(slice(-size, None) if stage else slice(size), (0, last))]  # the model's first or last parameter
 
     @cached_property
     def size(self) -> int:
@@ -245,7 +255,7 @@ class Division:
         """The positions of a worker's parameters, and of its buffers, in the model's weights: int64."""
         if rank not in self._places:
             chunks = self.part(self._numbered, rank)
-            own, copy = [_flat(trainable(modules_of([chunk]))) for chunk in chunks], rank // self.mesh.holders
+            own, copy = [_flat(each) for each in parameters_of(chunks)], rank // self.mesh.holders
             if self.shared_by > 1:
                 own = [each[shard(len(each), copy, self.shared_by)] for each in own]
             self._places[rank] = torch.cat(own), _flat(floating(modules_of(chunks)))
@@ -295,18 +305,8 @@ def _without_memory(tensor: Tensor) -> Tensor:
     return nn.Parameter(zeros, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else zeros
 
 
-def modules_of(chunks: Iterable[Chunk]) -> nn.ModuleList:
-    """All modules of some chunks, in order."""
-    return nn.ModuleList([module for chunk in chunks for layer in chunk for module in layer[:2] if module])
-
-
 def _dropouts(model: nn.Module) -> list[Any]:
     return [module for module in model.modules() if isinstance(module, DROPOUTS)]
-
-
-def _is_plain(layer: nn.Module) -> TypeGuard[nn.Linear]:
-    """Whether it is a dense layer without changes such as weight norm or hooks, which a part of it would not have."""
-    return type(layer) is nn.Linear and not (layer._forward_hooks or layer._forward_pre_hooks or layer._backward_hooks)
 
 
 def _flat(tensors: Sequence[Tensor]) -> Tensor:
@@ -322,38 +322,3 @@ def _costs(blocks: Sequence[nn.Module], example: Tensor) -> list[float]:
         costs.append(float(one.flops))
         example = one.outputs
     return costs
-
-
-def _layers(blocks: Sequence[nn.Module], place: int, ways: int) -> Iterator[Layer]:
-    """The blocks as one layer, or as several if workers split some of them."""
-    before: list[nn.Module] = []
-    left = list(blocks)
-    while left:
-        shared = _share(left, place, ways) if ways > 1 else None
-        if not shared:
-            before.append(left.pop(0))
-            continue
-        norm, share = shared
-        if norm and before:
-            yield Layer(nn.Sequential(*before))
-            before = []
-        yield Layer(norm or (nn.Sequential(*before) if before else None), share, adds=bool(norm))
-        before = []
-    if before:
-        yield Layer(nn.Sequential(*before))
-
-
-def _share(left: list[nn.Module], place: int, ways: int) -> tuple[nn.Module | None, nn.Module] | None:
-    """Take the next blocks, if workers can split them: the norm of a residual block, and this worker's share."""
-    first = left[0]
-    if isinstance(first, Residual) and isinstance(first.inner, Shareable):
-        del left[0]
-        return first.norm, first.inner.share(place, ways)
-    if isinstance(first, Shareable):
-        del left[0]
-        return None, first.share(place, ways)
-    match left[:3]:
-        case one, between, other if _is_plain(one) and isinstance(between, BETWEEN) and _is_plain(other):
-            del left[:3]
-            return None, nn.Sequential(columns(one, place, ways), between, rows(other, place, ways))
-    return None

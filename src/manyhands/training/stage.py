@@ -18,9 +18,11 @@ from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Traits
 from manyhands.training.cost import measure_cost
-from manyhands.training.division import DROPOUTS, Chunk, modules_of, weighted
+from manyhands.training.division import DROPOUTS, weighted
 from manyhands.training.memory import counting
 from manyhands.training.precision import Precision
+from manyhands.training.recomputation import recomputed_flops
+from manyhands.training.splitting import Chunk, modules_in, modules_of, parameters_of
 from manyhands.training.state import Constants, check_statistic
 from manyhands.training.step import StepOutput, TaskStep
 
@@ -71,7 +73,10 @@ class Stage:
         """whether to find out what each loss is a mean over (`StepOutput.weight`)"""
         self.zero = 0.0 if traits.known else -0.0
         """what a gradient starts as; see `tensors.without_gradient`"""
-        self._own = [trainable(modules_of([chunk])) for chunk in chunks]
+        self._own = parameters_of(chunks)
+        self._lends = not set(self._own[0]).isdisjoint(trainable(modules_of(chunks[1:])))
+        self.norms = [_norms(chunk, own) for chunk, own in zip(chunks, self._own, strict=True)]
+        """with sequence parallelism: where each chunk has parameters whose gradient is for some positions only"""
         self.sizes = [sum(p.numel() for p in own) for own in self._own]
         """the number of parameters of each chunk"""
         self.gathers = sharing[1] > 1
@@ -97,6 +102,9 @@ class Stage:
         self._examples: dict[nn.Module, Tensor] = {}
         self._costs: dict[nn.Module, LayerCost] = {}
         self._under_way: dict[tuple[nn.Module, int], tuple[Tensor, GradientEdge | None, int]] = {}
+        self._checkpoints: dict[tuple[nn.Module, int], Tensor] = {}
+        """the inputs of the blocks that `set_aside` has dropped, by their first module and their micro-batch"""
+        self._repeated: dict[nn.Module, float] = {}
         self._changing = set[nn.Module]()
         """layers that change their inputs in place"""
         self._bytes: dict[Any, int] = {}  # by layer and shape of the inputs
@@ -146,7 +154,7 @@ class Stage:
             self._gathered[number] = torch.empty(self.sizes[number], device=self.device)
         vector = self._gathered[number]
         vector.untyped_storage().resize_(vector.nbytes)
-        torch.cat(list(shares), out=vector)
+        torch.cat([share.to(vector.dtype) for share in shares], out=vector)
         if new or not self.traits.known:
             self.bind(number, vector)
 
@@ -162,7 +170,7 @@ class Stage:
     @property
     def outer(self) -> int:
         """The size of the first chunk if all others need its weights and add to its gradient, otherwise 0."""
-        return 0
+        return self.sizes[0] if self._lends else 0
 
     def needs(self, number: int) -> bool:
         """Whether the passes of other chunks still need the weights of this one."""
@@ -243,10 +251,13 @@ class Stage:
 
     # ---- computing
 
-    def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
+    def forward(
+        self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int], *more: Tensor
+    ) -> Tensor:
         """The outputs of a layer for a micro-batch. Keeps what the backward pass needs.
 
-        ``seed`` returns the seed of the random numbers for a purpose, such as a dropout.
+        ``seed`` returns the seed of the random numbers for a purpose, such as a dropout. ``more``: further arguments of
+        the layer, which need no gradient.
         """
         inputs = self._typed(layer, inputs).detach()
         if layer not in self._data and inputs.is_floating_point():
@@ -262,10 +273,10 @@ class Stage:
                 else:
                     seed_torch(seed(f"dropout {dropout.number}"), self.device)
             if key in self._bytes and layer not in self._statistics:
-                outputs = layer(inputs.clone() if layer in self._changing else inputs)
+                outputs = layer(inputs.clone() if layer in self._changing else inputs, *more)
             else:  # `counting` also keeps the statistics that this pass has seen
                 with counting(layer) as found:
-                    outputs = layer(given := inputs.clone())
+                    outputs = layer(given := inputs.clone(), *more)
                 self._bytes[key] = sum(found.values())
                 if given._version:
                     self._changing.add(layer)
@@ -297,7 +308,30 @@ class Stage:
     def forget(self) -> None:
         """Drop all forward passes: no backward passes will follow."""
         self._under_way.clear()
+        self._checkpoints.clear()
         self.held = 0
+
+    def set_aside(self, block: Chunk, part: int, inputs: Tensor) -> None:
+        """Drop the forward passes of a micro-batch through some layers, and keep only their inputs."""
+        modules = modules_in([block])
+        self.held += inputs.nbytes - sum([self._under_way.pop((module, part))[2] for module in modules])
+        self.peak = max(self.peak, self.held)
+        self._checkpoints[modules[0], part] = inputs
+
+    def take_up(self, block: Chunk, part: int) -> Tensor:
+        """The inputs that `set_aside` has kept, for another forward pass."""
+        inputs = self._checkpoints.pop((modules_in([block])[0], part))
+        self.held -= inputs.nbytes
+        return inputs
+
+    def repeated(self, layer: nn.Module) -> float:
+        """The share of a layer's forward pass that its backward pass computes again, once it has computed."""
+        if layer not in self._repeated:
+            self._repeated[layer] = min(1.0, self._recomputed_flops(layer) / max(1, self.cost(layer).flops))
+        return self._repeated[layer]
+
+    def _recomputed_flops(self, layer: nn.Module) -> int:
+        return recomputed_flops(layer)
 
     def cost(self, layer: nn.Module) -> LayerCost:
         """What a layer costs, once it has computed."""
@@ -404,6 +438,13 @@ class _Dense(torch.autograd.Function):
             ctx.stage._adding.append(add)
         passed = (gradient @ layer.weight.to(gradient.dtype)).to(inputs.dtype) if ctx.needs_input_grad[0] else None
         return passed, None, None, None, None
+
+
+def _norms(chunk: Chunk, own: Sequence[Tensor]) -> list[slice]:
+    """Where the parameters are among a chunk's that see only the worker's own positions."""
+    norms = {one for layer in chunk if layer.by_position and layer.whole for one in layer.whole.parameters()}
+    ends = accumulate(parameter.numel() for parameter in own)
+    return [slice(end - one.numel(), end) for one, end in zip(own, ends, strict=True) if one in norms]
 
 
 def _before_weights(modules: nn.ModuleList) -> Iterator[nn.Module]:

@@ -22,9 +22,10 @@ from manyhands.system.tensors import MARKS, floating, shard, trainable
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.training.blocks import lists_of
-from manyhands.training.division import Chunk, Division, Layer, Tie, weighted
+from manyhands.training.division import Division, Tie, weighted
 from manyhands.training.precision import Precision
 from manyhands.training.route import Route, called_once, changing, follow
+from manyhands.training.splitting import Chunk, Layer
 from manyhands.training.stage import LayerCost, absent
 from manyhands.training.step import TaskStep
 from manyhands.training.trial import device_of, skeleton
@@ -135,6 +136,11 @@ class Cut(NamedTuple):
     cost: LayerCost
     outer: bool
     """whether it has weights that the passes of other chunks use, such as those outside all blocks with ZeRO"""
+
+    @property
+    def blocks(self) -> Sequence[str]:
+        """The names of the blocks that it calls."""
+        return self.tracer.blocks[max(0, self.sections.start - 1) : self.sections.stop - 1]
 
 
 class Piece(nn.Module):

@@ -31,6 +31,7 @@ from manyhands.tasks.task import Traits
 from manyhands.training.blocks import BlockCall, Gates, backward, mark
 from manyhands.training.passes import FP32
 from manyhands.training.pausing import Pausing
+from manyhands.training.recomputation import recomputed_flops
 from manyhands.training.route import Storages, storage_of
 from manyhands.training.stage import LayerCost, Stage
 from manyhands.training.state import Constants, ModelState
@@ -87,6 +88,9 @@ class TracedStage(Stage):
     def cost(self, layer: nn.Module) -> LayerCost:
         return cut_of(layer).cost
 
+    def _recomputed_flops(self, layer: nn.Module) -> int:
+        return sum(recomputed_flops(self._model.get_submodule(name)) for name in cut_of(layer).blocks)
+
     def _statistics_of(self, layer: nn.Module) -> Iterator[tuple[nn.Module, str, Tensor]]:
         own = set(floating(layer))
         return (found for found in statistics_of(self._model) if found[2] in own)
@@ -129,7 +133,9 @@ class _Arrived(BaseException):
 class PipelineStage(TracedStage):
     """Chunks of a pipeline, or the whole model as one."""
 
-    def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
+    def forward(
+        self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int], *more: Tensor
+    ) -> Tensor:
         sections, skipped = cut_of(layer).sections, cut_of(layer).tracer.body
         inputs, started = inputs.detach().requires_grad_(sections.start > 0), sections.start == 0
 
@@ -336,7 +342,9 @@ class ZeroStage(TracedStage):
     def _with_statistics(self, layer: nn.Module) -> AbstractContextManager[Any]:
         return nullcontext()  # the first chunk has them all, for the passes of all chunks
 
-    def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
+    def forward(
+        self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int], *more: Tensor
+    ) -> Tensor:
         if self._walk is None:
             self._load_statistics(self._first)
             self._walk = _Walk(self._starts, self._thread, self._gates, _Kept(self._model))

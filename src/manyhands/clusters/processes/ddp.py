@@ -90,16 +90,17 @@ class DdpGradient:
     def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         number = len(self._starts)
         self._starts.append(self.timer.moment())
+        exact = bucket.buffer()
+        buffer = self.node.rounded(exact).div_(len(self.node.workers))
         if self.timer.watch.paused_at is None:  # the pass in `_wrap` does not count
-            count(self.node, bucket.buffer(), self.node.workers)
-        buffer = bucket.buffer().div_(len(self.node.workers))
+            count(self.node, buffer, self.node.workers)
         work = dist.all_reduce(buffer, group=self.group, async_op=True)
         assert work is not None
         future: torch.futures.Future[list[Tensor]] = work.get_future()
 
         def conclude(done: torch.futures.Future[list[Tensor]]) -> Tensor:
             self._ends[number] = self.timer.moment()
-            return done.value()[0]
+            return done.value()[0] if buffer is exact else exact.copy_(done.value()[0])
 
         return future.then(conclude)
 

@@ -3,7 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
@@ -39,8 +39,8 @@ class Computation:
     """A gradient to be averaged while it is still being computed, bucket by bucket."""
 
     batch: Batch
-    duration: int
-    """of the forward and backward pass (ns); with several micro-batches, of the last one, which ends with the sums"""
+    backward: float
+    """duration of the backward pass (ns); with several micro-batches, of the last one, which ends with the sums"""
     pending: Pending[tuple[Tensor, Tensor | None]]
     """the gradient and the loss"""
 
@@ -60,7 +60,21 @@ class Arrival:
         gradient, loss = self.brings.pending.result()
         if loss is not None:
             self.node.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
-        return gradient
+        return self.node.rounded(gradient) if len(self.node.workers) > 1 else gradient
+
+
+@dataclass(eq=False, slots=True)
+class Background:
+    """A collective operation that goes on while the workers compute."""
+
+    arrivals: dict[int, Arrival] = field(default_factory=dict)
+    """of those that have started it, by rank"""
+    waiting: list[int] = field(default_factory=list)
+    """the ranks that need its result now"""
+    span: tuple[int, int] = (0, 0)
+    """when it travels (ns), once all have started it"""
+    has_ended: bool = False
+    result: Any = None
 
 
 class Parcel(NamedTuple):
@@ -103,6 +117,10 @@ class CollectiveCalls:
         self._devices, self._queue = devices, queue
         self._simulated, self._alike = simulated, len(workers) // simulated
         self._arrivals: list[Arrival] = []
+        self._starting: list[Background] = []
+        """the operations that some workers have started, and others not yet"""
+        self._free = 0
+        """when the last of those before them ends (ns)"""
         self._times: dict[tuple[Collective, int, int], int] = {}  # by numbers, and bytes of each (ns)
         self._shares: dict[tuple[Collective, int, int, int], list[_Share]] = {}  # and by messages in place of one
         self._uses: Counter[tuple[Collective, int, int, int]] = Counter()
@@ -114,6 +132,30 @@ class CollectiveCalls:
             arrivals, self._arrivals = sorted(self._arrivals, key=_rank), []
             self._queue.push(self._simulate(arrivals), self._conclude, arrivals)
         return await resumed()
+
+    def start(self, arrival: Arrival) -> Background:
+        """Join the next operation in the background. It travels when all have joined it, and after the one before."""
+        rank = arrival.node.rank
+        if not (operation := next((one for one in self._starting if rank not in one.arrivals), None)):
+            self._starting.append(operation := Background())
+        operation.arrivals[rank] = arrival
+        if len(operation.arrivals) == self._simulated:
+            self._starting.remove(operation)
+            arrivals, start = sorted(operation.arrivals.values(), key=_rank), max(arrival.ready, self._free)
+            collective, itemsize, ((numbers, _),) = self._parcels(arrivals, start)
+            self._free = start + self._time(collective, numbers, itemsize)
+            operation.span = start, self._free
+            shares = self._shares_of(collective, numbers, itemsize, 1)
+            for one in arrivals:
+                one.node.account.ledger.note_collective(*shares[self._workers.index(one.node.rank)])
+            self._queue.push(self._free, self._end, operation, arrivals)
+        return operation
+
+    def _end(self, operation: Background, arrivals: list[Arrival]) -> None:
+        operation.result, operation.has_ended = self._result(arrivals), True
+        operation.arrivals.clear()
+        for rank in sorted(operation.waiting):
+            self._resume(rank, None)
 
     def _simulate(self, arrivals: list[Arrival]) -> int:
         """Book the operation for each worker; returns when it ends (ns)."""
@@ -162,12 +204,13 @@ class CollectiveCalls:
             Parcel(size // 4, max([self._ready(arrival, share) for arrival in arrivals]))
             for size, share in self._buckets
         ]
-        return Native(), arrivals[0].node.initial_weights.element_size(), parcels
+        node = arrivals[0].node
+        return Native(), (node.wire or node.initial_weights).itemsize, parcels
 
     def _ready(self, arrival: Arrival, share: float) -> int:
         """When this share of a worker's backward pass is done (ns)."""
-        duration = arrival.brings.duration if isinstance(arrival.brings, Computation) else 0
-        return arrival.ready - math.floor(duration * self._profile.backward_share * (1 - share))
+        backward = arrival.brings.backward if isinstance(arrival.brings, Computation) else 0
+        return arrival.ready - math.floor(backward * (1 - share))
 
     def _time(self, collective: Collective, numbers: int, itemsize: int) -> int:
         key = collective, numbers, itemsize
@@ -201,14 +244,17 @@ class CollectiveCalls:
         return ledger
 
     def _conclude(self, arrivals: list[Arrival]) -> None:
-        brings = arrivals[0].brings
-        if isinstance(brings, Computation) and self._alike == 1:  # each gradient is freed when it has been added
-            result = total(arrival.brought() for arrival in arrivals).div_(len(arrivals))
-        else:
-            brought = [arrival.brought() for arrival in arrivals] * self._alike
-            result = brings.combine(brought) if isinstance(brings, Vector) else mean(brought)
+        result = self._result(arrivals)
         for arrival in arrivals:
             self._resume(arrival.node.rank, result)
+
+    def _result(self, arrivals: list[Arrival]) -> Any:
+        brings = arrivals[0].brings
+        if isinstance(brings, Vector):
+            return brings.combine([arrival.brought() for arrival in arrivals] * self._alike)
+        # Each gradient is freed when it has been added. Those of workers that stand for others have no values.
+        gradient = total(arrival.brought() for arrival in arrivals).div_(len(arrivals))
+        return gradient.to(arrivals[0].node.initial_weights.dtype)
 
 
 def schedule(parcels: Sequence[Parcel], times: Sequence[int], last: int, slowdown: float) -> list[tuple[int, int]]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from math import lcm
 from typing import Any
 
@@ -25,9 +25,9 @@ from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.training.division import Division
 from manyhands.training.kernels import Kernels
 from manyhands.training.learner import Learner
-from manyhands.training.memory import activation_bytes
 from manyhands.training.passes import try_pass
 from manyhands.training.precision import Precision
+from manyhands.training.recomputation import BlockCost, Recomputation
 from manyhands.training.stage import Of, Stage
 from manyhands.training.step import StepOutput
 from manyhands.training.traced_division import TracedDivision
@@ -89,7 +89,7 @@ class Outline(Experiment):
         """See `Runtime.activations`."""
         if self.placement.divided or not self.counts_activations:
             return 0
-        return activation_bytes(self.task, max(self.batch_sizes), self.precision)
+        return self.activation_bytes(self.precision)
 
     @cached_property
     def stages(self) -> "dict[int, _DryStage]":
@@ -128,6 +128,10 @@ class DryRuntime(Runtime):
     def activations(self) -> int:
         return self.experiment.activations
 
+    @property
+    def recomputation(self) -> Recomputation | None:
+        return self.experiment.placement.recomputation()
+
     def make_learner(self) -> Learner:
         """A learner whose model has shapes, but no weights if it is large."""
         outline = self.experiment
@@ -143,7 +147,10 @@ class DryRuntime(Runtime):
     def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
         place = node.rank % division.mesh.holders
         known = self.experiment.stages.get(place)
-        stage = (_DryTracedStage if isinstance(division, TracedDivision) else _DryStage)(
+        kind: Callable[..., _DryStage] = _DryStage
+        if isinstance(division, TracedDivision):
+            kind = partial(_DryTracedStage, recomputed=self.recomputation.blocks if self.recomputation else {})
+        stage = kind(
             known.chunks if known else division.part(division.skeleton, node.rank),
             self.experiment.precision,
             device_of(division.skeleton),
@@ -153,6 +160,7 @@ class DryRuntime(Runtime):
             place=node.groups["pipeline"].index(node.rank),
             sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
         )
+        stage.width = self.experiment.numbers.itemsize
         if known:
             stage.learn_from(known)
         self.experiment.stages[place] = stage
@@ -181,7 +189,8 @@ class _DryStage(Stage):
     """Layers of which only the shapes are known. Each is computed once for each shape of its inputs."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._width = 4
+        self.width = 4
+        """bytes of a weight"""
         self._known: dict[Any, tuple[Tensor, int]] = {}
         self._here: set[int] = set()
         super().__init__(*arguments, **options)
@@ -204,16 +213,17 @@ class _DryStage(Stage):
 
     def set_weights(self, number: int, shares: Sequence[Tensor]) -> None:
         self._here.add(number)
-        self._width = shares[0].element_size()
 
     def free_weights(self, number: int) -> None:
         self._here.discard(number)
 
     @property
     def weights_held(self) -> int:
-        return sum([self.sizes[number] for number in self._here]) * self._width
+        return sum([self.sizes[number] for number in self._here]) * self.width
 
-    def forward(self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int]) -> Tensor:
+    def forward(
+        self, layer: nn.Module, part: Batch, inputs: Tensor, seed: Callable[[str], int], *more: Tensor
+    ) -> Tensor:
         key = layer, len(part), inputs.shape, inputs.dtype
         if key not in self._known:
             self._known[key] = self._try(layer, len(part), inputs)
@@ -250,8 +260,9 @@ class _DryStage(Stage):
 class _DryTracedStage(_DryStage):
     """The same for the chunks of a `TracedDivision`: a traced step of the whole model shows their shapes."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
+    def __init__(self, *arguments: Any, recomputed: Mapping[str, BlockCost], **options: Any) -> None:
         super().__init__(*arguments, **options)
+        self._recomputed = recomputed
         self._data = {self._first} if self.place == 0 else set()
         self._nothing = as_meta(torch.empty(0, device="meta"))
 
@@ -268,4 +279,12 @@ class _DryTracedStage(_DryStage):
         following = cut.tracer.route_for(samples).sections[cut.sections.stop :]
         hidden = following[0].hidden if following else None
         size = cut.tracer.kept(cut.sections, samples, pauses=self.gathers and len(self.chunks) > 1)
-        return self._nothing if hidden is None else as_meta(hidden), size
+        size -= samples * sum(block.freed for block in self._recomputed_in(layer))
+        return self._nothing if hidden is None else as_meta(hidden), max(0, size)
+
+    def _recomputed_flops(self, layer: nn.Module) -> int:
+        return sum(block.flops for block in self._recomputed_in(layer))
+
+    def _recomputed_in(self, layer: nn.Module) -> list[BlockCost]:
+        inside = tuple(f"{name}." for name in cut_of(layer).blocks)
+        return [cost for name, cost in self._recomputed.items() if f"{name}.".startswith(inside)]

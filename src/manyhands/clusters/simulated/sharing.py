@@ -44,6 +44,7 @@ def stay_identical(experiment: Experiment) -> bool:
         and strategy.combine == "mean"
         and isinstance(strategy.compression, Uncompressed)
         and (options.collectives == "rounds" or isinstance(strategy.collective, Native))
+        and (specification.wire == "fp32" or isinstance(strategy.collective, Native))  # or each converts the mean
         and not (layout.buffers or experiment.placement.divided)
         and _is_deterministic(experiment.optimizer)
         and specification.size > 1

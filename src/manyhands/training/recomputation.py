@@ -1,0 +1,242 @@
+"""Lets the blocks of a model keep only their inputs, and compute their forward pass again during the backward pass.
+
+This is torch's activation checkpointing (Chen et al. 2016, https://arxiv.org/abs/1604.06174). The second pass sees the
+random numbers and the statistics of the first, and changes nothing. So the gradient has the same bits as without it.
+"""
+
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import cache, wraps
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from manyhands import seeds
+from manyhands.errors import RunError
+from manyhands.system.tensors import statistics_of
+from manyhands.tasks.models.shapes import blocks_of
+from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.models.text import Embedding
+from manyhands.tasks.models.vocabulary import Head
+from manyhands.tasks.task import Task
+from manyhands.training.flops import Count, counting_flops, tensors_in
+from manyhands.training.memory import counting
+from manyhands.training.precision import Precision
+from manyhands.training.specimen import Specimen
+from manyhands.training.trial import device_of, skeleton
+
+MEASURED = 2
+"""samples with which the blocks are measured; batch norm needs two"""
+_COUNTER = "num_batches_tracked"
+_FLOPS = "_manyhands_recomputed"
+"""attribute of a block that is recomputed: the operations of its forward pass for one sample"""
+
+
+class BlockCost(NamedTuple):
+    """What the forward pass of a block needs for one sample."""
+
+    flops: int = 0
+    inside: int = 0
+    """bytes that its backward pass needs besides its inputs"""
+    freed: int = 0
+    """how many fewer bytes it keeps until then if it is recomputed"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recomputation:
+    """The blocks of a task's model that are recomputed, and what that costs and saves."""
+
+    blocks: Mapping[str, BlockCost]
+    """by their names in the model"""
+    share: float
+    """of the operations of the forward pass, those in these blocks"""
+    kept: int
+    """bytes that the forward pass of a sample still keeps"""
+    draws: bool
+    """see `Traits.draws`"""
+
+    @classmethod
+    def of(cls, task: Task, precision: Precision, *, flat: bool = False) -> Self:
+        """``flat``: whether workers call the `blocks_of` the model themselves, and not the sequences around them."""
+
+        def measure(model: nn.Module) -> Self:
+            blocks = blocks_to_recompute(nn.Sequential(*blocks_of(model)) if flat else model)
+            meter = _Meter(model.train(), blocks)
+            meter.run(Specimen.of(task, MEASURED), precision)
+            return cls(
+                blocks={name: meter.costs[block] for name, block in model.named_modules() if block in meter.costs},
+                share=sum(cost.flops for cost in meter.costs.values()) * MEASURED / max(1, meter.count.total),
+                kept=sum(meter.outside.values()) // MEASURED,
+                draws=task.traits is None or task.traits.draws,
+            )
+
+        try:
+            return measure(skeleton(task.model))
+        except RuntimeError:  # some models look at values of their inputs, which a model without weights cannot do
+            with seeds.seeded(0):
+                return measure(task.model())
+
+    @property
+    def largest(self) -> int:
+        """The bytes for each sample that a backward pass needs while it is in the largest block."""
+        return max((cost.inside for cost in self.blocks.values()), default=0)
+
+    def apply(self, model: nn.Module) -> nn.Module:
+        """Change a model of the task so that it recomputes the blocks, and return it. Its copies do so, too."""
+        for name, cost in self.blocks.items():
+            block = model.get_submodule(name)
+            if _FLOPS not in vars(block):
+                block.__class__ = _recomputing(type(block), self.draws)
+                setattr(block, _FLOPS, cost.flops)
+        return model
+
+
+def recomputed_flops(module: nn.Module) -> int:
+    """The operations for one sample that the backward pass of a module repeats."""
+    return sum(vars(block).get(_FLOPS, 0) for block in module.modules())
+
+
+def blocks_to_recompute(model: nn.Module) -> list[nn.Module]:
+    """The outermost members of a model's lists that consist of several layers, without its embedding and head.
+
+    A single layer keeps little more than its inputs anyway.
+    """
+    half = _size(model) / 2
+
+    def find(module: nn.Module) -> Iterator[nn.Module]:
+        for child in module.children():
+            if isinstance(child, torch.jit.ScriptModule | Embedding | Head) or hasattr(child, "_orig_mod"):
+                continue  # compiled code does not call its blocks
+            is_block = _is_list(module) and _size(child) and list(child.children())
+            if not is_block or isinstance(child, nn.ModuleList | nn.ModuleDict):
+                yield from find(child)
+            elif _is_list(child) or _size(child) > half:  # a stage of a ResNet, or an encoder between two layers
+                yield from list(find(child)) or [child]
+            else:
+                yield child
+
+    return list(dict.fromkeys(find(model)))
+
+
+def _is_list(module: nn.Module) -> bool:
+    return isinstance(module, nn.ModuleList | nn.ModuleDict | nn.Sequential)
+
+
+def _size(module: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in module.parameters())
+
+
+class _Meter:
+    """Finds out how many operations and bytes of a forward pass are inside each of some blocks."""
+
+    def __init__(self, model: nn.Module, blocks: Sequence[nn.Module]) -> None:
+        self.model, self.blocks = model, blocks
+        self.count, self.costs = Count(), dict[nn.Module, BlockCost]()
+        self.outside: dict[int, int] = {}
+        """bytes by storage: what is kept outside the blocks, and their inputs"""
+        self._found: dict[int, int] = {}
+        self._new, self._start = dict[int, int](), 0
+        self._inputs: list[Tensor] = []  # they stay in memory, so that no other storage gets their number
+
+    def run(self, specimen: Specimen, precision: Precision) -> None:
+        device = device_of(self.model)
+        with ExitStack() as stack:
+            for block in self.blocks:
+                stack.enter_context(block.register_forward_pre_hook(self._enter, with_kwargs=True))
+                stack.enter_context(block.register_forward_hook(self._leave))
+            self._found = stack.enter_context(counting(self.model))
+            with seeds.seeded(0), precision.autocast(device), counting_flops(self.count):
+                specimen.wrap(self.model)(*(precision.layout(tensor).to(device) for tensor in specimen.batch[:-1]))
+        self.outside |= self._found
+
+    def _enter(self, block: nn.Module, arguments: Any, options: Any) -> None:
+        inputs = [tensor for tensor in tensors_in([arguments, options]) if tensor.layout == torch.strided]
+        self._inputs += inputs
+        sizes = {tensor.untyped_storage()._cdata: tensor.untyped_storage().nbytes() for tensor in inputs}
+        self.outside |= self._found
+        self._new = {storage: size for storage, size in sizes.items() if storage not in self.outside}
+        self.outside |= sizes
+        self._found.clear()
+        self._start = self.count.total
+
+    def _leave(self, block: nn.Module, *_: Any) -> None:
+        inside = sum(size for storage, size in self._found.items() if storage not in self.outside)
+        added = sum(size for storage, size in self._new.items() if storage not in self._found)
+        self._found.clear()
+        before = self.costs.get(block, BlockCost())  # a model may call a block several times
+        self.costs[block] = BlockCost(
+            before.flops + (self.count.total - self._start) // MEASURED,
+            max(before.inside, inside // MEASURED),
+            before.freed + (inside - added) // MEASURED,
+        )
+
+
+@cache
+def _recomputing(kind: type[nn.Module], draws: bool) -> type[nn.Module]:
+    """A subclass whose forward pass is a checkpoint. The model keeps its modules, and its tensors their names."""
+
+    @wraps(kind.forward)
+    def forward(block: nn.Module, /, *arguments: Any, **options: Any) -> Any:
+        if not (block.training and torch.is_grad_enabled()):
+            return kind.forward(block, *arguments, **options)
+        from torch.utils.checkpoint import checkpoint
+
+        given = [_without_cache(one) for one in (*arguments, *options.values())]
+        moment = _Moment(block, tensors_in(given), draws)
+
+        def run(*values: Any) -> Any:
+            with moment.again() if moment.has_passed else nullcontext():
+                moment.has_passed = True
+                named = dict(zip(options, values[len(arguments) :], strict=True))
+                return kind.forward(block, *values[: len(arguments)], **named)
+
+        return checkpoint(run, *given, use_reentrant=False, preserve_rng_state=draws)
+
+    return type(kind.__name__, (kind,), {"forward": forward, "__module__": kind.__module__})
+
+
+def _without_cache(value: Any) -> Any:
+    """None for the cache of keys and values of transformers, to which the second pass would add them again."""
+    return None if hasattr(value, "get_seq_length") else value
+
+
+class _Moment:
+    """All that a pass through a block depends on besides its weights and the random numbers of torch, before it."""
+
+    def __init__(self, block: nn.Module, inputs: Sequence[Tensor], draws: bool) -> None:
+        self.has_passed = False
+        self._name = type(block).__name__
+        self._versions = [(tensor.detach(), tensor._version) for tensor in inputs]
+        counters = [(layer, _COUNTER) for layer in block.modules() if layer._buffers.get(_COUNTER) is not None]
+        places = dict.fromkeys([*((layer, name) for layer, name, _ in statistics_of(block)), *counters])
+        self._statistics = {(layer, name): getattr(layer, name).detach().clone() for layer, name in places}
+        self._seeds = {layer: layer.seed for layer in block.modules() if isinstance(layer, Dropout)}
+        self._generators = (random.getstate(), np.random.get_state()) if draws else None
+
+    @contextmanager
+    def again(self) -> Iterator[None]:
+        """Go back to this moment; afterwards, everything is as it is now."""
+        if any(tensor._version != version for tensor, version in self._versions):
+            raise RunError(
+                f"the model changes the inputs of its block {self._name} in place, so they cannot be computed again: "
+                "remove inplace=True or +=, or use --recompute none"
+            )
+        with ExitStack() as stack:
+            for (layer, name), values in self._statistics.items():
+                now = getattr(layer, name)
+                stack.callback(setattr, layer, name, now)
+                earlier = values.clone()
+                setattr(layer, name, nn.Parameter(earlier, False) if isinstance(now, nn.Parameter) else earlier)
+            for dropout, seed in self._seeds.items():
+                stack.callback(setattr, dropout, "seed", dropout.seed)
+                dropout.seed = seed
+            if self._generators:
+                stack.callback(random.setstate, random.getstate())
+                stack.callback(np.random.set_state, np.random.get_state())
+                random.setstate(self._generators[0])
+                np.random.set_state(self._generators[1])
+            yield
