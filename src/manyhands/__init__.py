@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from manyhands.experiment.cluster import Cluster as Cluster
     from manyhands.experiment.cluster import Processes as Processes
     from manyhands.experiment.cluster import Simulated as Simulated
+    from manyhands.experiment.cluster import Sites as Sites
     from manyhands.experiment.specification import Specification as Specification
+    from manyhands.lab import join as join
     from manyhands.lab import replay as replay
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
@@ -40,12 +42,14 @@ _HOMES = {
     "Processes": "manyhands.experiment.cluster",
     "RunView": "manyhands.runs.reading",
     "Simulated": "manyhands.experiment.cluster",
+    "Sites": "manyhands.experiment.cluster",
     "Specification": "manyhands.experiment.specification",
     "StartingPoint": "manyhands.starting_point",
     "Strategy": "manyhands.strategies.base",
     "Task": "manyhands.tasks.task",
     "acting_task": "manyhands.tasks.acting.task",
     "compare": "manyhands.comparison",
+    "join": "manyhands.lab",
     "load_task": "manyhands.tasks.registry",
     "register": "manyhands.strategies.base",
     "replay": "manyhands.lab",

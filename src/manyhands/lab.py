@@ -1,4 +1,4 @@
-"""Train a specification, and resume, replay, predict or evaluate a run."""
+"""Train a specification, and resume, replay, predict or evaluate a run, or join one as a site."""
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
@@ -15,9 +15,15 @@ from manyhands.clusters.run import as_chosen, check_same, check_source, command_
 from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.clusters.simulated.outline import Outline
+from manyhands.clusters.sites.checks import check_specification
+from manyhands.clusters.sites.experiments import SitesExperiment, in_order_of, of_client, without_data
+from manyhands.clusters.sites.options import SiteOptions
+from manyhands.clusters.sites.site import Site
+from manyhands.clusters.sites.transport import Connect, require_libraries
+from manyhands.config.json_files import read_json
 from manyhands.errors import UserError
 from manyhands.experiment import checks
-from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.cluster import Processes, Simulated, Sites
 from manyhands.experiment.evaluator import part_size
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
@@ -28,8 +34,8 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification, read_specification
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
-from manyhands.runs.folder import ORDER, RunFolder
-from manyhands.runs.format import OrderRow
+from manyhands.runs.folder import ORDER, SITES, RunFolder
+from manyhands.runs.format import OrderRow, SitesRecord
 from manyhands.runs.migrations import changed_messages
 from manyhands.strategies.base import DividedModel
 from manyhands.system import terminal
@@ -39,13 +45,14 @@ from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.partition import Groups, Iid
-from manyhands.tasks.registry import load_task
+from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.sources import Items
-from manyhands.tasks.task import Metric, Task
-from manyhands.training.adoption import adopt, made_once
+from manyhands.tasks.task import Metric, Task, Traits
+from manyhands.training.adoption import adopt, build, made_once
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.reader import holds_open_files
 from manyhands.training.recomputation import blocks_to_recompute
+from manyhands.training.torch_optimizer import base_lr, optimizer_for
 from manyhands.training.trial import examine
 
 if TYPE_CHECKING:
@@ -121,20 +128,22 @@ def replay(
     observer: Observer | None = None,
     trust: bool = False,
 ) -> Path:
-    """Repeat a run on processes in the simulation, with all messages in their original order, and with its crashes.
+    """Repeat a run on processes or at sites in the simulation, with its order of messages, crashes and absences.
 
     This makes the effects of a race between messages reproducible. Returns the folder of a new run, which ends with the
     same weights up to rounding; its times are those of the simulation. A run that stopped early is repeated up to its
     last row. ``trust`` runs the Python files that the folder names. Raises UserError if the run has no recorded order
-    or another model, or if it was resumed and its servers are asynchronous.
+    or another model, or if it was resumed and its servers are asynchronous. A run at sites needs a ``task`` with the
+    data of all sites: one dataset for each, by name, or the one of which they took their parts.
     """
     original = RunFolder(Path(folder))
-    saved, specification = original.read_run(), as_chosen(original, read_specification(original, trust=trust))
+    saved = original.read_run()
+    specification = as_chosen(original, read_specification(original, trust=trust, task=task.name if task else ""))
     rows, changes = original.read_rows(ORDER, OrderRow), saved.get("changes", [])
     if not (rows or changes):
         raise UserError(
             f"{folder} has no {ORDER}: only runs of asynchronous strategies on processes, or with workers that crash, "
-            "can be replayed"
+            "or at sites can be replayed"
         )
     if correction := changed_messages(saved):
         raise UserError(
@@ -143,7 +152,10 @@ def replay(
         )
     if saved.get("resumed") and specification.strategy.evaluates_while_training:
         raise UserError(f"{folder} cannot be replayed, because it was resumed: its workers began again then")
-    experiment = prepare(replace(specification, cluster=Simulated()), task, data_dir)
+    if isinstance(specification.cluster, Sites):
+        experiment = _with_data_of_sites(original, replace(specification, cluster=Simulated()), task, data_dir)
+    else:
+        experiment = prepare(replace(specification, cluster=Simulated()), task, data_dir)
     if changes:
         unit = specification.strategy.unit
         others = [fault for fault in specification.faults if not isinstance(fault, Crash)]
@@ -168,6 +180,71 @@ def replay(
     path = run_experiment(experiment, backend, Path(out) if out else None, observer, repeated=last)
     RunFolder(path).update_run(replay_of=str(folder), command=command_for(saved, "--replay", folder))
     return path
+
+
+def _with_data_of_sites(
+    run: RunFolder, specification: Specification, task: Task | None, data_dir: Path | None
+) -> Experiment:
+    """The simulation of a run at sites. Raises UserError unless each worker gets as many samples as its site had."""
+    sites = read_json(run.path / SITES, SitesRecord)["sites"]
+    task = task or load_task(specification.task, data_dir, augment=specification.augment)
+    advice = "name a --task with one dataset for each site, as in train={'north': …, 'south': …}"
+    if not task.has_data:
+        raise UserError(f"a replay needs the data of all sites, but {task.name} has none: {advice}")
+    experiment = prepare(specification, in_order_of(task, [site["name"] for site in sites]), data_dir)
+    for site, samples in zip(sites, experiment.split.sizes, strict=False):
+        if site["samples"] not in (None, samples):
+            raise UserError(
+                f"{site['name']} had {site['samples']:,} samples, but {task.name} gives it {samples:,}: {advice}"
+            )
+    return experiment
+
+
+def join(
+    invitation: Path | str,
+    *,
+    task: Task | str,
+    options: SiteOptions | None = None,
+    host: str = "",
+    port: int = 0,
+    data_dir: Path | None = None,
+) -> Path | None:
+    """Take part in a server's run as a site, and return the folder with the final model; None with ``options.show``.
+
+    ``task`` has the model and the data of this site, which never leave it. ``host`` and ``port`` replace those in the
+    invitation. Raises UserError if the invitation is damaged or has expired, or if the task does not fit the run, and
+    RunError if the server refuses the site or cannot be reached.
+    """
+    require_libraries("joining a run")
+    from manyhands.clusters.sites import websocket
+    from manyhands.clusters.sites.invitations import Address, Invitation, check_host
+
+    own, options = Invitation.read(Path(invitation)), options or SiteOptions()
+    address = Address(host=host or own.address["host"], port=port or own.address["port"])
+    check_host(address["host"])
+    options = replace(options, state=options.state or Path(invitation).with_name(f"{own.name}.site"))
+    return take_part(own.name, partial(websocket.connect, own, address), task, options, data_dir)
+
+
+def take_part(
+    name: str, connect: Connect, task: Task | str, options: SiteOptions, data_dir: Path | None = None
+) -> Path | None:
+    """As `join`, over any transport."""
+    loaded = load_task(task, data_dir) if isinstance(task, str) else task
+    if loaded.acting or not loaded.has_data:
+        raise UserError(f"a site needs data, but {loaded.name} has none: give it train= and test=")
+    if options.device != "auto":
+        read_device(options.device)
+    own = loaded if options.part else of_client(loaded, name)
+
+    def prepare_site(specification: Specification, rank: int) -> Experiment:
+        used = own
+        if specification.augment and isinstance(task, str):
+            used = replace(own, augmentation=load_task(task, data_dir, augment=True).augmentation)
+        kind: Callable[..., Experiment] = Experiment if options.part else partial(SitesExperiment, rank=rank)
+        return _prepare(kind, specification, used, data_dir, trains=False)
+
+    return Site(name, prepare_site, options.state or Path(f"{name}.site"), options).run(connect)
 
 
 def dry_run(specification: Specification, *, task: Task | None = None, data_dir: Path | None = None) -> dry_runs.DryRun:
@@ -214,7 +291,10 @@ def evaluate(
 
 def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
     """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
-    experiment = _prepare(Experiment, specification, task, data_dir)
+    if isinstance(specification.cluster, Sites):
+        experiment = _prepare_server(specification, task or outline_task(specification.task))
+    else:
+        experiment = _prepare(Experiment, specification, task, data_dir)
     _check_memory(experiment)
     return experiment
 
@@ -224,8 +304,22 @@ def outline(specification: Specification, task: Task | None = None, data_dir: Pa
     return _prepare(Outline, specification, task, data_dir)
 
 
+def _prepare_server(specification: Specification, given: Task) -> Experiment:
+    """The experiment of a server of sites, which never looks at data. The checks that need samples are the sites'."""
+    check_specification(specification)
+    task, _ = _adapted(without_data(given), specification)
+    lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
+    task = replace(task, traits=Traits(lr=lr))
+    specification = replace(_for_task(specification, task), evaluate_untrained=True)
+    experiment = SitesExperiment(specification, task, clients=given.clients)
+    specification.strategy.check_task(task)
+    checks.check_server(experiment)
+    backend_of(specification.cluster).check(experiment)
+    return experiment
+
+
 def _prepare(
-    kind: type[AnyExperiment],
+    kind: Callable[..., AnyExperiment],
     specification: Specification,
     task: Task | None,
     data_dir: Path | None,
@@ -235,9 +329,11 @@ def _prepare(
     if backend.starts_processes:
         check_processes(specification.nodes)
     task = task or load_task(specification.task, data_dir, augment=specification.augment)
+    if not task.has_data:
+        raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
     task = _with_data(task, specification)
     task = _for_other_processes(task) if backend.starts_processes else task
-    task = _with_model(task, specification, predicts=kind is not Experiment)
+    task = _with_model(task, specification, predicts=kind is Outline)
     specification = _for_task(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
@@ -287,13 +383,19 @@ def _for_other_processes(task: Task) -> Task:
 
 def _with_model(task: Task, specification: Specification, predicts: bool) -> Task:
     """The task with the model that the run trains, after its trial."""
+    task, adopted = _adapted(task, specification)
+    return examine(task, saved_as=adopted, predicts=predicts)
+
+
+def _adapted(task: Task, specification: Specification) -> tuple[Task, Task]:
+    """The task with the model that the run trains, and with the one that loads what the run saves."""
     adopted, loads = adopt(task)
     task = adopted
     if specification.pretrained:
         task = _pretrained(task, RunFolder(Path(specification.pretrained)))
     if specification.lora:
         task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
-    return examine(made_once(task, specification.seed) if loads else task, saved_as=adopted, predicts=predicts)
+    return made_once(task, specification.seed) if loads else task, adopted
 
 
 def _for_task(specification: Specification, task: Task) -> Specification:

@@ -42,6 +42,10 @@ COMBINATIONS = Limit(100_000, "combinations")
 """of the lists of one command"""
 FILE_SIZE = Limit(2_000, "MB")
 """of a text, a table, a list of groups, a JSON file or a Python file"""
+SITE_MESSAGE = Limit(3, "times the model")
+"""the tensors of a message from a site; 1 MB more is allowed, for small models"""
+SITE_CONNECTIONS = Limit(60, "connections per minute")
+"""of one site"""
 LINE = 1_000
 """characters of an error or a warning; longer ones are shortened"""
 GRAPH_ARGUMENT = 10_000

@@ -15,6 +15,10 @@ GROUPS = {
         "compare": "train with several strategies or settings, and compare them",
         "reproduce": "repeat published numbers, and say how close ours are",
     },
+    "train at sites that keep their data": {
+        "invite": "write the invitations with which sites join a server",
+        "join": "take part in a server's run, with data that stay here",
+    },
     "look at results": {
         "report": "write one HTML page about runs and studies",
         "ui": "watch, compare and start runs on a local page",

@@ -13,7 +13,7 @@ from manyhands.cli.reader import value_of
 from manyhands.cli.startup import import_torch
 from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.cluster import Simulated, Sites
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
 from manyhands.runs.folder import RunFolder, new_run_path, read_record
@@ -23,7 +23,7 @@ from manyhands.system import launcher, shell, terminal
 from manyhands.system.signals import termination_postponed
 
 PROG = "manyhands train"
-DESCRIPTION = """Train one model with one strategy, on simulated workers or on real processes.
+DESCRIPTION = """Train one model with one strategy, on simulated workers, on real processes, or at sites.
 
 Writes a folder of results. If --out has this run already, the command continues it, so you can repeat it until it
 succeeds.
@@ -47,8 +47,8 @@ class Train:
     resume: Path | None = None
     """folder of a stopped run: continue it with its own options, with the same result as without the stop"""
     replay: Path | None = None
-    """folder of an asynchronous run on processes, or of one with crashes: repeat it in simulation, with the messages in
-    the same order"""
+    """folder of an asynchronous run on processes, of one with crashes, or of one at sites: repeat it in simulation,
+    with the messages in the same order; for sites, --task names the data of all"""
     trust: bool = False
     """run the Python files that the folder of --from, --resume or --replay names: your own strategy, optimizer, task"""
     grace: NotNegative = 5.0
@@ -81,7 +81,9 @@ def run(argv: Sequence[str]) -> int:
             raise UserError("--resume continues a run as it was: remove the options of a new run")
         return _train(read_specification(RunFolder(resume), trust=trust), training, resume=resume)
     if replay := training.replay:
-        specification = read_specification(RunFolder(replay), trust=trust)
+        at_sites = RunFolder(replay).read_run()["specification"]["cluster"]["name"] == Sites.name
+        with_data = value_of(argv, "--task", "") if at_sites else ""  # the server's task need not have any
+        specification = read_specification(RunFolder(replay), trust=trust, task=with_data)
         if (task := value_of(argv, "--task", specification.task)) != specification.task:
             raise UserError(f"{replay} is a run of {specification.task}, so it cannot be replayed with {task}")
         if replace(training.specification, task=Specification().task) != Specification() or saved:
@@ -116,6 +118,7 @@ def _train(
     from manyhands import lab
     from manyhands.cli.export import export
     from manyhands.progress import watching
+    from manyhands.tasks.registry import load_task
 
     output, trust = training.output, training.trust
     out = resume or output.out or new_run_path(Path("runs"), specification.strategy.name)
@@ -134,7 +137,12 @@ def _train(
                 memory = _memory(training)
                 folder = lab.resume(resume, data_dir=output.data_dir, observer=observer, trust=trust, memory=memory)
             elif replay:
-                folder = lab.replay(replay, out=out, data_dir=output.data_dir, observer=observer, trust=trust)
+                task = None
+                if isinstance(specification.cluster, Sites):
+                    task = load_task(specification.task, output.data_dir, augment=specification.augment)
+                folder = lab.replay(
+                    replay, task=task, out=out, data_dir=output.data_dir, observer=observer, trust=trust
+                )
             else:
                 folder = lab.train(specification, out=out, data_dir=output.data_dir, observer=observer)
         except KeyboardInterrupt as stop:

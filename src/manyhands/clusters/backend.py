@@ -4,6 +4,7 @@ A kind of cluster is three classes: its options (`Cluster`), its `Backend`, and 
 """
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
 from pkgutil import resolve_name
 from typing import ClassVar
 
@@ -12,9 +13,11 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import Hardware, choose_hardware
+from manyhands.experiment.records import partition_json
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.writer import Run
 from manyhands.nodes.calls import CALLS, Call
+from manyhands.runs.folder import RunFolder
 
 
 class Backend(ABC):
@@ -41,6 +44,10 @@ class Backend(ABC):
         """
         return False
 
+    def opened(self, experiment: Experiment, folder: RunFolder) -> AbstractContextManager[Experiment]:
+        """The context of the run, whose folder is locked. It gives the experiment, with what only the cluster knows."""
+        return nullcontext(experiment)
+
     def dismiss(self, experiment: Experiment) -> None:  # noqa: B027 - most clusters have nobody who follows
         """Tell those programs that the run has finished already."""
 
@@ -51,6 +58,10 @@ class Backend(ABC):
     def describe(self, runtime: Runtime) -> Json:
         """Its entries in ``run.json``. May still raise UserError."""
         return runtime.hardware.to_json()
+
+    def describe_data(self, experiment: Experiment) -> Json:
+        """The content of ``partition.json``."""
+        return partition_json(experiment)
 
     @abstractmethod
     def run(self, runtime: Runtime, run: Run) -> None:

@@ -16,7 +16,6 @@ from manyhands.errors import RunError, UserError
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.recorder import Observer, Starter
-from manyhands.experiment.records import partition_json
 from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
@@ -39,7 +38,7 @@ def run_experiment(
     if backend.follow(experiment):
         return Path()
     folder = RunFolder(path or new_run_path(Path("runs"), experiment.specification.strategy.name))
-    with folder.locked():
+    with folder.locked(), backend.opened(experiment, folder) as experiment:
         experiment = _as_begun(folder, experiment)
         stage = _stage(folder, experiment)
         if stage != "new":
@@ -54,7 +53,7 @@ def run_experiment(
         described = backend.describe(runtime)
         if not resume:
             record = _description(runtime, described, folder.path)
-            folder.fill({"run.json": record, "partition.json": partition_json(experiment)})
+            folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
             if observer is None:  # which would show them
                 terminal.warn(experiment.task.notes)
         with _outcome(folder, resume, begun, observer), repeatable(runtime.device):

@@ -15,7 +15,7 @@ from manyhands.system.tensors import floating, statistics_of
 from manyhands.tasks.batches import leaves
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.partition import Iid
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Guess, Task
 from manyhands.training.lightning import trainer_of
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.route import changing
@@ -97,6 +97,15 @@ def check_strategy(experiment: Experiment) -> None:
     check_division(experiment)
     if spec.kernels == "native":
         kernels_for(experiment)
+
+
+def check_server(experiment: Experiment) -> None:
+    """Those of these checks that need no samples, for the server of sites."""
+    spec, task = experiment.specification, experiment.task
+    if not isinstance(task.metrics, Guess):
+        task.metrics[0].check_target(spec.until, "--until")
+    if isinstance(spec.chosen_optimizer, FromTask) and not callable(task.optimizer):
+        _check_own_optimizer(experiment)
 
 
 def _check_own_optimizer(experiment: Experiment) -> None:

@@ -1,8 +1,11 @@
 """The options of each kind of cluster. Nothing here imports torch; the code of a cluster is its backend."""
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from math import inf
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
 from manyhands.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne, check_bounds
@@ -10,7 +13,7 @@ from manyhands.config.units import bytes_of, bytes_per_second, format_rate, nano
 from manyhands.config.values import Component, Family
 from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
-from manyhands.system.network import interface_names
+from manyhands.system.network import LOOPBACK, interface_names
 
 C = TypeVar("C", bound="Cluster")
 
@@ -193,6 +196,47 @@ class Processes(Cluster):
     def slow_factors(self) -> dict[int, float]:
         """The factor by which each slow node is slower."""
         return _slow_factors(self.slow)
+
+
+@CLUSTERS.register("sites")
+@dataclass(frozen=True, kw_only=True)
+class Sites(Cluster):
+    """A server here, and sites that keep their own data and connect to it: see manyhands invite and manyhands join."""
+
+    keys: str = "server-keys"
+    """folder of the server's keys, from manyhands invite; all sites that are invited there take part"""
+    listen: str = LOOPBACK
+    """IP address of this machine on which the server listens; 0.0.0.0: all, so that other machines can reach it"""
+    port: Port = 0
+    """port on which it listens; 0: the one in the invitations"""
+    quorum: Whole = 0
+    """sites that must have joined before the run starts; the others can join later. 0: all"""
+    timeout: Annotated[float, Bounds(above=0, most=7 * 86_400)] = 600.0
+    """seconds that a site has for each reply"""
+    grace: Annotated[float, Bounds(least=0, most=7 * 86_400)] = 60.0
+    """seconds for which the others wait if a site has lost its connection; then rounds go on without it"""
+
+    backend = "manyhands.clusters.sites.backend:SitesBackend"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        try:
+            ip_address(self.listen)
+        except ValueError:
+            raise UserError(f"--cluster.listen takes an IP address, such as 0.0.0.0, not '{self.listen}'") from None
+
+    @property
+    def default_workers(self) -> int:  # type: ignore[override]
+        return len(invited(Path(self.keys))) or Cluster.default_workers
+
+
+def invited(keys: Path) -> list[str]:
+    """The sites that have a certificate in a server's folder of keys, sorted by name, and numbers in it by value."""
+    try:
+        names = [file.stem for file in keys.glob("*.crt")]
+    except (OSError, ValueError):
+        return []
+    return sorted(names, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(40), name), name))
 
 
 def check_count(count: int) -> None:

@@ -185,7 +185,7 @@ class Evaluator:
                 own = learner.evaluate(node.weights, samples, measured=False)
             if self.personal is not None:
                 assert weights is not None
-                given = learner.evaluate(mixed := self._given(node, weights, self.personal), samples)
+                given = learner.evaluate(mixed := self.given(node, weights, self.personal), samples)
                 if task.validation is not None and len(places := self.experiment.split.validation[node.rank]):
                     given = replace(given, validation=learner.evaluate(mixed, task.validation.select(places)))
         return AtClient(node.account.mean_loss, own, given)
@@ -201,7 +201,7 @@ class Evaluator:
         )  # there it may have begun new steps
         return bool(node.account.loss_samples) and node.holds_weights and meant
 
-    def _given(self, node: Node, weights: Tensor, mask: Tensor) -> Tensor:
+    def given(self, node: Node, weights: Tensor, mask: Tensor) -> Tensor:
         """The run's weights combined with the personal weights of a client."""
         kept, mixed = node.state.get("personal"), weights.clone()
         mixed[mask] = node.initial_weights[mask] if kept is None else kept
@@ -230,5 +230,5 @@ class Evaluator:
             samples=given.samples,
             trained=trained,
             own={rank: (client.loss_of_samples, client.right) for rank, client in own.items()},
-            has_classes=bool(evaluation.classes),
+            has_classes=bool(evaluation.confusion.size),
         )

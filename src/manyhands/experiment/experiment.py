@@ -50,6 +50,11 @@ class Experiment:
     def split(self) -> DataSplit:
         return split_data(self.specification, self.task, self.mesh)
 
+    @property
+    def samples(self) -> int:
+        """The number of training samples of all workers."""
+        return len(self.task.train)
+
     @cached_property
     def architecture(self) -> Architecture:
         return Architecture(self.task, self.loss, self.one_block)
@@ -122,10 +127,10 @@ class Experiment:
         spec = self.specification
         joint = spec.strategy.cohort_size(spec.size) if spec.strategy.joint_steps else self.mesh.holders
         scale = lr_scale(spec.lr_scaling, joint * spec.accumulate)
-        steps = spec.steps_per_epoch(len(self.task.train))
+        steps = spec.steps_per_epoch(self.samples)
         # In an epoch, each copy of the model takes ceil(samples / copies), as with torch's DistributedSampler.
         holders = self.mesh.holders
-        last = ceil(len(self.task.train) / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
+        last = ceil(self.samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
         rises = min(spec.warm_up, spec.total) * (steps if spec.strategy.unit == "epoch" else 1)
         return Plan(
             total=spec.total,
@@ -165,7 +170,7 @@ class Experiment:
         if spec.strategy.unit == "epoch":
             whole.append(self.plan.last_batch or 1)
         elif not getattr(spec.strategy, "local_steps", 0):  # a client goes through all its samples
-            whole = [len(self.task.train)]
+            whole = [self.samples]
         return {min(size, own) for size in whole for own in self.split.sizes if own}
 
     @property

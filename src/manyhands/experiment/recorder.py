@@ -208,7 +208,7 @@ class Recorder:
             "completed": completed,
             **(position or {}),
             "samples": samples,
-            **({"environment_steps": steps} if evaluation.loss is None else {}),
+            **({"environment_steps": steps} if evaluation.loss is None and evaluation.samples else {}),
             "train_loss": _mean(sum(node.loss_sum for node in nodes), sum(node.loss_samples for node in nodes)),
             **_measured(evaluation),
             "consensus": consensus,

@@ -44,9 +44,9 @@ class Variables:
     strategy: Strategy = field(default_factory=AllReduce)
     """training strategy"""
     cluster: Cluster = field(default_factory=Simulated)
-    """where the workers run: simulated, on a virtual clock, or as real processes"""
+    """where the workers run: simulated, on a virtual clock, as real processes, or at sites with their own data"""
     workers: Count | None = None
-    """number of workers; default: 8 simulated, 2 processes, 1 for single"""
+    """number of workers; default: 8 simulated, 2 processes, all invited sites, 1 for single"""
     mesh: Mesh | None = None
     """how the workers are arranged if several hold a copy of the model together; default: that of the strategy"""
     batch_size: Count = 32
@@ -300,10 +300,12 @@ def own_code(record: Mapping[str, Any]) -> list[str]:
     return list(filter(file_of, [*record.get("source", {}).get("own", ()), record["specification"]["task"]]))
 
 
-def read_specification(run: RunFolder | Path, *, trust: bool = False, trained: bool = True) -> Specification:
+def read_specification(
+    run: RunFolder | Path, *, trust: bool = False, trained: bool = True, task: str = ""
+) -> Specification:
     """The specification in the folder of a run, or in a copy of its ``run.json``.
 
-    With ``trained=False`` it has only the task and the model, for a single worker.
+    With ``trained=False`` it has only the task and the model, for a single worker. ``task`` replaces its task.
 
     With ``trust``, the Python files that its folder names are run, because they define parts of it. Raises UserError if
     they are needed and not trusted, or if the specification is damaged or uses something that this version lacks.
@@ -312,6 +314,8 @@ def read_specification(run: RunFolder | Path, *, trust: bool = False, trained: b
     place = stored.parent if stored.name == "run.json" else stored
     record = read_record(stored, "run", RunRecord)
     data = record["specification"]
+    if task:  # its file is not that of the folder, and is run only when the task is loaded
+        data, record = data | {"task": task}, record | {"specification": data | {"task": ""}}
     if not trained:
         data = {key: data[key] for key in _OF_THE_MODEL if key in data} | {"strategy": {"name": "all-reduce"}}
         record = {**record, "specification": data}

@@ -71,7 +71,7 @@ def warnings(specification: "Specification", plan: "Plan", learner: "Learner") -
     ]
     lr, delay = specification.chosen_lr, strategy.delay(workers)
     rate = plan.lr if delay else plan.lr_at(0)
-    if isinstance(optimizer, SGD) and not optimizer.clip_norm and (delay or rate > lr):
+    if isinstance(optimizer, SGD) and not optimizer.clip_norm and (delay or rate > lr) and learner.task.has_data:
         times = rate * curvature(learner) / largest_step(delay, optimizer.momentum)  # as large as the limit
         if times > LR_MARGIN:
             old = f" for gradients that are {delay:g} updates old" if delay else ""

@@ -13,6 +13,8 @@ Tensors = tuple["Tensor", ...]
 NOTHING = -1
 """recorded when a poll found no message, a wait timed out, or no shared step was left; also the job of local steps that
 cannot be halted"""
+PRESENT, ABSENT = -2, -3
+"""recorded for a site: it has answered a message of the server, or it has not"""
 
 
 @dataclass(frozen=True, eq=False)

@@ -230,6 +230,51 @@ class OrderRow(TypedDict):
     nodes: dict[int, list[int]]
 
 
+SiteState = Literal["invited", "connected", "away", "refused", "finished"]
+
+
+class SiteRecord(TypedDict):
+    rank: Whole
+    name: str
+    state: SiteState
+    why: str
+    since: str
+    samples: Count | None
+    """None until it has joined"""
+    test_samples: Whole | None
+    answered: Whole
+    missed: Whole
+    connections: Whole
+
+
+class SiteEventRecord(TypedDict):
+    time: str
+    site: str
+    text: str
+
+
+class SitesModelRecord(TypedDict):
+    """What a site has found out about the model by trying it on samples."""
+
+    weights: Count
+    marks: dict[str, bool]
+    """for buffers and frozen parameters: whether the model changes them itself"""
+    called: list[str]
+    """the dense layers in the order in which they compute, if that is not their order in the model"""
+    known: bool
+    classes: list[str]
+    kernels: Literal["native", "cuda-graph", "torch"]
+
+
+class SitesRecord(TypedDict):
+    """``sites.json``"""
+
+    run: str
+    sites: list[SiteRecord]
+    events: list[SiteEventRecord]
+    model: SitesModelRecord | None
+
+
 class ResultColumnRecord(TypedDict):
     key: str
     heading: str

@@ -64,7 +64,7 @@ def pieces(tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = N
     text += b" " * (-len(text) % 8)
     yield len(text).to_bytes(8, "little") + text
     for name in names:
-        yield _content(tensors[name]).numpy().data
+        yield content_of(tensors[name]).numpy().data
         rest()
 
 
@@ -74,16 +74,16 @@ def repeated(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     first: dict[object, str] = {}
     same = {}
     for name, tensor in large.items() if len(large) > 1 else ():
-        content = _content(tensor)
+        content = content_of(tensor)
         earlier = first.setdefault((tensor.dtype, tensor.shape, zlib.crc32(content.numpy().data)), name)
-        if earlier != name and content.equal(_content(large[earlier])):
+        if earlier != name and content.equal(content_of(large[earlier])):
             same[name] = earlier
         rest()
     return same
 
 
-def _content(tensor: Tensor) -> Tensor:
-    """uint8 [n] on the CPU; a view if possible."""
+def content_of(tensor: Tensor) -> Tensor:
+    """The bytes of a tensor, uint8 [n] on the CPU; a view if possible."""
     dense = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous()
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
@@ -121,7 +121,7 @@ class TensorFile(Mapping[str, Tensor]):
         try:
             with self._path.open("rb") as file:
                 file.seek(start)
-                read = file.readinto(_content(tensor).numpy().data)
+                read = file.readinto(content_of(tensor).numpy().data)
         except OSError as error:
             raise RunError(f"cannot read {self._path}: {error.strerror}") from None
         if read != tensor.nbytes:

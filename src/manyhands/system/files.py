@@ -4,9 +4,13 @@ Windows cannot replace, move or delete a file while it is open or mapped into me
 The live page, a virus scanner or a backup opens our files at any time, but only for a moment.
 """
 
+import os
+import secrets
+import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -29,6 +33,32 @@ def when_closed(change: Callable[..., T], *paths: Path | str) -> T:
         except PermissionError:
             time.sleep(pause)
     return change(*paths)
+
+
+def write_private(file: Path, content: bytes) -> None:
+    """Replace a file atomically with one that only its owner can read. Its folder is made if it is missing."""
+    file.parent.mkdir(0o700, parents=True, exist_ok=True)
+    scratch = file.with_name(f".{file.name}.{secrets.token_hex(6)}.tmp")
+    try:
+        scratch.touch(0o600, exist_ok=False)
+        keep_private(scratch)
+        with scratch.open("wb") as opened:
+            opened.write(content)
+            opened.flush()
+            os.fsync(opened.fileno())
+        when_closed(os.replace, scratch, file)
+    except BaseException:
+        scratch.unlink(missing_ok=True)
+        raise
+
+
+def keep_private(file: Path) -> None:
+    """Take all rights to a file from other users, if its file system has such rights and this user may change them."""
+    with suppress(OSError):
+        if sys.platform != "win32":
+            file.chmod(file.stat().st_mode & 0o700)
+        elif user := os.environ.get("USERNAME"):  # Windows ignores the mode, and has a list of rights for each file
+            subprocess.run(["icacls", file, "/inheritance:r", "/grant:r", f"{user}:F"], capture_output=True)
 
 
 def read_tensors(file: Path) -> dict[str, "Tensor"]:

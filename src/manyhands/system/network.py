@@ -38,13 +38,13 @@ def loopback_interface() -> str:
     return next((name for name, addresses in found if LOOPBACK in (one.address for one in addresses)), "lo")
 
 
-def listen(port: int) -> socket.socket:
-    """A socket that listens on loopback only; 0 is any free port. Raises OSError, also if the port is in use."""
-    listener = socket.socket()
+def listen(port: int, address: str = LOOPBACK) -> socket.socket:
+    """A socket that listens at an IP address; 0 is any free port. Raises OSError, also if the port is in use."""
+    listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     try:
         if sys.platform != "win32":  # for a port that was just closed; Windows would also give away one that is in use
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind((LOOPBACK, port))
+        listener.bind((address, port))
         listener.listen(128)
     except OSError:
         listener.close()

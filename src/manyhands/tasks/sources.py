@@ -84,6 +84,37 @@ class Source(ABC):
         return self
 
 
+class NoData(Source):
+    """In a task that has only a model, for the server of sites."""
+
+    digest = "no data"
+
+    def __len__(self) -> int:
+        return 0
+
+    def __repr__(self) -> str:
+        return "NO_DATA"
+
+    def read(self, places: Indices, seed: int) -> Any:
+        return self.in_memory
+
+    def example(self, count: int) -> Any:
+        return self.in_memory
+
+    def select(self, places: Indices) -> "Source":
+        return self
+
+    def labels(self, *, read: bool = False) -> Indices | None:
+        return None
+
+    @property
+    def in_memory(self) -> "Samples":
+        raise UserError("this needs samples, but the task has none: give it train= and test=")
+
+
+NO_DATA = NoData()
+
+
 @dataclass(frozen=True, eq=False)
 class Samples(Source):
     """Tensors in memory: inputs, and their targets, which are classes or whatever the loss takes."""

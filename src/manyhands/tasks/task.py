@@ -22,7 +22,7 @@ from manyhands.tasks.data import Conversion, DataPart, ItemStream, Loader
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
-from manyhands.tasks.sources import Indices, Items, Samples, Source
+from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Acting
@@ -131,8 +131,9 @@ class Task:
 
     model: Callable[[], nn.Module]
     """a module, which is copied, or a class or function that makes one"""
-    train: Source
-    test: Source
+    train: Source = NO_DATA
+    """only the server of ``--cluster sites`` can do without data"""
+    test: Source = NO_DATA
     validation: Source | None = None
     """what ``--until``, ``--patience``, ``--keep best`` and tuning look at"""
     collate: Collate | None = None
@@ -319,6 +320,10 @@ class Task:
             raise UserError(f"two metrics are called '{twice[0].removeprefix('test_')}'")
 
     def _check_inputs(self) -> None:
+        if isinstance(self.train, NoData) != isinstance(self.test, NoData):
+            raise UserError("a task needs both train= and test=")
+        if not self.has_data:
+            return
         for name, part in self._parts.items():
             if isinstance(part, Samples) and isinstance(self.train, Samples) and not self.acting:
                 _check_alike(self.train, part, name)
@@ -335,6 +340,10 @@ class Task:
                 )
             if not all(std > 0 for std in self.std):
                 raise UserError(f"std must be above 0, not {self.std}")
+
+    @property
+    def has_data(self) -> bool:
+        return not isinstance(self.train, NoData)
 
     @property
     def given_model(self) -> nn.Module | None:

@@ -91,7 +91,8 @@ class Evaluation:
     """of the task's own metrics, by name"""
     classes: tuple[str, ...] = ()
     confusion: np.ndarray = field(default_factory=lambda: np.zeros((0, 0), np.int64))
-    """int64 [classes, classes]: number of samples by class (row) and predicted class (column)"""
+    """int64 [classes, classes]: number of samples by class (row) and predicted class (column). From sites that do not
+    share this, without `classes`: [[right, wrong]]"""
     by_client: ByClient | None = None
     """only if requested"""
     mistakes: np.ndarray | None = None
@@ -148,7 +149,9 @@ class Evaluation:
         return self.right / max(1, int(self.confusion.sum()))
 
     def value(self, measure: Measure) -> float:
-        """What the test found for one of the task's metrics."""
+        """What the test found for one of the task's metrics; NaN if it had no samples."""
+        if not self.samples:
+            return math.nan
         if measure == ACCURACY:
             return self.accuracy
         if measure == LOSS:
@@ -208,7 +211,8 @@ class Evaluation:
         own = {metric.name: self.value(metric) for metric in self.metrics if isinstance(metric, Metric)}
         measured = {name: value if math.isfinite(value) else None for name, value in own.items()}
         if not self.classes:
-            return {"loss": self.loss, "metrics": measured}
+            pooled = {"accuracy": self.accuracy} if self.confusion.size else {}
+            return pooled | {"loss": self.loss, "metrics": measured}
         return {
             "accuracy": self.accuracy,
             "loss": self.loss,

@@ -71,7 +71,7 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
         changed |= {path for path in before if now.get(path) != before[path]}
     marks = _marks(task, fresh, module, changed)
     touches, differentiates, sums = _touches_gradients(step, module), _differentiates(step, module), _sums(step, module)
-    notes = _check_promise(step, _mark(module, marks), _mark(fresh, marks), saved_as)
+    notes = _check_promise(step, mark(module, marks), mark(fresh, marks), saved_as)
     branches = may_branch([*codes_of(module), task.step, task.loss]) or task.step is not None
     exact = all(parameter.dtype == torch.float32 for parameter in trainable(module))
     norms = all(
@@ -90,7 +90,7 @@ def rehearse(task: Task, module: nn.Module, saved_as: Task) -> Task:
         sums=sums or task.traits.sums,
         known=False,
     )
-    marked = partial(_mark, marks=marks, called=seen.dense)
+    marked = partial(mark, marks=marks, called=seen.dense)
     return replace(task, traits=traits, notes=(*task.notes, *notes)).with_model(marked)
 
 
@@ -234,7 +234,8 @@ def _marks(task: Task, fresh: nn.Module, trained: nn.Module, changed: set[str]) 
     return marks
 
 
-def _mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:
+def mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:
+    """Note in a model which tensors it changes itself, and the order in which its dense layers compute."""
     dense = [name for name, layer in module.named_modules() if isinstance(layer, nn.Linear)]
     if called and dense[-1] != called[-1]:  # the last layer is not the one that was made last
         for place, name in enumerate(called, 1):
@@ -243,6 +244,13 @@ def _mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = 
         if path in marks:
             vars(layer).setdefault(MARKS, {})[name] = marks[path]
     return module
+
+
+def marks_of(module: nn.Module) -> tuple[dict[str, bool], list[str]]:
+    """What `mark` has noted in a model."""
+    marks = {path: vars(layer).get(MARKS, {}).get(name) for path, (layer, name) in untrained(module).items()}
+    places = {name: vars(layer)[CALLED] for name, layer in module.named_modules() if CALLED in vars(layer)}
+    return {path: one for path, one in marks.items() if one is not None}, sorted(places, key=places.__getitem__)
 
 
 def unmark(module: nn.Module) -> nn.Module:

@@ -1,9 +1,10 @@
-"""The recorded order of a run on processes, with which the simulation repeats it."""
+"""The recorded order of a run on processes or at sites, with which the simulation repeats it."""
 
 from collections import deque
 from collections.abc import Mapping, Sequence
 
 from manyhands.errors import RunError
+from manyhands.nodes.message import ABSENT, PRESENT
 
 
 class Order:
@@ -11,7 +12,7 @@ class Order:
 
     The outcomes are recorded in order: of receiving from any node (the sender's rank, or NOTHING after a time-out), of
     polling (the same), of taking a shared step (its number, or NOTHING), of local steps that could be halted (how many
-    were done), and of looking at the clock (ns).
+    were done), of looking at the clock (ns), and of a message to a site (PRESENT or ABSENT).
     """
 
     def __init__(self, outcomes: Mapping[int, Sequence[int]]) -> None:
@@ -25,6 +26,11 @@ class Order:
         if not self.has_more(rank):
             raise RunError(f"the recorded order does not fit this run: it ends before node {rank} has finished")
         return self._left[rank].popleft()
+
+    def is_absent(self, rank: int) -> bool:
+        """Whether a site has missed the message that its node has just received."""
+        left = self._left.get(rank)
+        return left is not None and bool(left) and left[0] in (PRESENT, ABSENT) and left.popleft() == ABSENT
 
     def finish(self) -> None:
         """Raise RunError if the run has ended before its record."""

@@ -1,0 +1,79 @@
+"""``manyhands join``: take part in a server's run, with data that stay here."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from manyhands.bounds import Port
+from manyhands.cli.flags import FLAT, AsJson, DataDir, parse
+from manyhands.cli.startup import import_torch
+from manyhands.clusters.sites.options import SiteOptions
+from manyhands.config.own_code import file_of, load_class
+from manyhands.config.values import Value, family_of
+from manyhands.errors import UserError
+
+DESCRIPTION = """Take part in a server's run as a site, with data that stay here.
+
+The site connects outwards, shows what the server asks for and what it will send, and runs only code that is installed
+here. You can stop it at any time, and return with the same command. At the end, it prints the folder with the model."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Join:
+    """The options of ``manyhands join``."""
+
+    invitation: Path
+    """file from manyhands invite"""
+    task: str = ""
+    """the model with this site's data, e.g. FILE.py:NAME or patients.csv/mlp"""
+    site: SiteOptions = field(default_factory=SiteOptions, metadata=FLAT)
+    code: tuple[str, ...] = ()
+    """classes of your own that the run may use, such as its strategy, each as FILE.py:NAME"""
+    host: str = ""
+    """of the server, if it is not the one in the invitation"""
+    port: Port = 0
+    """of the server, if it is not the one in the invitation"""
+    data_dir: DataDir = None
+    json: AsJson = False
+    quiet: bool = False
+    """print only errors and where the model is"""
+
+
+def run(argv: Sequence[str]) -> int:
+    options = parse(Join, argv, "manyhands join", DESCRIPTION)
+    if not options.task:
+        raise UserError("name the model and the data of this site with --task, e.g. --task mine.py:task")
+    import_torch()
+
+    import torch
+
+    from manyhands import lab
+
+    for name in options.code:
+        _install(name)
+    torch.set_num_threads(options.site.threads)
+    try:
+        folder = lab.join(
+            options.invitation,
+            task=options.task,
+            options=options.site,
+            host=options.host,
+            port=options.port,
+            data_dir=options.data_dir,
+        )
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt("return with the same command") from None
+    if options.json:
+        print(json.dumps({"folder": folder and str(folder)}))
+    elif folder:
+        print(folder)
+    return 0
+
+
+def _install(name: str) -> None:
+    """Make a class known under its name, so that a job can use it."""
+    if not file_of(name):
+        raise UserError(f"--code takes FILE.py:NAME, not '{name}'")
+    found = load_class(name, Value, "class")
+    family_of(found).add(found)

@@ -1,0 +1,213 @@
+"""The backend of `Sites`: the server's side of a run."""
+
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+
+from manyhands import seeds
+from manyhands.clusters.backend import Backend
+from manyhands.clusters.sites import checks
+from manyhands.clusters.sites.experiments import SitesExperiment, as_tried, frozen_digest, shapes_of
+from manyhands.clusters.sites.hub import Hub, Member, new_record, now_in_words
+from manyhands.clusters.sites.messages import BadMessageError, Job, Ready
+from manyhands.clusters.sites.server import Server
+from manyhands.clusters.sites.transport import Transport, require_libraries
+from manyhands.config.json_files import Json, read_json
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Sites
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import PLAIN_CPU, Hardware
+from manyhands.experiment.records import ALL_SAMPLES
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.writer import Run
+from manyhands.runs.folder import SITES, RunFolder
+from manyhands.runs.format import SitesModelRecord, SitesRecord
+from manyhands.runs.migrations import stamped
+from manyhands.system import terminal
+
+
+def transport_of(options: Sites) -> Transport:
+    """The built-in transport, with the invitations in the folder of keys."""
+    require_libraries("--cluster sites")
+    from manyhands.clusters.sites.invitations import Keys
+    from manyhands.clusters.sites.websocket import WebSockets
+
+    return WebSockets(Keys(Path(options.keys)), options.listen, options.port)
+
+
+class SitesBackend(Backend):
+    """Waits for the sites, and trains with them. ``transport``: another one than the built-in."""
+
+    def __init__(self, transport: Transport | None = None) -> None:
+        self._transport = transport
+        self._model: SitesModelRecord | None = None
+        """as the first site has found it"""
+        self._server: Server | None = None
+
+    def check(self, experiment: Experiment) -> None:
+        specification = experiment.specification
+        checks.check_specification(specification)
+        super().check(experiment)
+        quorum = specification.cluster.require(Sites).quorum or specification.size
+        if quorum > specification.size:
+            raise UserError(f"--cluster.quorum {quorum} is more than the {specification.size} sites")
+        if quorum < specification.size and (why := checks.why_all_must_start(specification.strategy, experiment.task)):
+            raise UserError(f"no site can join late, because {why}: remove --cluster.quorum")
+
+    @contextmanager
+    def opened(self, experiment: Experiment, folder: RunFolder) -> Iterator[Experiment]:
+        """Listen for the sites. A new run waits for them, because only they know their samples."""
+        assert isinstance(experiment, SitesExperiment)
+        self._experiment, self._folder, specification = experiment, folder, experiment.specification
+        options = specification.cluster.require(Sites)
+        is_new = not (folder.is_begun() and folder.has_progress())
+        if folder.is_finished():
+            yield self._completed(read_json(folder.path / SITES, SitesRecord))
+            return
+        transport = self._transport or transport_of(options)
+        record = self._new_record(transport) if is_new else self._stored_record()
+        self._run, self._model = record["run"], record["model"]
+        job = self._job()
+        self._hub = hub = Hub(
+            transport,
+            options,
+            record["sites"],
+            job_for=lambda rank: {**job, "rank": rank},
+            welcome=self._welcome,
+            needs_all=not checks.are_independent(specification.strategy),
+        )
+        hub.events.extend(record["events"])
+        with hub.listening() as address:
+            quorum, names = options.quorum or specification.size, ", ".join(one.name for one in hub.members)
+            some = f"{quorum} of " if is_new and quorum < specification.size else ""
+            terminal.tell(terminal.one_line(f"waiting for {some}{names} on {address}"))
+            if is_new:
+                hub.wait(lambda: sum(member.has_joined for member in hub.members) >= quorum)
+            else:
+                hub.await_all()
+            yield self._completed(self._record())
+
+    def _new_record(self, transport: Transport) -> SitesRecord:
+        names, workers = list(transport.names()), self._experiment.specification.size
+        if len(names) != workers:
+            raise UserError(f"--workers is {workers}, but {len(names)} sites are invited: remove --workers")
+        for name in names:
+            if objection := transport.objection(name):
+                raise UserError(f"{name} cannot take part, because {objection}: invite it again, or revoke it")
+        if sorted(clients := [client.lower() for client in self._experiment.clients]) == sorted(names):
+            names = clients  # they have the same ranks as in a simulation of the task
+        return {
+            "run": f"{datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(4)}",
+            "sites": [new_record(rank, name) for rank, name in enumerate(names)],
+            "events": [],
+            "model": None,
+        }
+
+    def _stored_record(self) -> SitesRecord:
+        file, workers = self._folder.path / SITES, self._experiment.specification.size
+        record: SitesRecord = read_json(file, SitesRecord, missing=": the run cannot continue without it")
+        if [site["rank"] for site in record["sites"]] != list(range(workers)) or not record["model"]:
+            raise UserError(f"{file} is damaged: it is not that of a run with {workers} sites")
+        for site in record["sites"]:
+            if site["state"] == "connected":  # the server was killed
+                site["state"] = "away"
+            if site["state"] != "finished":
+                site["why"] = ""
+        return record
+
+    def _job(self) -> Job:
+        specification = self._experiment.specification
+        with seeds.seeded(seeds.of_weights(specification.seed)):
+            module = self._experiment.task.model()
+        return {
+            "run": self._run,
+            "rank": 0,
+            "specification": checks.job_of(specification),
+            "parameters": shapes_of(module),
+            "frozen": frozen_digest(module),
+        }
+
+    def _welcome(self, member: Member, ready: Ready) -> None:
+        """Raise BadMessageError unless the site fits the others, and what it has said before."""
+        model, record = ready["model"], member.record
+        if self._model is None:
+            self._check_first(model)
+            self._model = model
+        elif model["classes"] != self._model["classes"]:
+            raise BadMessageError("its classes differ from those of the other sites: give all tasks the same classes=")
+        elif any(model[key] != self._model[key] for key in ("weights", "marks", "called")):  # type: ignore[literal-required]
+            raise BadMessageError("its model changes other buffers than those of the other sites")
+        if record["samples"] not in (None, ready["samples"]):
+            raise BadMessageError(f"it has {ready['samples']:,} samples, but it has joined with {record['samples']:,}")
+        is_late = not member.has_joined
+        record["samples"], record["test_samples"] = ready["samples"], ready["test_samples"]
+        if is_late and self._server:
+            self._server.count_samples()
+            self._write_sizes()
+
+    def _check_first(self, model: SitesModelRecord) -> None:
+        """The server can only see whether its own model then has as many weights."""
+        with suppress(AttributeError):  # it names a layer that is not there
+            layout = replace(self._experiment, task=as_tried(self._experiment.task, model)).layout
+            if layout.parameters + layout.buffers == model["weights"]:
+                return
+        raise BadMessageError("its model has other buffers than that of the server")
+
+    def _completed(self, record: SitesRecord) -> Experiment:
+        """The experiment with what the sites have said."""
+        task = as_tried(self._experiment.task, record["model"]) if record["model"] else self._experiment.task
+        return replace(self._experiment, task=task, sizes=[site["samples"] or 0 for site in record["sites"]])
+
+    def choose_hardware(self, experiment: Experiment) -> Hardware:
+        """The server only combines vectors."""
+        return PLAIN_CPU
+
+    def describe(self, runtime: Runtime) -> Json:
+        assert self._model
+        precision = checks.job_of(runtime.experiment.specification)["precision"]
+        return runtime.hardware.to_json() | {
+            "device": {"chosen": "cpu", "why": "that of the server; each site chooses its own"},
+            "precision": {"chosen": precision, "why": "the same at all sites"},
+            "kernels": {"chosen": self._model["kernels"], "why": "chosen by the first site"},
+        }
+
+    def describe_data(self, experiment: Experiment) -> Json:
+        sites = [member.record for member in self._hub.members]
+        return {
+            "partition": str(experiment.specification.partition),
+            "about": "Each site has its own samples. The server knows only their number.",
+            "classes": [ALL_SAMPLES],
+            "counts": [[site["samples"] or 0] for site in sites],
+            "test_samples": [site["test_samples"] or 0 for site in sites],
+            "clients": [site["name"] for site in sites],
+        }
+
+    def run(self, runtime: Runtime, run: Run) -> None:
+        assert self._model
+        self._hub.changed = self._write_record
+        self._write_record()
+        self._server = Server(runtime, run, self._hub, self._model["classes"])
+        try:
+            self._server.run()
+        except RunError as error:
+            for member in self._hub.connected:
+                self._hub.dismiss(member, f"the run has failed: {error}")
+            raise
+
+    def _record(self) -> SitesRecord:
+        sites = [member.record for member in self._hub.members]
+        return {"run": self._run, "sites": sites, "events": list(self._hub.events), "model": self._model}
+
+    def _write_record(self) -> None:
+        if (self._folder.path / "run.json").exists():  # a run that could not start has been deleted
+            self._folder.write_json(SITES, stamped({"updated": now_in_words(), **self._record()}))
+
+    def _write_sizes(self) -> None:
+        nodes: Sequence[Json] = self._folder.read_run()["nodes"]
+        for node, member in zip(nodes, self._hub.members, strict=False):
+            node["samples"] = member.record["samples"] or 0
+        self._folder.update_run(nodes=nodes)
+        self._folder.write_json("partition.json", stamped(self.describe_data(self._experiment)))

@@ -1,0 +1,282 @@
+"""A site: it connects to the server, checks and shows the job, and answers orders until the run is over."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from manyhands.clusters.sites import checks, messages
+from manyhands.clusters.sites.experiments import SitesExperiment, found_by_trial, frozen_digest, shapes_of
+from manyhands.clusters.sites.messages import (
+    DIVERGED,
+    VERSION,
+    BadMessageError,
+    Begin,
+    Evaluate,
+    Finish,
+    Hello,
+    Job,
+    Packet,
+    Ready,
+    Work,
+)
+from manyhands.clusters.sites.options import SiteOptions
+from manyhands.clusters.sites.replies import check_finite, check_vector
+from manyhands.clusters.sites.site_folder import SENT, SiteFolder
+from manyhands.clusters.sites.site_node import DivergedError
+from manyhands.clusters.sites.site_worker import SiteWorker
+from manyhands.clusters.sites.transport import Connect, Connection, LostError, RefusedError
+from manyhands.config.json_files import flatten
+from manyhands.config.units import format_size
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.checks import check_batches
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.specification import Specification
+from manyhands.measures import LOSS
+from manyhands.runs.folder import RunFolder
+from manyhands.system import terminal
+from manyhands.system.device import repeatable
+from manyhands.tasks.partition import Groups, Iid
+from manyhands.tasks.sources import digest_of
+from manyhands.training.evaluation import Evaluation
+from manyhands.training.learner import Learner
+
+PAUSES = 0.05, 5.0
+"""the first and the longest pause between two attempts to connect, in seconds"""
+Prepare = Callable[[Specification, int], Experiment]
+"""makes the experiment of a rank with the site's own task"""
+
+
+class _Objection(UserError):
+    """Why the site refuses a job. Unlike other errors, it says nothing about the data, so the server may read it."""
+
+
+@dataclass(eq=False, kw_only=True)
+class _Accepted:
+    """A job that the site has checked."""
+
+    job: Job
+    runtime: Runtime
+    learner: Learner
+    folder: SiteFolder
+    sizes: list[int] | None = None
+    worker: SiteWorker | None = None
+    last: Packet | None = None
+    """the last answer, which may not have arrived"""
+
+
+class Site:
+    """One site, with its folder."""
+
+    def __init__(self, name: str, prepare: Prepare, folder: Path, options: SiteOptions) -> None:
+        self._name, self._prepare, self._folder, self._options = name, prepare, folder, options
+        self._accepted: _Accepted | None = None
+        self._pause, self._bytes_sent = PAUSES[0], 0
+
+    def run(self, connect: Connect) -> Path | None:
+        """Take part until the run is over, and return the folder with the final model; None if it was only shown.
+
+        Raises UserError if the site refuses the job, and RunError if it is refused, or cannot go on.
+        """
+        with RunFolder(self._folder).locked():
+            seen, told = time.monotonic(), ""
+            while True:
+                connection = None
+                try:
+                    return self._attend(connection := connect())
+                except RefusedError as error:
+                    raise RunError(f"{self._name} cannot take part: {error}") from None
+                except LostError as error:
+                    seen = time.monotonic() if connection else seen
+                    if time.monotonic() >= seen + self._options.wait:
+                        raise RunError(f"{error}: {self._name} gives up after {self._options.wait:g} s") from None
+                    if told != (told := str(error)):
+                        _tell(f"{error}: {self._name} tries again")
+                time.sleep(self._pause)
+                self._pause = min(2 * self._pause, PAUSES[1])
+
+    def _attend(self, connection: Connection) -> Path | None:
+        """Follow the orders of one connection. If that fails, tell the server why, but nothing about the data."""
+        why, refused = "it was stopped", False
+        try:
+            return self._follow(connection)
+        except BadMessageError as error:
+            why, refused = f"it refuses a message of the server: {error}", True
+            raise RunError(f"{self._name} refuses a message of the server: {error}") from None
+        except _Objection as error:
+            why, refused = str(error), True
+            raise UserError(f"{self._name} refuses the job: {error}") from None
+        except DivergedError:
+            why, refused = DIVERGED, True
+            raise
+        except (UserError, RunError):
+            why, refused = "it cannot do the job; its own output says why", True
+            raise
+        finally:
+            connection.close(why, refused=refused)
+
+    def _follow(self, connection: Connection) -> Path | None:
+        messages.send(connection, Packet(Hello, {"version": VERSION}))
+        job: Job = messages.receive(connection, [Job]).head
+        if self._accepted and self._accepted.job == job:
+            _tell(f"{self._name} is connected again")
+        else:
+            self._accepted = self._accept(job)
+        if not (accepted := self._accepted):
+            return None
+        self._send(connection, accepted, self._ready(accepted))
+        experiment = accepted.runtime.experiment
+        gathers = 1 if experiment.servers else experiment.specification.size
+        largest = gathers * checks.largest_message(experiment.layout)
+        self._begin(accepted, messages.receive(connection, [Begin], lambda head: largest))
+        with repeatable(accepted.runtime.device):
+            while True:
+                order = messages.receive(connection, [Work, Evaluate, Finish], lambda head: largest)
+                if not accepted.last or accepted.last.head["order"] != order.head["order"]:
+                    accepted.last = None  # frees its memory first
+                    accepted.last = self._answer(accepted, order)
+                self._send(connection, accepted, accepted.last)
+                self._pause = PAUSES[0]
+                if order.kind is Finish:
+                    accepted.folder.keep_only(())
+                    return accepted.folder.path
+                del order
+
+    def _send(self, connection: Connection, accepted: _Accepted, packet: Packet) -> None:
+        accepted.folder.note_sent(packet)
+        messages.send(connection, packet)
+        self._bytes_sent += sum(tensor.nbytes for tensor in packet.tensors)
+
+    # ---- the job
+
+    def _accept(self, job: Job) -> _Accepted | None:
+        """Check the job, and show it; None if that is all that the site should do."""
+        try:
+            specification = checks.read_job(job["specification"])
+        except UserError as error:
+            raise _Objection(str(error)) from None
+        if job["rank"] >= specification.size:
+            raise BadMessageError(f"a run with {specification.size} sites has no rank {job['rank']}")
+        self._show_job(specification)
+        self._check_division(specification)
+        experiment = self._prepare(replace(specification, device=self._options.device), job["rank"])
+        runtime = Runtime(experiment, choose_hardware(experiment, threads=self._options.threads))
+        learner = runtime.make_learner()
+        _check_model(job, learner)
+        terminal.warn(experiment.task.notes)
+        self._show_what_leaves(experiment, job["rank"])
+        if self._options.show:
+            return None
+        folder = SiteFolder(self._folder, job["run"])
+        _tell(f"{folder.path / SENT} lists every message")
+        return _Accepted(job=job, runtime=runtime, learner=learner, folder=folder)
+
+    def _check_division(self, specification: Specification) -> None:
+        """Options that cut one dataset would mean something else at each site than in a simulation."""
+        given = {
+            "--partition": specification.partition not in (Iid(), Groups()),
+            "--samples": specification.samples,
+            "--test-samples": specification.test_samples,
+            "--validation": specification.validation,
+        }
+        if not self._options.part and (option := next((option for option in given if given[option]), None)):
+            raise _Objection(
+                f"{option} cuts the data of all sites together: remove it at the server, or join with --part"
+            )
+
+    def _show_job(self, specification: Specification) -> None:
+        strategy, usual = specification.strategy, flatten(checks.job_of(Specification().resolved()))
+        shown = ("strategy", "workers", "rounds", "epochs", "evaluate_untrained")
+        options = [
+            f"{name.replace('_', '-')} {','.join(value) if isinstance(value, list) else value}"
+            for name, value in flatten(checks.job_of(specification)).items()
+            if name.partition(".")[0] not in shown and (usual.get(name) != value or name in ("batch_size", "lr"))
+        ]
+        length = f"{specification.total:,} {strategy.unit}{'s' * (specification.total > 1)}"
+        _tell(f"the server asks {self._name} for {length} of {strategy} with {specification.size} sites")
+        _tell(f"options: {', '.join(options)}")
+
+    def _show_what_leaves(self, experiment: Experiment, rank: int) -> None:
+        task, layout, shared = experiment.task, experiment.layout, self._options.metrics
+        parts = [
+            f"updates of a model with {layout.parameters + layout.buffers:,} weights",
+            f"the number of samples ({len(experiment.split.train[rank]):,})",
+            *(["the names of the classes"] if task.classes else []),
+            "computing times",
+        ]
+        if shared != "none":
+            names = [metric.name for metric in task.metrics if metric != LOSS]
+            names += ["confusion matrix"] * (shared == "confusion" and bool(task.classes))
+            parts += ["the training loss"]
+            parts += [f"{' and '.join(['loss', *names])} on {len(experiment.split.test[rank]):,} test samples"]
+        _tell(f"what leaves this site: {'; '.join(parts)}")
+
+    def _ready(self, accepted: _Accepted) -> Packet:
+        split, rank = accepted.runtime.experiment.split, accepted.job["rank"]
+        ready: Ready = {
+            "samples": len(split.train[rank]),
+            "test_samples": 0 if self._options.metrics == "none" else len(split.test[rank]),
+            "model": found_by_trial(accepted.learner, accepted.runtime.hardware.kernels.name),
+            "start": digest_of(accepted.learner.initial_weights),
+        }
+        return Packet(Ready, ready)
+
+    def _begin(self, accepted: _Accepted, begin: Packet) -> None:
+        """Make the worker, unless the site has only reconnected."""
+        sizes, runtime, rank = begin.head["sizes"], accepted.runtime, accepted.job["rank"]
+        experiment, initial = runtime.experiment, accepted.learner.initial_weights
+        if len(sizes) != experiment.specification.size or sizes[rank] != len(experiment.split.train[rank]):
+            raise BadMessageError("the numbers of samples do not fit this site")
+        for weights in begin.tensors:
+            check_vector(weights, len(initial))
+            check_finite([weights])
+            initial = weights.to(runtime.device)
+        if accepted.worker and sizes == accepted.sizes and not begin.tensors:
+            return
+        if isinstance(experiment, SitesExperiment):  # the length of an epoch depends on the samples of all
+            accepted.runtime = Runtime(replace(experiment, sizes=sizes), runtime.hardware)
+            accepted.learner = accepted.runtime.make_learner()
+        accepted.learner.initial_weights = initial
+        check_batches(accepted.runtime.experiment)
+        accepted.sizes, accepted.last = sizes, None
+        accepted.worker = SiteWorker(accepted.runtime, accepted.learner, rank, accepted.folder, self._options.metrics)
+
+    # ---- orders
+
+    def _answer(self, accepted: _Accepted, order: Packet) -> Packet:
+        assert accepted.worker
+        check_finite(order.tensors)
+        if order.kind is Work:
+            return accepted.worker.work(order)
+        if order.kind is Finish:
+            return accepted.worker.finish(order)
+        answer, evaluation = accepted.worker.evaluate(order)
+        unit = accepted.runtime.experiment.specification.strategy.unit
+        _tell(f"{unit} {order.head['completed']}: {format_size(self._bytes_sent)} sent{_in_words(evaluation)}")
+        return answer
+
+
+def _check_model(job: Job, learner: Learner) -> None:
+    own, theirs = shapes_of(learner.module), job["parameters"]
+    for name in own | theirs:
+        if own.get(name) != theirs.get(name):
+            here, there = (shapes.get(name, "missing") for shapes in (own, theirs))
+            raise _Objection(f"the models differ: '{name:.60}' is {here} at the site, and {there!s:.60} at the server")
+    if list(own) != list(theirs):
+        raise _Objection("the models differ: they have their layers in another order")
+    if frozen_digest(learner.module) != job["frozen"]:
+        raise _Objection("the models differ in their frozen weights, which never travel: load the same on both sides")
+
+
+def _in_words(evaluation: Evaluation | None) -> str:
+    if evaluation is None:
+        return ""
+    first = evaluation.metrics[0]
+    value = evaluation.value(first)
+    return f"; test {first.name} here {f'{100 * value:.2f} %' if first.share else f'{value:.4g}'}"
+
+
+def _tell(line: str) -> None:
+    terminal.tell(terminal.one_line(line))
