@@ -7,8 +7,8 @@ https://ui.perfetto.dev shows as threads: what the node did, and the hidden comm
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
 from math import inf
+from operator import itemgetter
 from typing import Any, Literal, NamedTuple, TypedDict
 
 from manyhands.bounds import NotNegative, Whole
@@ -49,14 +49,14 @@ class Trace:
         self.limit = limit
         self.omitted = 0
         """number of later spans"""
-        self._spans: list[Span] = []
+        self._spans: list[tuple[Kind, int, int, str]] = []  # the garbage collector skips plain tuples
         self._horizon: float = inf if limit else -inf  # spans that begin later are omitted
 
     def add(self, kind: Kind, start: int, end: int, name: str) -> None:
         if start > self._horizon:
             self.omitted += 1
             return
-        self._spans.append(Span(kind, start, end, name))
+        self._spans.append((kind, start, end, name))
         if len(self._spans) >= 2 * self.limit:
             self._cut()
 
@@ -65,14 +65,14 @@ class Trace:
         self.omitted += max(0, len(self._spans) - self.limit)
         del self._spans[self.limit :]
         if len(self._spans) == self.limit:
-            self._horizon = self._spans[-1].start if self._spans else -inf
+            self._horizon = _start(self._spans[-1]) if self._spans else -inf
 
     @property
     def spans(self) -> list[Span]:
         """In the order of their start; `UNBROKEN` ones that follow each other directly are joined."""
         self._cut()
         joined: list[Span] = []
-        for span in self._spans:
+        for span in map(Span._make, self._spans):
             before = joined[-1] if joined else span
             if span.name in UNBROKEN and (span.name, span.start) == (before.name, before.end):
                 joined[-1] = before._replace(end=span.end)
@@ -108,12 +108,12 @@ def encode(traces: Mapping[int, Trace], workers: int, *, clock: str) -> bytes:
         "pid": PROCESS,
         "args": {"name": f"manyhands, {clock} clock"},
     }
-    events = (event for rank, trace in traces.items() for event in _events(rank, rank < workers, trace))
-    in_short = json.JSONEncoder(separators=(",", ":")).encode
-    # Encoded one by one: as dictionaries, all of them would fill the memory.
-    lines = [in_short(event).encode() for event in chain([title], events)]
+    lines, limit = [_in_short(title).encode()], 0
+    for rank, trace in traces.items():
+        spans = trace.spans
+        lines.append(",\n".join(_events(rank, rank < workers, spans)).encode())
+        limit = max(limit, len(spans))
     omitted = sum(trace.omitted for trace in traces.values())
-    limit = max((len(trace.spans) for trace in traces.values()), default=0)
     about = {
         "clock": clock,
         "omitted": omitted,
@@ -148,22 +148,26 @@ class _Event(TypedDict):
     dur: NotNegative
 
 
-def _events(rank: int, works: bool, trace: Trace) -> Iterable[dict[str, Any]]:
-    name = f"{'worker' if works else 'server'} {rank}"
-    threads: Sequence[tuple[int, str, list[Span]]] = (
-        (2 * rank, name, [span for span in trace.spans if span.kind != "hidden"]),
-        (2 * rank + 1, f"{name}, hidden communication", [span for span in trace.spans if span.kind == "hidden"]),
+def _events(rank: int, works: bool, spans: Sequence[Span]) -> Iterable[str]:
+    """The JSON of a node's events. It is written as text, because to encode dictionaries takes much longer."""
+    title = f"{'worker' if works else 'server'} {rank}"
+    threads = (
+        (2 * rank, title, [span for span in spans if span.kind != "hidden"]),
+        (2 * rank + 1, f"{title}, hidden communication", [span for span in spans if span.kind == "hidden"]),
     )
-    for thread, title, spans in threads:
-        if spans or thread == 2 * rank:
-            place = {"pid": PROCESS, "tid": thread}
-            yield {"ph": "M", "name": "thread_name", **place, "args": {"name": title}}
-            yield {"ph": "M", "name": "thread_sort_index", **place, "args": {"sort_index": thread}}
-            for span in spans:
-                times = {"ts": span.start / 1e3, "dur": (span.end - span.start) / 1e3}
-                yield {"ph": "X", "cat": span.kind, "name": span.name, **place, **times, "cname": _COLOURS[span.kind]}
+    for thread, label, own in threads:
+        if own or thread == 2 * rank:
+            place = f'"pid":{PROCESS},"tid":{thread}'
+            yield f'{{"ph":"M","name":"thread_name",{place},"args":{{"name":"{label}"}}}}'
+            yield f'{{"ph":"M","name":"thread_sort_index",{place},"args":{{"sort_index":{thread}}}}}'
+            for kind, start, end, name in own:
+                times = f'"ts":{start / 1e3},"dur":{(end - start) / 1e3}'
+                yield f'{{"ph":"X","cat":"{kind}","name":{_in_short(name)},{place},{times},"cname":"{_COLOURS[kind]}"}}'
 
 
+_in_short = json.JSONEncoder(separators=(",", ":")).encode
+_start = itemgetter(1)
+"""of a span"""
 _COLOURS: dict[Kind, str] = {
     "compute": "thread_state_running",
     "acting": "thread_state_runnable",
@@ -174,7 +178,3 @@ _COLOURS: dict[Kind, str] = {
     "evaluation": "generic_work",
 }
 """names of colours in Chrome's tracing page"""
-
-
-def _start(span: Span) -> int:
-    return span.start
