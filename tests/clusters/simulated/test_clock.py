@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.clusters.simulated.clock import Clock, Event, EventQueue
+from manyhands.clusters.simulated.clock import Clock, EventQueue
 
 
 def nothing() -> None:
@@ -28,18 +28,19 @@ def test_time_cannot_go_backwards() -> None:
 
 
 def test_events_come_by_time_then_priority_then_order() -> None:
-    queue = EventQueue()
-    times, priorities = [2, 1, 1, 2, 1], [0, 1, 0, -1, 0]
-    pushed = [queue.push(time, nothing, priority=priority) for time, priority in zip(times, priorities, strict=True)]
-    assert [queue.pop() for _ in pushed] == [pushed[i] for i in (2, 4, 1, 3, 0)]
+    queue, happened = EventQueue(), list[int]()
+    for number, (time, priority) in enumerate([(2, 0), (1, 1), (1, 0), (2, -1), (1, 0)]):
+        queue.push(time, happened.append, number, priority=priority)
+    queue.run(Clock())
+    assert happened == [2, 4, 1, 3, 0]
 
 
-def test_an_empty_queue_has_nothing_to_pop() -> None:
-    queue = EventQueue()
+def test_a_cancelled_event_does_not_move_the_clock() -> None:
+    clock, queue = Clock(), EventQueue()
     queue.cancel(queue.push(1, nothing))
     assert not queue
-    with pytest.raises(IndexError):
-        queue.pop()
+    queue.run(clock)
+    assert clock.now == 0
 
 
 def test_run_carries_out_each_event_at_its_time_until_none_is_left() -> None:
@@ -57,39 +58,38 @@ def test_run_carries_out_each_event_at_its_time_until_none_is_left() -> None:
 
 
 def test_cancelling_what_has_happened_changes_nothing() -> None:
-    queue = EventQueue()
-    first, second = queue.push(1, nothing), queue.push(2, nothing)
-    assert queue.pop() is first
-    queue.cancel(first)
-    assert len(queue) == 1
-    assert queue.pop() is second
+    clock, queue = Clock(), EventQueue()
+    queue.push(2, queue.cancel, queue.push(1, nothing))
+    queue.push(3, nothing)
+    queue.run(clock)
+    assert clock.now == 3
 
 
 def test_cancelled_events_do_not_pile_up() -> None:
-    queue = EventQueue()
-    kept = queue.push(10**9, nothing)
+    clock, queue = Clock(), EventQueue()
+    queue.push(10**9, nothing)
     for time in range(10_000):
         queue.cancel(queue.push(2 * 10**9 + time, nothing))
     assert len(queue) == 1
     assert len(queue._heap) < 100
-    assert queue.pop() is kept
+    queue.run(clock)
+    assert clock.now == 10**9
 
 
 @settings(derandomize=True, deadline=None)
 @given(st.data())
 def test_the_queue_is_a_sorted_list_without_the_cancelled(data: st.DataObject) -> None:
-    queue, pending = EventQueue(), list[Event]()
-    for _ in range(data.draw(st.integers(0, 60))):
-        match data.draw(st.sampled_from(["push", "push", "push", "cancel", "pop"])):
-            case "push":
-                times, priorities = st.integers(0, 5), st.integers(-1, 1)
-                pending.append(queue.push(data.draw(times), nothing, priority=data.draw(priorities)))
-            case "cancel" if pending:
-                queue.cancel(pending.pop(data.draw(st.integers(0, len(pending) - 1))))
-            case "pop" if pending:
-                pending.sort(key=lambda event: (event.time, event.priority, event.sequence))
-                assert queue.pop() is pending.pop(0)
+    queue, pending, happened = EventQueue(), list[tuple[int, int, int, int]](), list[int]()
+    for order in range(data.draw(st.integers(0, 60))):
+        if pending and data.draw(st.integers(0, 3)) == 0:
+            *_, event = pending.pop(data.draw(st.integers(0, len(pending) - 1)))
+            queue.cancel(event)
+        else:
+            time, priority = data.draw(st.integers(0, 5)), data.draw(st.integers(-1, 1))
+            pending.append((time, priority, order, queue.push(time, happened.append, order, priority=priority)))
         assert len(queue) == len(pending)
+    queue.run(Clock())
+    assert happened == [order for _, _, order, _ in sorted(pending)]
 
 
 def test_the_same_program_gives_the_same_trace() -> None:

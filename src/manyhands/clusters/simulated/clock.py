@@ -5,8 +5,9 @@ Events have a total order (time, priority, sequence). So a simulation gives the 
 
 import heapq
 from collections.abc import Callable, Generator
+from itertools import count
 from types import coroutine
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 
 @coroutine
@@ -25,25 +26,16 @@ class Clock:
     """The simulated time, in nanoseconds since the start of the run. Time cannot go backwards."""
 
     def __init__(self, now: int = 0) -> None:
-        self._now = now
-
-    @property
-    def now(self) -> int:
-        return self._now
+        self.now = now
+        """only `advance` changes it"""
 
     def advance(self, to: int) -> None:
-        assert to >= self._now, f"time cannot go backwards, from {self._now} to {to} ns"
-        self._now = to
+        assert to >= self.now, f"time cannot go backwards, from {self.now} to {to} ns"
+        self.now = to
 
 
-class Event(NamedTuple):
-    """An action at a time (ns). The sequence is unique, so actions are never compared."""
-
-    time: int
-    priority: int
-    sequence: int
-    action: Callable[..., None]
-    arguments: tuple[Any, ...] = ()
+Event = tuple[int, int, int, Callable[..., None], tuple[Any, ...]]
+"""time (ns), priority, sequence, action and its arguments. The sequence is unique, so actions are never compared"""
 
 
 class EventQueue:
@@ -52,33 +44,24 @@ class EventQueue:
     def __init__(self) -> None:
         self._heap: list[Event] = []
         self._pending: set[int] = set()
-        self._pushed = 0
+        self._sequence = count()
 
     def __len__(self) -> int:
         return len(self._pending)
 
-    def push(self, time: int, action: Callable[..., None], *arguments: Any, priority: int = 0) -> Event:
-        """Plan ``action(*arguments)`` for a time (ns); returns the event, which can be cancelled."""
-        event = Event(time, priority, self._pushed, action, arguments)
-        self._pushed += 1
-        self._pending.add(event.sequence)
-        heapq.heappush(self._heap, event)
-        return event
+    def push(self, time: int, action: Callable[..., None], *arguments: Any, priority: int = 0) -> int:
+        """Plan ``action(*arguments)`` for a time (ns); returns the event's number, by which it can be cancelled."""
+        number = next(self._sequence)
+        self._pending.add(number)
+        heapq.heappush(self._heap, (time, priority, number, action, arguments))
+        return number
 
-    def cancel(self, event: Event) -> None:
-        """Remove an event, unless it was popped or cancelled already."""
-        self._pending.discard(event.sequence)
+    def cancel(self, number: int) -> None:
+        """Remove an event, unless it has run or was cancelled already."""
+        self._pending.discard(number)
         if len(self._heap) > 2 * len(self._pending) + 64:  # cancelled events must not fill the memory
-            self._heap = [event for event in self._heap if event.sequence in self._pending]
+            self._heap = [event for event in self._heap if event[2] in self._pending]
             heapq.heapify(self._heap)
-
-    def pop(self) -> Event:
-        """Remove and return the next event; raises IndexError if none is pending."""
-        while True:
-            event = heapq.heappop(self._heap)
-            if event.sequence in self._pending:
-                self._pending.remove(event.sequence)
-                return event
 
     def clear(self) -> None:
         """Cancel all events."""
@@ -87,6 +70,8 @@ class EventQueue:
     def run(self, clock: Clock) -> None:
         """Run the events, each at its time, until none is pending."""
         while self._pending:
-            event = self.pop()
-            clock.advance(event.time)
-            event.action(*event.arguments)
+            time, _, number, action, arguments = heapq.heappop(self._heap)
+            if number in self._pending:
+                self._pending.remove(number)
+                clock.advance(time)
+                action(*arguments)

@@ -7,7 +7,7 @@ from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from manyhands.clusters.simulated.clock import Event, EventQueue, Resume, resumed
+from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
 from manyhands.clusters.simulated.devices import Devices, Mark
 from manyhands.clusters.simulated.order import Order
 from manyhands.nodes.message import NOTHING, Tensors
@@ -58,7 +58,8 @@ class _UnderWay:
     """of the steps that will be done (ns)"""
     marks: list[Mark]
     """of the node's device, before the first step and after each"""
-    event: Event | None = None
+    event: int | None = None
+    """that resumes the node"""
 
     @property
     def end(self) -> int:

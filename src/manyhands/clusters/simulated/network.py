@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from manyhands.clusters.simulated.clock import Clock, Event, EventQueue
+from manyhands.clusters.simulated.clock import Clock, EventQueue
 from manyhands.errors import UserError
 
 
@@ -80,7 +80,7 @@ class _Flow:
     rate: float = 0.0
     since: int = 0
     end: int = 0  # ns
-    departure: Event | None = None
+    departure: int | None = None  # the event at its end, if it is among the first to end
 
 
 @dataclass(slots=True, eq=False)
@@ -98,7 +98,7 @@ class _Pool:
     given: float = 0.0  # bytes at the time `since` (ns); from then on each flow gets `rate` (bytes/s)
     rate: float = 0.0
     since: int = 0
-    departure: Event | None = None
+    departure: int | None = None  # the event of the first flow to end
 
 
 class Flows:
@@ -137,8 +137,9 @@ class Flows:
         if source == destination:
             self._queue.push(now, on_delivered, *arguments)
             return
-        route = network.route(source, destination)
-        arrival = now + sum([self._latencies[link] for link in route])
+        route, arrival = network.route(source, destination), now
+        for link in route:
+            arrival += self._latencies[link]
         if not size_bytes:
             self._queue.push(arrival, on_delivered, *arguments)
             return
@@ -146,8 +147,10 @@ class Flows:
         self._queue.push(arrival, self._join, _Flow(self._started, route, size_bytes, on_delivered, arguments))
 
     def _join(self, flow: _Flow) -> None:
-        shared = [link for link in flow.route if self._members[link]]
+        shared = []
         for link in flow.route:
+            if self._members[link]:
+                shared.append(link)
             self._members[link][flow.number] = None
         self._flows[flow.number], self._routes[flow.number] = flow, flow.route
         if not shared:
@@ -172,7 +175,8 @@ class Flows:
     def _touch(self, links: Sequence[int]) -> None:
         if links and not self._touched:
             self._queue.push(self._clock.now, self._solve)
-        self._touched.update(dict.fromkeys(links))
+        for link in links:
+            self._touched[link] = None
 
     def _solve(self) -> None:
         touched, self._touched = self._touched, {}
@@ -210,17 +214,17 @@ class Flows:
             rates = dict.fromkeys(numbers, least)
         else:
             rates = max_min_rates({link: self._members[link] for link in links}, self._routes, self._capacities)
+        planned = [flow.end for flow in flows]
         for flow in flows:
             rate = rates[flow.number]
             if rate != flow.rate:
                 self._set_rate(flow, rate)
         first = min([flow.end for flow in flows])
-        for flow in flows:
-            departure, leaves = flow.departure, flow.end == first
-            if departure is not None and not (leaves and departure.time == first):
-                self._queue.cancel(departure)
-                flow.departure = departure = None
-            if leaves and departure is None:
+        for flow, before in zip(flows, planned, strict=True):
+            if flow.departure is not None and not flow.end == before == first:
+                self._queue.cancel(flow.departure)
+                flow.departure = None
+            if flow.end == first and flow.departure is None:
                 flow.departure = self._queue.push(first, self._leave, flow)
 
     def _set_rate(self, flow: _Flow, rate: float) -> None:
