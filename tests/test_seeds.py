@@ -13,3 +13,10 @@ def test_a_stream_is_philox_with_its_key(keys: tuple[int | str, ...]) -> None:
     stream = seeds.stream(*keys)
     assert stream.integers(2**63, size=50).tolist() == expected.integers(2**63, size=50).tolist()
     assert stream.standard_normal(5).tolist() == expected.standard_normal(5).tolist()
+
+
+def test_a_permutation_is_that_of_its_stream_whatever_was_drawn_before() -> None:
+    for size in (1, 2, 60, 7, 1000, 60):
+        values = 3 * np.arange(size)
+        expected = seeds.stream(5, size, "order").permutation(values)
+        assert seeds.permutation(values, 5, size, "order").tolist() == expected.tolist()

@@ -26,6 +26,29 @@ def stream(*keys: int | str) -> np.random.Generator:
     return np.random.Generator(np.random.Philox(_Key(entropy(*keys))))  # type: ignore[arg-type]
 
 
+def permutation(values: np.ndarray, *keys: int | str) -> np.ndarray:
+    """The same as ``stream(*keys).permutation(values)``. To make a generator takes longer than a short permutation."""
+    generator = _REUSED.generator
+    generator.bit_generator.state = _REUSED.unused | {"state": {"counter": (0,) * 4, "key": _words(entropy(*keys))}}
+    return generator.permutation(values)
+
+
+class _Reused(threading.local):
+    """A generator for each thread, and its state before any use."""
+
+    def __init__(self) -> None:
+        self.generator = np.random.Generator(np.random.Philox(0))
+        self.unused = dict(self.generator.bit_generator.state)
+
+
+_REUSED = _Reused()
+
+
+def _words(key: int) -> tuple[int, int]:
+    """A key of Philox as two words of 64 bits."""
+    return key & (2**64 - 1), key >> 64
+
+
 def normal(like: "torch.Tensor", *keys: int | str, std: float = 1.0) -> "torch.Tensor":
     """Normal random numbers with a tensor's shape and device. For the same keys, they are the same on any device."""
     import torch
@@ -48,8 +71,7 @@ class _Key(ISeedSequence):
         self._key = key
 
     def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:
-        """The key as two words of 64 bits."""
-        return np.array([self._key & (2**64 - 1), self._key >> 64], dtype=np.uint64)
+        return np.array(_words(self._key), dtype=np.uint64)
 
 
 GLOBAL = threading.RLock()

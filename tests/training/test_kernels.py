@@ -220,6 +220,11 @@ def test_training_stops_at_a_loss_that_is_not_finite() -> None:
     losses = learner.train(learner.initial_weights.clone(), batches, 0, SGD(), 1e30, None)
     assert len(losses) < 9
     assert [isfinite(loss) for loss in losses] == [True] * (len(losses) - 1) + [False]
+    after, fresh = (
+        one.train(one.initial_weights.clone(), batches, 0, SGD(), 0.1, None)
+        for one in (learner, make_learner(learner.task))
+    )
+    assert after == fresh, "nothing is left of it"
 
 
 # ---- which models have kernels

@@ -115,7 +115,7 @@ class Layout:
 
     def statistics_in(self, size: int) -> int:
         """How many statistics end a vector of this many numbers: all weights, what a client can change, or no more."""
-        return size - self.parameters if size in (self.parameters + self.buffers, sum(map(len, self.trained))) else 0
+        return size - self.parameters if size in (self.parameters + self.buffers, self.trained_size) else 0
 
     # ---- parts of the weights
 
@@ -160,6 +160,11 @@ class Layout:
     def trained(self) -> Ranges:
         """The positions of everything that a client can change: all but the weights that a server corrects."""
         return self.others(layer.weight for layer in self.corrected)
+
+    @cached_property
+    def trained_size(self) -> int:
+        """How many positions are `trained`."""
+        return sum(map(len, self.trained))
 
     def with_products(self, change: Tensor) -> Tensor:
         """A client's change of its weights [P], from that of the positions ``trained``.

@@ -80,13 +80,13 @@ class Ledger:
         """Count a message of this many bytes to a node."""
         self.bytes_sent += size
         self.messages_sent += 1
-        self.segments_sent += segments(size, 1)
+        self.segments_sent += ceil(size / SEGMENT)
         if size:
             self.to[to] = self.to.get(to, 0) + size
 
     def note_received(self, size: int) -> None:
         self.bytes_received += size
-        self.segments_received += segments(size, 1)
+        self.segments_received += ceil(size / SEGMENT)
 
     def note_collective(self, to: Mapping[int, int], received: int, messages: int) -> None:
         """Count a collective operation with this many messages of equal length in each direction.

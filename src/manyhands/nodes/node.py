@@ -123,7 +123,8 @@ class Node:
     @property
     def parameters(self) -> Tensor:
         """The trainable part of the weights, float32 [T], a view; if several servers share them, only this node's."""
-        return self.weights[: self.layout.parameters][self.shard]
+        parameters = self.weights[: self.layout.parameters]
+        return parameters if self.shard is EVERYTHING else parameters[self.shard]
 
     @property
     def buffers(self) -> Tensor:
@@ -388,7 +389,7 @@ class Node:
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
         """Take one step of the node's own optimizer; gradient float32 [T], learning rate times ``scale``."""
         if not self.optimizer_state:
-            self.note_memory(self.optimizer.state_like(self.parameters))
+            self._note_optimizer()
         self._optimize(gradient, self.lr * scale)
         self.vector_bytes += 3 * gradient.nbytes + 2 * sum(state.nbytes for state in self.optimizer_state.values())
         self.matrix_flops += self.optimizer.flops(self.layout.shapes)
@@ -425,8 +426,7 @@ class Node:
         Returns False if the node was halted before the last step: a node that keeps weights then has its old ones.
         """
         await self._act_for(*batches)
-        if "optimizer" not in self.account.ledger.memory:
-            self.note_memory(self.optimizer.state_like(self.parameters))
+        self._note_optimizer()
         if self.optimizer.position(self._epoch, 0) is not None:  # as if this client had taken part in every round
             steps = enumerate(batches, self._epoch * len(batches))
             batches = [replace(batch, position=self.optimizer.position(self._epoch, step)) for step, batch in steps]
@@ -1107,6 +1107,11 @@ class Node:
                 ledger.hold(what, size)
         if self.activations:
             ledger.hold("activations", self.activations)
+
+    def _note_optimizer(self) -> None:
+        """Before the first step: note the memory of the training, including the optimizer's."""
+        if "optimizer" not in self.account.ledger.memory:
+            self.note_memory(self.optimizer.state_like(self.parameters))
 
     @property
     def model_bytes(self) -> int:

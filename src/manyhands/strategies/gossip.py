@@ -109,11 +109,11 @@ class Gossip(Decentralised):
         """The weights, moved by the differences to the neighbours: x + γ · Σⱼ wⱼ · (x̂ⱼ − x̂), where x̂ are estimates."""
         received = {message.source: message.tensors[0] for message in messages} | {node.rank: own}
         gamma = self.consensus_step
-        if gamma == "auto":
-            gamma = self.compression.quality(node.layout.layers(len(node.parameters)))
         if isinstance(self.compression, Uncompressed):
             mean = node.average([received[rank] for rank in mixing], list(mixing.values()))
-            return mean if gamma == 1 else node.weights.lerp(mean, gamma)
+            return mean if gamma == "auto" or gamma == 1 else node.weights.lerp(mean, gamma)
+        if gamma == "auto":
+            gamma = self.compression.quality(node.layout.layers(len(node.parameters)))
         estimates, statistics = (
             {rank: node.kept(f"estimate-{rank}", node.initial_weights)[: len(node.parameters)] for rank in mixing},
             [],

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(eq=False, slots=True)  # not frozen, which would take five times as long to make
 class Batch:
     """The samples to compute on, as positions in the training set; the data are read where they are needed."""
 
@@ -109,7 +109,7 @@ class Sampler:
         if self.offset == len(self.samples):
             self.passes, self.offset, self._order = self.passes + 1, 0, None
         if self._order is None:
-            self._order = seeds.stream(self.seed, self.rank, "order", self.passes).permutation(self.samples)
+            self._order = seeds.permutation(self.samples, self.seed, self.rank, "order", self.passes)
         taken = self._order[self.offset : self.offset + count]
         self.offset += len(taken)
         if self.offset == len(self.samples):

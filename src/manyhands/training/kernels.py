@@ -9,6 +9,7 @@ import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
+from math import isfinite
 from pathlib import Path
 from typing import ClassVar, Self
 
@@ -165,6 +166,8 @@ class NativeGradient:
         self._layers = torch.tensor(self._table.layers)
         self._network = self._layers.data_ptr(), len(self._layers), self._table.numbers
         self._memory, self._arena = _arena((2 * self._table.numbers + self._table.scratch) * TOGETHER)
+        self._gradient: Tensor | None = None
+        """zeros for `train`; each finished step clears them again"""
 
     def add(self, gradient: Tensor, weights: Tensor, inputs: Tensor, targets: Tensor, whole: int) -> Tensor:
         """Add the gradient of some samples to ``gradient``, float32 [T], and return their loss, a scalar.
@@ -204,18 +207,20 @@ class NativeGradient:
         Changes ``weights``, float32 [T], and the optimizer's ``state`` in place.
         """
         assert isinstance(optimizer, SGD)
-        inputs, targets, gradient = inputs.contiguous(), targets.contiguous(), torch.zeros_like(weights)
-        losses, velocity, nesterov = torch.empty(len(sizes)), state.get("momentum"), optimizer.nesterov
+        inputs, targets, steps = inputs.contiguous(), targets.contiguous(), len(sizes)
+        gradient = torch.zeros_like(weights) if self._gradient is None else self._gradient
+        losses, velocity, nesterov = (ctypes.c_float * steps)(), state.get("momentum"), optimizer.nesterov
         vectors = _addresses(objective.offset, objective.anchor if objective.pull else None, velocity)
         momentum, decay = optimizer.momentum, optimizer.weight_decay
         shrink, push = lr * decay * (nesterov or velocity is None), lr * momentum * nesterov
         descent = ctypes.byref(_Descent(*vectors, objective.pull, lr, momentum, decay, shrink, push))
-        model = *_addresses(weights, gradient), len(weights)
-        batches = *_addresses(inputs, targets), (ctypes.c_int64 * len(sizes))(*sizes), len(sizes)
+        model = *_addresses(weights, gradient), weights.numel()
+        batches = *_addresses(inputs, targets), (ctypes.c_int64 * steps)(*sizes), steps
         done = self._library.manyhands_train(
-            *self._network, *model, *batches, self._smoothing, descent, losses.data_ptr(), self._arena, TOGETHER
+            *self._network, *model, *batches, self._smoothing, descent, losses, self._arena, TOGETHER
         )
-        found: list[float] = losses[:done].tolist()
+        found: list[float] = losses[:done]
+        self._gradient = gradient if isfinite(found[-1]) else None
         return found
 
 

@@ -105,7 +105,7 @@ class BatchLoader:
             inputs = self.task.prepare(inputs)
         else:
             inputs = self.prepared.index_select(0, indices)
-        extra = (each.index_select(0, indices) for each in train.extra)
+        extra = [each.index_select(0, indices) for each in train.extra]
         return *map(self.precision.layout, (inputs, *extra)), train.targets.index_select(0, indices)
 
     def _generator(self, rank: int, purpose: str, batch: Batch) -> torch.Generator:

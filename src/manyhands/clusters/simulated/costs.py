@@ -7,7 +7,7 @@ send too many messages for that, so they have formulas.
 from collections import Counter, defaultdict, deque
 from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from math import ceil
 from typing import Any
 
@@ -72,12 +72,12 @@ class Costs:
         """How long a message without content travels (ns)."""
         return self.latency + round(self.backend.latency_seconds * 1e9)
 
-    @property
+    @cached_property
     def send_ns(self) -> int:
         """Processor time (ns) of the sender of a message."""
         return round(self.backend.send_seconds * 1e9)
 
-    @property
+    @cached_property
     def receive_ns(self) -> int:
         """Processor time (ns) of the receiver of a message."""
         return round(self.backend.receive_seconds * 1e9)

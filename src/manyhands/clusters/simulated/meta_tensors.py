@@ -77,6 +77,12 @@ class MetaTensor(Tensor):
     def nbytes(self) -> int:  # type: ignore[override]
         return self.size_bytes
 
+    def __len__(self) -> int:
+        return self.sizes[0] if self.sizes else super().__len__()  # type: ignore[no-untyped-call]
+
+    def numel(self) -> int:
+        return self.sizes.numel()
+
     def __getitem__(self, index: Any) -> Any:
         if type(index) is not slice:
             return super().__getitem__(index)
