@@ -312,7 +312,6 @@ def _prepare_server(specification: Specification, given: Task) -> Experiment:
     task = replace(task, traits=Traits(lr=lr))
     specification = replace(_for_task(specification, task), evaluate_untrained=True)
     experiment = SitesExperiment(specification, task, clients=given.clients)
-    specification.strategy.check_task(task)
     checks.check_server(experiment)
     backend_of(specification.cluster).check(experiment)
     return experiment

@@ -2,7 +2,7 @@
 
 Of the fenced blocks of a page, in order and in one new folder:
 
-- ``bash``: commands, which are run;
+- ``bash``: commands, which are run; a server and its sites run at the same time, until the next other block;
 - ``python``: a file, saved under the name in its first line (``# mine.py``); without one it is run;
 - ``output``: what the block before printed, as far as processors agree (see `agree`);
 - ``text`` and ``shell``: what differs from machine to machine, and commands for machines that are not here; shown only.
@@ -15,10 +15,13 @@ import io
 import os
 import re
 import shlex
+import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -60,8 +63,18 @@ def commands(block: Block) -> list[list[str]]:
 
 def run(page: Path, folder: Path) -> Iterator[Printed]:
     """Run a page's blocks in a folder; gives each block of output with what was printed."""
+    with ExitStack() as stack:
+        yield from _run_blocks(blocks(page), folder, stack)
+
+
+def _run_blocks(found: list[Block], folder: Path, stack: ExitStack) -> Iterator[Printed]:
     printed, last = "", ""
-    for block in blocks(page):
+    running: list[subprocess.Popen[str]] = []
+    for block in found:
+        if block.language == "bash" and re.search("^manyhands join|--cluster sites", block.content):
+            running += [_start(words, folder, stack) for words in commands(block)]
+            continue
+        _finish(running)
         if block.language == "output":
             yield Printed(block=block, command=last, text=printed)
         elif block.language == "bash":
@@ -73,7 +86,28 @@ def run(page: Path, folder: Path) -> Iterator[Printed]:
                 printed, last = _python(["-c", block.content], folder), block.content
 
 
+def _start(words: list[str], folder: Path, stack: ExitStack) -> subprocess.Popen[str]:
+    """As in a terminal of its own."""
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    process = subprocess.Popen([sys.executable, "-m", *words], cwd=folder, env=_environment(), text=True, **pipes)
+    stack.enter_context(process)
+    stack.callback(process.kill)
+    return process
+
+
+def _finish(running: list[subprocess.Popen[str]]) -> None:
+    """Wait for all, unless one fails."""
+    while None in (ends := [process.poll() for process in running]) and not any(ends):
+        time.sleep(0.05)
+    for process in running:
+        assert not process.returncode, f"{process.args}\n{process.communicate()[1]}"
+    running.clear()
+
+
 def _run(words: list[str], folder: Path) -> str:
+    if words[:2] == ["manyhands", "invite"]:  # another test may have the usual port
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            words = [*words, "--port", str(free.getsockname()[1])]
     if words[0] == "manyhands":
         return _manyhands(words[1:], folder)
     if words[0] == "python":
@@ -96,11 +130,14 @@ def _python(words: list[str], folder: Path) -> str:
     return _output([sys.executable, *words], folder)
 
 
-def _output(words: list[str], folder: Path) -> str:
+def _environment() -> dict[str, str]:
     paths = os.pathsep.join(filter(None, [str(ROOT / "src"), os.environ.get("PYTHONPATH")]))
     scripts = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = os.environ | {"PYTHONPATH": paths, "PATH": scripts}
-    done = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True)
+    return os.environ | {"PYTHONPATH": paths, "PATH": scripts}
+
+
+def _output(words: list[str], folder: Path) -> str:
+    done = subprocess.run(words, cwd=folder, env=_environment(), capture_output=True, text=True)
     assert done.returncode == 0, f"{shlex.join(words)}\n{done.stderr}"
     return done.stdout
 

@@ -22,7 +22,7 @@ from manyhands.training.route import changing
 from manyhands.training.torch_optimizer import TorchOptimizer
 from manyhands.training.traced_division import TracedDivision
 from manyhands.training.traced_stage import try_pipeline
-from manyhands.training.traits import is_known
+from manyhands.training.traits import is_known, is_ordinary
 from manyhands.training.trial import skeleton, try_model
 
 
@@ -102,6 +102,9 @@ def check_strategy(experiment: Experiment) -> None:
 def check_server(experiment: Experiment) -> None:
     """Those of these checks that need no samples, for the server of sites."""
     spec, task = experiment.specification, experiment.task
+    spec.strategy.check_task(task)
+    if not experiment.layout.buffers or is_ordinary(experiment.architecture.meta_module):
+        spec.strategy.check_model(experiment.layout)  # otherwise, only a trial shows which buffers are statistics
     if not isinstance(task.metrics, Guess):
         task.metrics[0].check_target(spec.until, "--until")
     if isinstance(spec.chosen_optimizer, FromTask) and not callable(task.optimizer):

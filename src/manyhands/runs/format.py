@@ -211,7 +211,7 @@ class HistoryRow(TypedDict):
     samples: Whole
     train_loss: float | None
     test_loss: Finite | None
-    test_accuracy: NotRequired[WithinOne]
+    test_accuracy: NotRequired[WithinOne | None]
     figures: NotRequired[dict[str, float]]
     logged: NotRequired[dict[str, float | None]]
 
@@ -233,6 +233,14 @@ class OrderRow(TypedDict):
 SiteState = Literal["invited", "connected", "away", "refused", "finished"]
 
 
+class SiteTestRecord(TypedDict):
+    """The last evaluation at a site."""
+
+    completed: Whole
+    loss: Finite | None
+    metrics: dict[str, Finite | None]
+
+
 class SiteRecord(TypedDict):
     rank: Whole
     name: str
@@ -245,6 +253,7 @@ class SiteRecord(TypedDict):
     answered: Whole
     missed: Whole
     connections: Whole
+    test: NotRequired[SiteTestRecord]
 
 
 class SiteEventRecord(TypedDict):

@@ -19,6 +19,7 @@ from manyhands import Sites, Specification, Task, lab
 from manyhands.clusters.run import run_experiment
 from manyhands.clusters.sites import messages
 from manyhands.clusters.sites.backend import SitesBackend
+from manyhands.clusters.sites.hub import Hub
 from manyhands.clusters.sites.messages import Done, Finished, Hello, Packet, Ready, Tested
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.transport import Connection, LostError, RefusedError
@@ -95,12 +96,12 @@ class Pipe:
 
     other: "Pipe"
 
-    def __init__(self, recording: list[bytes] | None = None) -> None:
+    def __init__(self) -> None:
         self.arrived: SimpleQueue[bytes | Exception] = SimpleQueue()
-        self.recording, self.is_closed = [] if recording is None else recording, False
+        self.sent, self.is_closed = list[bytes](), False
 
     def send(self, part: bytes | memoryview) -> None:
-        self.recording.append(bytes(part))
+        self.sent.append(bytes(part))
         if not self.is_closed:
             self.other.arrived.put(bytes(part))
 
@@ -116,10 +117,17 @@ class Pipe:
                 end.arrived.put((RefusedError if refused else LostError)(why))
 
 
-def pipe(recording: list[bytes] | None = None) -> tuple[Pipe, Pipe]:
-    one, other = Pipe(recording), Pipe(recording)
+def pipe() -> tuple[Pipe, Pipe]:
+    one, other = Pipe(), Pipe()
     one.other, other.other = other, one
     return one, other
+
+
+def split(parts: list[bytes]) -> Iterator[list[bytes]]:
+    """The complete messages in what was sent. The tensors of tests fit into one part each."""
+    while parts and len(parts) >= (count := 1 + sum(0 not in one["shape"] for one in json.loads(parts[0])["tensors"])):
+        yield parts[:count]
+        parts = parts[count:]
 
 
 Tamper = Callable[[Packet], Sequence[Packet]]
@@ -135,8 +143,7 @@ class Tampered:
 
     def send(self, part: bytes | memoryview) -> None:
         self._parts.append(bytes(part))
-        listed = json.loads(self._parts[0])["tensors"]
-        if len(self._parts) <= sum(0 not in one["shape"] for one in listed):  # the models of tests fit into a part
+        if not any(split(self._parts)):
             return
         sender, reader = pipe()
         while self._parts:
@@ -159,7 +166,7 @@ def at_answer(number: int, change: Tamper, kind: Any = Done) -> Tamper:
     return tamper
 
 
-def die(packet: Packet) -> Sequence[Packet]:
+def die(packet: Packet | None) -> Sequence[Packet]:
     raise Killed
 
 
@@ -169,9 +176,8 @@ class Federation:
 
     folder: Path
     invited: Sequence[str] = NAMES
-    recording: list[bytes] = field(default_factory=list)
-    """all parts, in both directions"""
-    objections: dict[str, str] = field(default_factory=dict)
+    connections: list[Pipe] = field(default_factory=list)
+    """the end of a site, then that of the server, and so on"""
     _attend: Callable[[str, Connection], None] | None = None
     _is_listening: threading.Event = field(default_factory=threading.Event)
 
@@ -179,7 +185,7 @@ class Federation:
         return self.invited
 
     def objection(self, name: str) -> str:
-        return self.objections.get(name, "")
+        return ""
 
     @contextmanager
     def listen(self, attend: Callable[[str, Connection], None], refuse: Callable[[str], None]) -> Iterator[str]:
@@ -193,9 +199,18 @@ class Federation:
     def connect(self, name: str) -> Pipe:
         assert self._is_listening.wait(PATIENCE)
         assert self._attend
-        near, far = pipe(self.recording)
+        near, far = ends = pipe()
+        self.connections += ends
         in_thread(self._attend, name, far)
         return near
+
+    @property
+    def hub(self) -> Hub:
+        assert self._is_listening.wait(PATIENCE)
+        return self._attend.__self__  # type: ignore[union-attr]
+
+    def kill_server(self) -> None:
+        self.hub._happened.put(lambda: die(None))
 
     @property
     def out(self) -> Path:

@@ -110,6 +110,7 @@ TASKS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     "own-optimizer": ("fedsgd", {"model": Unusual, **ADAM}, {}),
     "lora": ("fedavg", {}, {"lora": Lora(rank=2)}),
     "attack": ("fedavg", {}, {"faults": (FAULTS.parse("label-flip:clients=1"), FAULTS.parse("drop-out:0.3"))}),
+    "bf16": ("all-reduce", {}, {"wire": "bf16"}),
     "every-2": ("local-sgd", {}, {"evaluate_every": 2}),
 }
 

@@ -225,8 +225,9 @@ class Hub:
     def wait(self, until: Callable[[], object]) -> None:
         """Handle what happens until a condition holds. Raises RunError if the training has diverged."""
         while not until():
+            self._review_invitations()
             if self._happened.empty():  # an answer that is here already is never late
-                self._review()
+                self._apply_limits()
                 if until():
                     return
             with suppress(Empty):
@@ -381,14 +382,15 @@ class Hub:
         member.link.expected, member.due = request.number, time.monotonic() + self._options.timeout
         member.link.send(order)
 
-    def _review(self) -> None:
-        """Apply the time limits, and look whether invitations have ended."""
-        now = time.monotonic()
-        if now > self._reviewed + REVIEW:
+    def _review_invitations(self) -> None:
+        if (now := time.monotonic()) > self._reviewed + REVIEW:
             self._reviewed = now
             for member in self.connected:
                 if objection := self._transport.objection(member.name):
                     self.refuse(member, objection)
+
+    def _apply_limits(self) -> None:
+        now = time.monotonic()
         for member in self.connected:
             if member.due and now > member.due:
                 why = f"it has not answered within {self._options.timeout:g} s (--cluster.timeout)"

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from manyhands import __version__
-from manyhands.bounds import Bounds, Finite, NotNegative, Whole, WithinOne
+from manyhands.bounds import Bounds, Whole, WithinOne
 from manyhands.clusters.sites.transport import PART, Connection
 from manyhands.config.json_files import Json, check_type, parse_json
 from manyhands.config.units import format_size
@@ -40,6 +40,8 @@ _NAMES = {dtype: name for name, dtype in _TYPES.items()}
 
 Number: TypeAlias = Annotated[int, Bounds(least=0, most=10**15)]
 """of an order, of samples or of steps"""
+Sum: TypeAlias = Annotated[float, Bounds(least=-1e60, most=1e60)]
+"""of numbers in float32; the server can add any such sums without an overflow"""
 Tag: TypeAlias = Annotated[int, Bounds(least=-(10**15), most=10**15)]
 
 
@@ -154,10 +156,10 @@ class Done(TypedDict):
     progress: WithinOne
     seconds: Annotated[float, Bounds(least=0, most=1e9)]
     samples: Number
-    loss_sum: Finite
+    loss_sum: Sum
     loss_samples: Number
-    figures: dict[str, Finite]
-    logged: dict[str, list[Finite]]
+    figures: dict[str, Sum]
+    logged: dict[str, list[Sum]]
     """by name: a sum, and of how many values"""
 
 
@@ -165,11 +167,11 @@ class Scores(TypedDict):
     """Sums over the test or validation samples of a site."""
 
     samples: Annotated[int, Bounds(least=1, most=10**12)]
-    loss_sum: Finite
-    loss_weight: NotNegative | None
+    loss_sum: Sum
+    loss_weight: Annotated[float, Bounds(least=1e-9, most=1e60)] | None
     right: Number
     classified: Number
-    sums: dict[str, Finite]
+    sums: dict[str, Sum]
 
 
 class Tested(TypedDict):

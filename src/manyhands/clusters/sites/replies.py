@@ -40,7 +40,7 @@ def are_finite(tensors: Sequence[Tensor]) -> bool:
 
 def check_finite(tensors: Sequence[Tensor]) -> None:
     if not are_finite(tensors):
-        raise BadMessageError("its reply has NaN or infinite numbers")
+        raise BadMessageError("a tensor has NaN or infinite numbers")
 
 
 def only_replies(strategy: Strategy) -> bool:

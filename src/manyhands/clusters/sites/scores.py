@@ -8,6 +8,7 @@ import numpy as np
 
 from manyhands.clusters.sites.messages import BadMessageError, Packet, Scores
 from manyhands.measures import Measure
+from manyhands.runs.format import SiteTestRecord
 from manyhands.tasks.task import Metric
 from manyhands.training.evaluation import Evaluation
 
@@ -31,7 +32,7 @@ def check_tested(tested: Packet, classes: int) -> None:
     """Raise BadMessageError if the numbers in a site's answer cannot be those of an evaluation."""
     head = tested.head
     for scores in filter(None, (head["test"], head["validation"], head["own"])):
-        if not scores["right"] <= scores["classified"] <= scores["samples"] or scores["loss_weight"] == 0:
+        if not scores["right"] <= scores["classified"] <= scores["samples"]:
             raise BadMessageError("the numbers of its evaluation contradict each other")
     if head["own"] and not (head["test"] and head["own"]["samples"] == head["test"]["samples"]):
         raise BadMessageError("its two evaluations have different samples")
@@ -73,6 +74,14 @@ def _alike(
         )
         for rank, scores in found.items()
     }
+
+
+def record_of(evaluation: Evaluation, sent: Scores, completed: int) -> SiteTestRecord:
+    """A site's entry in ``sites.json``, with only the metrics that it has sent."""
+    own = [metric for metric in evaluation.metrics if not isinstance(metric, Metric) or metric.name in sent["sums"]]
+    values = {metric.name: evaluation.value(metric) for metric in own}
+    metrics = {name: value if isfinite(value) else None for name, value in values.items()}
+    return {"completed": completed, "loss": evaluation.loss, "metrics": metrics}
 
 
 def evaluation_of(scores: Scores, has_classes: bool) -> Evaluation:

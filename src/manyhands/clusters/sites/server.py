@@ -25,7 +25,7 @@ from manyhands.clusters.sites.messages import (
     Tested,
     Work,
 )
-from manyhands.clusters.sites.scores import NOTHING_TESTED, check_tested, evaluation_of, evaluations_of
+from manyhands.clusters.sites.scores import NOTHING_TESTED, check_tested, evaluation_of, evaluations_of, record_of
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError
 from manyhands.experiment.checkpoint import Checkpoint
@@ -76,6 +76,7 @@ class ServerNode(Node):
 
     async def broadcast(self, to: Iterable[int], *tensors: Tensor, tag: int = 0) -> None:
         copies = tuple([tensor.to("cpu", copy=True) for tensor in tensors])  # one for all sites
+        _require_finite(copies)
         for rank in to:
             self.account.ledger.note_sent(_size(copies), rank)
             self.host.post(rank, copies, tag)
@@ -406,6 +407,7 @@ class Server:
         """The evaluation of weights on the test samples of all sites that are there, and that of each site."""
         answers: dict[int, Packet] = {}
         tensors = (weights.to("cpu", copy=True),)  # a site that is late may still be getting them afterwards
+        _require_finite(tensors)
         has_own = self._strategy.unit == "round" and self._strategy.steps_locally
         has_own &= not self._strategy.evaluates_while_training
 
@@ -424,7 +426,10 @@ class Server:
         self.wait(lambda: self._hub.is_idle)
 
         metrics = self._runtime.experiment.task.metrics
-        given = evaluations_of(answers, metrics, self._classes) or {0: NOTHING_TESTED.measuring(metrics)}
+        given = evaluations_of(answers, metrics, self._classes)
+        for rank, evaluation in given.items():
+            self._hub.members[rank].record["test"] = record_of(evaluation, answers[rank].head["test"], completed)
+        given = given or {0: NOTHING_TESTED.measuring(metrics)}
         clients = {}
         for worker in self._workers:
             scores = answers[worker.rank].head["own"] if worker.rank in answers else None
@@ -450,6 +455,14 @@ class Server:
                 )
                 self._hub.ask(worker.rank, request)
         self._hub.wait(lambda: self._hub.is_idle)
+
+
+def _require_finite(tensors: Tensors) -> None:
+    if not replies.are_finite(tensors):
+        raise RunError(
+            "the weights are not finite: the training diverged, or a site has sent huge numbers; a smaller --lr or a "
+            "robust --strategy.aggregation may help"
+        )
 
 
 def _size(tensors: Tensors) -> int:
