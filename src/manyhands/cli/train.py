@@ -11,13 +11,14 @@ from manyhands.bounds import NotNegative
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.cli.reader import value_of
 from manyhands.cli.startup import import_torch
+from manyhands.config.json_files import read_json
 from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated, Sites
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
-from manyhands.runs.folder import RunFolder, new_run_path, read_record
-from manyhands.runs.format import RunRecord
+from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
+from manyhands.runs.format import RunRecord, SitesRecord
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.system import launcher, shell, terminal
 from manyhands.system.signals import termination_postponed
@@ -195,6 +196,12 @@ def _told(change: Mapping[str, Any]) -> str:
     return f"after {change['step']} steps: {news}{f'; away: {away}' if away else ''}"
 
 
+def _untested(run: RunFolder, row: Mapping[str, Any]) -> list[str]:
+    """The sites that were away at the evaluation of a row, or do not share their metrics."""
+    sites = read_json(run.path / SITES, SitesRecord)["sites"]
+    return [site["name"] for site in sites if site.get("test", {}).get("completed") != row["completed"]]
+
+
 def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.cli.export import show_viewers
     from manyhands.measures import headline_of
@@ -224,6 +231,8 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
         if headline.validation_key in row:
             best = f", the best in {last['epoch']:.4g} epochs: the run has saved these weights" * ("kept" in record)
             print(f"validation {headline.name} {measured(headline, row[headline.validation_key])}{best}")
+        if record["specification"]["cluster"]["name"] == Sites.name and (without := _untested(run, last)):
+            print(f"the last evaluation lacks the test samples of {', '.join(without)}")
         for change in record.get("changes", []):
             print(_told(change))
         if "changes" not in record and any(fault.startswith("crash:") for fault in record["specification"]["faults"]):

@@ -12,7 +12,7 @@ from manyhands.config.json_files import flatten
 from manyhands.config.own_code import errors_name_the_line, run_file
 from manyhands.config.values import write
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
+from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.runs.format import TrialRecord
@@ -100,6 +100,8 @@ class Grid:
             self.seeds, self.batch_sizes or (self.base.batch_size,), self.clusters
         ):
             base = replace(self.base, seed=seed, batch_size=batch_size, cluster=self._cluster(cluster))
+            if isinstance(base.cluster, Sites):
+                raise UserError("sites join one run at a time: compare in simulation, then use train --cluster sites")
             runs.append(replace(base, strategy=Single(), workers=1, mesh=None, cluster=base.cluster.for_baseline()))
             runs += [run for strategy in self.strategies for run in self._of(strategy, base)]
         runs.sort(key=lambda run: (run.seed, not isinstance(run.strategy, Single)))

@@ -32,6 +32,7 @@ from federation import (
 from torch import Tensor, nn
 
 from manyhands import Node, Sites, Task, lab, limits
+from manyhands.cli.main import main
 from manyhands.clusters.sites import hub, messages, replies
 from manyhands.clusters.sites.checks import job_of, read_job
 from manyhands.clusters.sites.messages import BadMessageError, Done, Hello, Job, Packet, Ready
@@ -184,6 +185,11 @@ def test_other_runs_that_cannot_start(tmp_path: Path) -> None:
         with pytest.raises(UserError, match=why):
             lab.train(specification, task=Task(model=network), out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
+
+
+def test_a_study_cannot_use_sites(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["compare", "--cluster", "sites", "--strategy", "fedavg", "--out", str(tmp_path / "study")]) == 2
+    assert "sites join one run at a time" in capsys.readouterr().err
 
 
 def test_a_job_cannot_name_code_or_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

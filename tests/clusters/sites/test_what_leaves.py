@@ -7,6 +7,8 @@ import pytest
 from federation import NAMES, TEST, TRAIN, Federation, everything, finish, own, specified, split, states
 
 from manyhands import RunView, lab
+from manyhands.cli import train
+from manyhands.cli.flags import Output
 from manyhands.runs.folder import RunFolder
 
 pytestmark = pytest.mark.slow
@@ -41,7 +43,7 @@ def test_personal_layers_stay_and_the_site_lists_all_that_it_sends(tmp_path: Pat
     assert [tensor["shape"] for head in heads for tensor in head["tensors"]] == [[115 - 27]] * 2
 
 
-def test_each_site_decides_about_its_metrics(tmp_path: Path) -> None:
+def test_each_site_decides_about_its_metrics(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     federation, specification = Federation(tmp_path), specified("fedavg", 1)
     shared = dict(zip(NAMES, ("confusion", "summary", "none"), strict=True))
     sites = [federation.join(name, metrics=shared[name]) for name in NAMES]
@@ -55,6 +57,8 @@ def test_each_site_decides_about_its_metrics(tmp_path: Path) -> None:
     assert states(real.path)["south"]["test"]["metrics"]["accuracy"] == pytest.approx(south, abs=1e-4)
     assert "confusion" not in real.read_json("evaluation.json")
     assert not RunView.read(real.path).problems
+    train._show(real.path, Output(), {})
+    assert "the last evaluation lacks the test samples of west\n" in capsys.readouterr().out
 
 
 def test_all_share_their_confusion_matrices(tmp_path: Path) -> None:
