@@ -1,32 +1,54 @@
-"""Compare FedAvg in manyhands, a plain loop, Flower and pfl on the same work; print one JSON line per work.
+"""Time the same rounds in manyhands, a plain loop, JAX, pfl, Flower and BlazeFL; print one JSON line per work.
 
-usage: python benchmarks/peers.py FOLDER [--work logistic lenet5 pfl-cnn] [--repeats 5] [--contenders manyhands plain …]
+usage: python benchmarks/peers.py FOLDER [--work logistic …] [--contenders manyhands jax …] [--repeats 5]
 
-Flower and pfl get their own virtual environments in FOLDER, each with the same version of torch. They are created if
-they are missing; nothing is installed anywhere else. Run this on a machine that does nothing else. The result is the
-median of the repeats, with minimum and maximum. ``round`` is the time per round, without the start. ``start`` is the
-time from the start of the process to the end of its first round.
+The other frameworks get their own environments in FOLDER, which must be on a disk. They are created if they are
+missing, BlazeFL's with micromamba; nothing is installed anywhere else. Linux only, on a machine that does nothing else.
+
+All contenders of a work start once, and then take turns of about the same length. The results are medians of the turns,
+with minimum and maximum. ``round``: seconds per round. ``relative``: that time divided by the time of manyhands, turn
+by turn. ``start``: seconds from the start of the process until it has answered for one round. ``peak_mebibytes``: of
+all its processes in extra turns, without mapped files.
 """
 
 import argparse
 import json
-import os
+import shutil
 import subprocess
 import sys
+import tempfile
 import time
+from contextlib import ExitStack, closing
+from math import ceil
 from pathlib import Path
 from statistics import median
 
 SCRIPTS = Path(__file__).parent / "peers"
 sys.path.insert(0, str(SCRIPTS))
 
-from work import WORKS, make_data
+from contender import Contender
+from work import CORES, WORKS, save_data
 
 TORCH = "torch==2.13.0"
-FRAMEWORKS = {"flower": "flwr[simulation]==1.41.0", "pfl": "pfl[pytorch]==0.6.0"}
-CONTENDERS = ("manyhands", "plain", "flower", "pfl")
-CORES = 2
-"""processes for pfl, and cores for Ray"""
+PACKAGES = {
+    "jax": ["jax==0.10.2", "optax==0.2.9"],
+    "pfl": ["pfl[pytorch]==0.6.0", TORCH],
+    "flower": ["flwr[simulation]==1.41.0", TORCH],
+    "blazefl": ["blazefl[contrib,reproducibility]==3.0.0"],
+}
+FROM_CONDA = {"blazefl": ["python=3.14", "pytorch-cpu=2.10", "pip"]}
+"""for frameworks that need a newer Python"""
+CONTENDERS = ("manyhands", "plain", *PACKAGES)
+WITH_DILOCO = ("manyhands", "plain", "jax")
+SETTINGS = {
+    "OMP_NUM_THREADS": "1",
+    "FLWR_TELEMETRY_ENABLED": "0",
+    "FLWR_DISABLE_UPDATE_CHECK": "1",
+    "RAY_USAGE_STATS_ENABLED": "0",
+    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on any system, Ray then uses the loopback address
+    "GLOO_SOCKET_IFNAME": "lo",
+}
 
 
 def environment(folder: Path, name: str) -> Path:
@@ -34,41 +56,35 @@ def environment(folder: Path, name: str) -> Path:
     home = folder / name
     python, ready = home / "bin" / "python", home / "ready"
     if not ready.exists():
-        print(f"creating {home}: {TORCH}, {FRAMEWORKS[name]}", file=sys.stderr, flush=True)
-        subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
-        for packages in ([TORCH], [FRAMEWORKS[name], TORCH]):
-            subprocess.run([python, "-m", "pip", "install", "--quiet", *packages], check=True)
+        print(f"creating {home}: {', '.join(PACKAGES[name])}", file=sys.stderr, flush=True)
+        if name not in FROM_CONDA:
+            subprocess.run([sys.executable, "-m", "venv", "--clear", home], check=True)
+        elif shutil.which("micromamba"):
+            subprocess.run(
+                ["micromamba", "create", "-qy", "-p", home, "-c", "conda-forge", *FROM_CONDA[name]], check=True
+            )
+        else:
+            raise SystemExit(f"{name} needs micromamba for {FROM_CONDA[name][0]}: install it, or use --contenders")
+        subprocess.run([python, "-m", "pip", "install", "--quiet", *PACKAGES[name]], check=True)
         ready.touch()
     return python
 
 
 def command(contender: str, folder: Path) -> list[str]:
-    """The command that starts a contender, without the last two arguments (work and rounds)."""
-    script = str(SCRIPTS / f"run_{contender}.py")
-    if contender not in FRAMEWORKS:
-        return [sys.executable, script]
-    python = str(environment(folder, contender))
-    if contender == "pfl":
-        return [python, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={CORES}", script]
-    return [python, script]
+    """The command that starts a contender, without the name of the work."""
+    python = str(environment(folder, contender)) if contender in PACKAGES else sys.executable
+    launcher = (
+        ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={CORES}"] if contender == "pfl" else []
+    )
+    return [python, *launcher, str(SCRIPTS / f"run_{contender}.py")]
 
 
-def measure(command: list[str], name: str, data: Path, folder: Path) -> dict[str, float]:
-    """Run a contender once and return ``{"start": seconds, "round": seconds}``."""
-    settings = {
-        "BENCHMARK_BEGUN": str(time.time()),
-        "BENCHMARK_DATA": str(data),
-        "OMP_NUM_THREADS": "1",
-        "FLWR_HOME": str(folder / "flower-home"),
-        "FLWR_TELEMETRY_ENABLED": "0",
-        "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
-    }
-    words = [*command, name, str(WORKS[name].rounds)]
-    done = subprocess.run(words, env=os.environ | settings, capture_output=True, text=True, timeout=1800)
-    for line in done.stdout.splitlines():  # ignore the exit status: some crash after they have finished
-        if line.startswith("RESULT "):
-            return json.loads(line.removeprefix("RESULT "))
-    raise SystemExit(f"{' '.join(words)} printed no result:\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}")
+def rounds_in(seconds: float, contender: Contender) -> int:
+    """How many rounds a contender needs for a turn of about this length."""
+    rounds = 2
+    while (taken := contender.train(rounds)) < seconds / 2:
+        rounds = ceil(rounds * seconds / taken)
+    return ceil(rounds * seconds / taken)
 
 
 def spread(values: list[float]) -> dict[str, float]:
@@ -77,38 +93,51 @@ def spread(values: list[float]) -> dict[str, float]:
     return {key: round(value, 5) for key, value in figures.items()}
 
 
-def compare(name: str, contenders: list[str], repeats: int, folder: Path) -> None:
-    """Run all contenders alternately, so that changes of the machine's speed affect all alike; print one JSON line."""
-    data = folder / f"{name}.pt"
-    if not data.exists():
-        make_data(name, data)
-    commands = {contender: command(contender, folder) for contender in contenders}
-    results: dict[str, list[dict[str, float]]] = {contender: [] for contender in contenders}
-    for turn in range(repeats):
-        for contender in contenders:
-            results[contender].append(measure(commands[contender], name, data, folder))
-            rounds = results[contender][-1]["round"]
-            print(f"  {name} {turn + 1}/{repeats} {contender}: {rounds:.4g} s per round", file=sys.stderr, flush=True)
-    result: dict[str, object] = {"benchmark": f"peers/{name}", "n": repeats, "rounds": WORKS[name].rounds}
-    for contender, runs in results.items():
-        result[contender] = {key: spread([run[key] for run in runs]) for key in ("round", "start")}
-    if "manyhands" in results:
-        ours = results["manyhands"]
-        result["ratios"] = {
-            other: spread([mine["round"] / theirs["round"] for mine, theirs in zip(ours, runs, strict=True)])
-            for other, runs in results.items()
-            if other != "manyhands"
-        }
-    print(json.dumps(result), flush=True)
+def compare(work: str, commands: dict[str, list[str]], repeats: int, seconds: float, folder: Path) -> dict[str, dict]:
+    """The results by contender. They take turns, so that changes of the machine's speed affect all alike."""
+    contenders, results = {}, {}
+    times: dict[str, list[float]] = {name: [] for name in commands}
+    with ExitStack() as stack:
+        data = stack.enter_context(tempfile.TemporaryDirectory(dir=folder))
+        save_data(WORKS[work], Path(data))
+        for name, words in commands.items():
+            begun = time.perf_counter()
+            contender = Contender([*words, work], SETTINGS | {"BENCHMARK_DATA": data, "FLWR_HOME": data})
+            contenders[name] = stack.enter_context(closing(contender))
+            contender.train(1)
+            start = round(time.perf_counter() - begun, 1)
+            with contender.watching_memory():
+                rounds = rounds_in(seconds, contender)
+            results[name] = {"start": start, "rounds": rounds, "peak_mebibytes": round(contender.peak / 2**20)}
+        for turn in range(1, repeats + 1):
+            for name, contender in contenders.items():
+                times[name].append(contender.train(results[name]["rounds"]) / results[name]["rounds"])
+                print(
+                    f"  {work} {turn}/{repeats} {name}: {times[name][-1]:.4g} s per round", file=sys.stderr, flush=True
+                )
+    for name, own in times.items():
+        results[name]["round"] = spread(own)
+        if "manyhands" in times:
+            results[name]["relative"] = spread([a / b for a, b in zip(own, times["manyhands"], strict=True)])
+    return results
 
 
-if __name__ == "__main__":
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--work", nargs="+", choices=WORKS, default=list(WORKS))
     parser.add_argument("--contenders", nargs="+", choices=CONTENDERS, default=list(CONTENDERS))
     parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.5, help="of a turn")
     options = parser.parse_args()
-    options.folder.mkdir(parents=True, exist_ok=True)
+    folder = options.folder.resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    commands = {name: command(name, folder) for name in options.contenders}
     for work in options.work:
-        compare(work, options.contenders, options.repeats, options.folder.resolve())
+        able = {name: commands[name] for name in commands if WORKS[work].method == "fedavg" or name in WITH_DILOCO}
+        results = compare(work, able, options.repeats, options.seconds, folder)
+        print(json.dumps({"benchmark": f"peers/{work}", "n": options.repeats, **results}), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,17 +1,9 @@
-"""Run FedAvg in Flower's simulation over Ray, with one core per client.
-
-usage: python run_flower.py WORK ROUNDS
-
-Written for ``flwr[simulation]==1.41.0``.
-"""
+"""FedAvg in Flower's simulation over Ray, with one core per client: python run_flower.py WORK"""
 
 import logging
 import os
 import sys
-import time
-
-HERE = os.path.dirname(os.path.abspath(__file__))
-os.environ["PYTHONPATH"] = HERE  # for Ray's processes
+from time import perf_counter
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -20,9 +12,10 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 from flwr.simulation import run_simulation
 
-from work import WORKS, load_data, tell, train_client
+from torch_models import load_tensors, make_model, train_client
+from work import CORES, WORKS, take_turns
 
-NAME, ROUNDS = sys.argv[1], int(sys.argv[2])
+NAME = sys.argv[1]
 WORK = WORKS[NAME]
 
 client_app, server_app = ClientApp(), ServerApp()
@@ -31,11 +24,11 @@ client_app, server_app = ClientApp(), ServerApp()
 @client_app.train()
 def train(message: Message, context: Context) -> Message:
     torch.set_num_threads(1)
-    model = WORK.model()
+    model = make_model(NAME)
     model.load_state_dict(message.content["arrays"].to_torch_state_dict())
-    inputs, targets = load_data()
+    inputs, targets = load_tensors()
     client = int(context.node_config["partition-id"])
-    train_client(model, inputs[client], targets[client], WORK)
+    train_client(model, torch.optim.SGD(model.parameters(), WORK.lr), inputs[client], targets[client], WORK)
     metrics = MetricRecord({"num-examples": WORK.samples})
     reply = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics})
     return Message(content=reply, reply_to=message)
@@ -43,19 +36,22 @@ def train(message: Message, context: Context) -> Message:
 
 @server_app.main()
 def serve(grid: Grid, context: Context) -> None:
-    strategy = FedAvg(fraction_train=WORK.cohort / WORK.clients, fraction_evaluate=0.0)
+    strategy = FedAvg(
+        fraction_train=WORK.cohort / WORK.clients, fraction_evaluate=0.0, min_available_nodes=WORK.clients
+    )
 
-    def rounds(number: int) -> None:
-        arrays = ArrayRecord(WORK.model().state_dict())
-        strategy.start(grid=grid, initial_arrays=arrays, num_rounds=number, train_config=ConfigRecord({"lr": WORK.lr}))
+    def run(rounds: int) -> float:
+        arrays, config = ArrayRecord(make_model(NAME).state_dict()), ConfigRecord({"lr": WORK.lr})
+        begun = perf_counter()
+        result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=rounds, train_config=config)
+        assert len(result.train_metrics_clientapp) == rounds, "clients have failed"
+        return perf_counter() - begun
 
-    rounds(1)
-    first, begun = time.time(), time.perf_counter()
-    rounds(ROUNDS)
-    tell(first, time.perf_counter() - begun, ROUNDS)
+    take_turns(run)
 
 
 if __name__ == "__main__":
+    os.environ["PYTHONPATH"] = os.path.dirname(os.path.abspath(__file__))  # for Ray's processes
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
+    resources = {"init_args": {"num_cpus": CORES}, "client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     run_simulation(server_app=server_app, client_app=client_app, num_supernodes=WORK.clients, backend_config=resources)

@@ -1,7 +1,4 @@
-"""Run FedAvg in the simulated cluster of manyhands, with default settings.
-
-usage: python run_manyhands.py WORK ROUNDS
-"""
+"""FedAvg and DiLoCo in the simulated cluster of manyhands, with default settings: python run_manyhands.py WORK"""
 
 import sys
 import tempfile
@@ -12,44 +9,58 @@ from pathlib import Path
 import numpy as np
 
 from manyhands import Specification, Task, train
-from manyhands.strategies import FedAvg
+from manyhands.optim.optimizers import AdamW
+from manyhands.strategies import DiLoCo, FedAvg
 from manyhands.tasks.models import build
+from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.partition import Groups
-from work import CLASSES, WORKS, load_data, tell
+from torch_models import load_tensors
+from work import CHARACTERS, CLASSES, CONTEXT, HEADS, LAYERS, WEIGHT_DECAY, WIDTH, WORKS, Work, take_turns
+
+MODELS = {
+    "logistic": partial(build, "logistic", WORKS["logistic"].shape, CLASSES),
+    "lenet5": partial(build, "lenet5", WORKS["lenet5"].shape, CLASSES),
+    "resnet8": partial(build, "resnet18", WORKS["resnet8"].shape, CLASSES, depths="1-1-1", width=16),
+    "gpt": partial(gpt, CONTEXT, CHARACTERS, layers=LAYERS, heads=HEADS, width=WIDTH),
+}
 
 
-def main(name: str, rounds: int) -> None:
+def make_task(name: str) -> Task:
     work = WORKS[name]
-    inputs, targets = (part.flatten(0, 1) for part in load_data())
-    samples = (inputs, targets)
-    task = Task(
-        model=partial(build, name, work.shape, CLASSES),
-        train=samples,
-        test=(inputs[:10], targets[:10]),  # evaluated before and after the measured time
+    assert sum(parameter.numel() for parameter in MODELS[name]().parameters()) == work.parameters
+    inputs, targets = (part.flatten(0, 1) for part in load_tensors())
+    return Task(
+        model=MODELS[name],
+        train=(inputs, targets),
+        test=(inputs[:10], targets[:10]),
+        loss=next_character if name == "gpt" else None,
         groups=np.arange(work.clients).repeat(work.samples),  # all contenders have the same clients
         name=f"random/{name}",
     )
-    run(task, name, 1)
-    first = time.time()
-    tell(first, run(task, name, rounds), rounds)
 
 
-def run(task: Task, name: str, rounds: int) -> float:
-    """Seconds from the history's row for the untrained model to the last row."""
-    work, times = WORKS[name], []
-    specification = Specification(
-        strategy=FedAvg(fraction=work.cohort / work.clients),
+def specify(work: Work, rounds: int) -> Specification:
+    shared = partial(
+        Specification,
         workers=work.clients,
-        rounds=rounds,
         batch_size=work.batch,
         lr=work.lr,
         evaluate_every=rounds,
         partition=Groups(),
     )
+    if work.method == "diloco":
+        return shared(strategy=DiLoCo(), epochs=rounds, optimizer=AdamW(weight_decay=WEIGHT_DECAY))
+    return shared(strategy=FedAvg(fraction=work.cohort / work.clients), rounds=rounds)
+
+
+def run(task: Task, work: Work, rounds: int) -> float:
+    """Seconds from the history's row for the untrained model to the last row, including the files of the run."""
+    times = []
     with tempfile.TemporaryDirectory() as folder:
-        train(specification, task=task, out=Path(folder) / "run", observer=lambda _: times.append(time.perf_counter()))
+        out = Path(folder) / "run"
+        train(specify(work, rounds), task=task, out=out, observer=lambda _: times.append(time.perf_counter()))
     return times[-1] - times[0]
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    take_turns(partial(run, make_task(sys.argv[1]), WORKS[sys.argv[1]]))

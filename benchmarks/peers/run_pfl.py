@@ -1,20 +1,13 @@
-"""Run FedAvg in pfl's simulation, with one process per core.
-
-usage: OMP_NUM_THREADS=1 torchrun --standalone --nproc-per-node=2 run_pfl.py WORK ROUNDS
-
-Written for ``pfl[pytorch]==0.6.0``.
-"""
+"""FedAvg in pfl's simulation, with one process per core: torchrun --standalone --nproc-per-node=2 run_pfl.py WORK"""
 
 import os
 import sys
 import time
-import warnings
 from contextlib import redirect_stdout
-
-warnings.filterwarnings("ignore")
 
 import numpy as np
 import torch
+import torch.distributed as dist
 import torch.nn.functional as F
 from pfl.aggregate.simulate import SimulatedBackend
 from pfl.aggregate.weighting import WeightByUser
@@ -29,7 +22,8 @@ from pfl.metrics import Metrics
 from pfl.model.pytorch import PyTorchModel
 from torch import Tensor, nn
 
-from work import WORKS, load_data, tell
+from torch_models import load_tensors, make_model
+from work import WORKS, take_turns
 
 
 class Network(nn.Module):
@@ -59,23 +53,24 @@ class Clock(TrainingProcessCallback):
     def after_central_iteration(
         self, aggregate_metrics: Metrics, model: PyTorchModel, *, central_iteration: int
     ) -> tuple[bool, Metrics]:
-        self.times.append(time.time())
+        self.times.append(time.perf_counter())
         return False, Metrics()
 
 
-def main(name: str, rounds: int) -> None:
+def run(name: str, rounds: int) -> float:
+    """The seconds of some rounds. One more comes first, because pfl evaluates in it."""
     work = WORKS[name]
     torch.set_num_threads(1)
     torch.manual_seed(0)
     np.random.seed(0)
-    inputs, targets = load_data()
+    inputs, targets = load_tensors()
 
     def make_dataset(client: int) -> Dataset:
         order = torch.randperm(work.samples)  # pfl does not shuffle a client's samples
         return Dataset(raw_data=(inputs[client][order], targets[client][order]), user_id=str(client))
 
     data = FederatedDataset(make_dataset, get_user_sampler("random", list(range(work.clients))))
-    network, clock = Network(work.model()), Clock()
+    network, clock = Network(make_model(name)), Clock()
     model = PyTorchModel(
         model=network,
         local_optimizer_create=torch.optim.SGD,
@@ -97,11 +92,26 @@ def main(name: str, rounds: int) -> None:
             model_eval_params=NNEvalHyperParams(local_batch_size=work.samples),
             callbacks=[clock],
         )
-    if int(os.environ.get("RANK", 0)) == 0:
-        tell(clock.times[0], clock.times[-1] - clock.times[0], rounds)
+    return clock.times[-1] - clock.times[0]
+
+
+def main(name: str) -> None:
+    """The first process takes the turns, and tells the others how many rounds each has."""
+
+    def agree(rounds: int = 0) -> int:
+        shared = torch.tensor(rounds)
+        dist.broadcast(shared, 0)
+        return int(shared)
+
+    run(name, 0)  # pfl connects the processes
+    if dist.get_rank() == 0:
+        take_turns(lambda rounds: run(name, agree(rounds)))
+        agree(0)
+    else:
+        while rounds := agree():
+            run(name, rounds)
+    dist.destroy_process_group()  # pfl does not, and then crashes now and then
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
-    if torch.distributed.is_initialized():
-        torch.distributed.destroy_process_group()  # pfl does not, and then crashes now and then
+    main(sys.argv[1])

@@ -1,39 +1,59 @@
-"""Run FedAvg as a hand-written loop on one thread.
-
-usage: python run_plain.py WORK ROUNDS
-"""
+"""FedAvg and DiLoCo as hand-written PyTorch loops on one thread: python run_plain.py WORK"""
 
 import copy
 import sys
-import time
+from collections.abc import Callable
+from timeit import timeit
 
 import torch
 from torch import nn
 
-from work import WORKS, load_data, tell, train_client
+from torch_models import load_tensors, make_model, train_client
+from work import OUTER_LR, OUTER_MOMENTUM, WEIGHT_DECAY, WORKS, Work, take_turns
 
 
-def main(name: str, rounds: int) -> None:
+def fedavg(model: nn.Module, work: Work) -> Callable[[], None]:
+    inputs, targets = load_tensors()
+    local = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(local.parameters(), work.lr)
+
+    def one_round() -> None:
+        start = model.state_dict()
+        total = {key: torch.zeros_like(value) for key, value in start.items()}
+        for client in torch.randperm(work.clients)[: work.cohort].tolist():
+            local.load_state_dict(start)
+            train_client(local, optimizer, inputs[client], targets[client], work)
+            for key, value in local.state_dict().items():
+                total[key] += value
+        model.load_state_dict({key: value / work.cohort for key, value in total.items()})
+
+    return one_round
+
+
+def diloco(model: nn.Module, work: Work) -> Callable[[], None]:
+    inputs, targets = load_tensors()
+    workers = [copy.deepcopy(model) for _ in range(work.clients)]
+    inner = [torch.optim.AdamW(one.parameters(), work.lr, weight_decay=WEIGHT_DECAY, fused=True) for one in workers]
+    outer = torch.optim.SGD(model.parameters(), OUTER_LR, OUTER_MOMENTUM, nesterov=True)
+
+    def one_round() -> None:
+        for rank, worker in enumerate(workers):
+            worker.load_state_dict(model.state_dict())
+            train_client(worker, inner[rank], inputs[rank], targets[rank], work)
+        with torch.no_grad():
+            for shared, *own in zip(model.parameters(), *(worker.parameters() for worker in workers), strict=True):
+                shared.grad = shared - torch.stack(own).mean(0)
+        outer.step()
+
+    return one_round
+
+
+def main(name: str) -> None:
     torch.set_num_threads(1)
     work = WORKS[name]
-    model = work.model()
-    inputs, targets = load_data()
-    one_round(model, inputs, targets, name)
-    first, begun = time.time(), time.perf_counter()
-    for _ in range(rounds):
-        one_round(model, inputs, targets, name)
-    tell(first, time.perf_counter() - begun, rounds)
-
-
-def one_round(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor, name: str) -> None:
-    work, total = WORKS[name], None
-    for client in torch.randperm(work.clients)[: work.cohort].tolist():
-        local = copy.deepcopy(model)
-        train_client(local, inputs[client], targets[client], work)
-        state = local.state_dict()
-        total = state if total is None else {key: total[key] + state[key] for key in state}
-    model.load_state_dict({key: value / work.cohort for key, value in total.items()})
+    one_round = {"fedavg": fedavg, "diloco": diloco}[work.method](make_model(name), work)
+    take_turns(lambda rounds: timeit(one_round, number=rounds))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    main(sys.argv[1])
