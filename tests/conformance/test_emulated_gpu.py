@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 import torch
 from scenarios import SCENARIOS, prepare
-from table import Interrupt, Run, distance, train
+from table import Interrupt, Run, distance, specify, train
+from toys import toy
 
-from emulated_gpu import Kind, emulated_gpu
+from emulated_gpu import Graph, Kind, emulated_gpu
 from manyhands import lab
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.runs.folder import RunFolder
@@ -57,8 +58,19 @@ def test_a_run_goes_on_without_its_gpu_and_says_so(tmp_path: Path) -> None:
     with emulated_gpu(), pytest.raises(KeyboardInterrupt):
         train(replace(specification, device="cuda"), task, tmp_path / "gpu", observer=Interrupt(2))
     found = Run(lab.resume(tmp_path / "gpu", task=task))
-    assert RunFolder(found.folder).read_run()["device"]["chosen"] == "cpu"
+    record = RunFolder(found.folder).read_run()
+    assert record["device"]["chosen"] == "cpu"
+    assert record["kernels"]["chosen"] != "cuda-graph"
     assert distance(expected.weights, found.weights) < 1e-5
+
+
+def test_the_record_says_that_a_run_has_given_up_its_graphs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Graph, "replay", lambda graph: None)
+    specification, task = specify("all-reduce", 2, epochs=1, kernels="cuda-graph", device="cuda"), toy(samples=64)
+    with emulated_gpu():
+        kernels = RunFolder(train(specification, task, tmp_path).folder).read_run()["kernels"]
+    assert kernels["chosen"] == "torch"
+    assert kernels["why"].startswith("training steps are not recorded for the GPU")
 
 
 @pytest.mark.fast_cases("bf16")

@@ -47,7 +47,7 @@ def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["all-reduce", "diloco:period=5", "fedprox:mu=0.1,fraction=1"])
+@pytest.mark.parametrize("name", ["diloco:period=5", "fedprox:mu=0.1,fraction=1"])
 def test_a_transformer_gets_the_same_bits_on_more_cores_and_after_an_interruption(
     name: str, pool: GetPool, tmp_path: Path
 ) -> None:

@@ -217,8 +217,8 @@ def as_chosen(run: RunFolder, specification: Specification) -> Specification:
     """
     record = run.read_run()
     chosen: dict[str, Any] = {part: record[part]["chosen"] for part in ("device", "precision") if part in record}
-    if record.get("kernels", {}).get("chosen", "torch") == "torch":
-        chosen["kernels"] = "torch"
+    if (kernels := record.get("kernels", {}).get("chosen", "torch")) in ("torch", "compiled"):
+        chosen["kernels"] = kernels  # the others follow from the specification, unless this machine lacks them
     if specification.device != "auto":
         chosen.pop("device", None)
     specification = replace(specification, **chosen)

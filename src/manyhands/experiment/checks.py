@@ -4,7 +4,7 @@ from torch import Tensor, nn
 
 from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import kernels_for
+from manyhands.experiment.kernel_choice import kernels_for
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import LabelFlip
 from manyhands.nodes.layout import NORMS

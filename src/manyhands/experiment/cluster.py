@@ -87,7 +87,7 @@ class Simulated(Cluster):
     """how to simulate collective operations: as a whole, in rounds, or message by message"""
     executor: Literal["auto", "threads", "processes", "cohorts", "ray"] = "auto"
     """what computes for the workers. threads; processes: faster if PyTorch's steps are short; ray: all cores of a Ray
-    cluster; cohorts: many clients at once on a GPU, which changes the result by rounding; auto (formerly: stacked)
+    cluster; cohorts: many workers at once with vmap, which changes the result by rounding; auto (formerly: stacked)
     chooses"""
     speeds: Heterogeneity = Even()
     """how many times slower than the profile each worker computes, drawn from the seed; does not affect servers"""

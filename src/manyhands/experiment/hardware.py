@@ -8,8 +8,9 @@ from typing import Any, Self
 import torch
 
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.kernel_choice import kernels_for
 from manyhands.system.device import CPU, faster_device, read_device, repeatable
-from manyhands.training.kernels import Kernels, choose_kernels
+from manyhands.training.kernels import Kernels
 from manyhands.training.precision import FP32, Precision, choose, time_step
 from manyhands.training.specimen import Specimen
 
@@ -47,13 +48,14 @@ _FASTER: dict[tuple[object, ...], tuple[torch.device, str]] = {}
 
 
 def choose_hardware(
-    experiment: Experiment, *, at_once: int = 1, nodes: int = 1, threads: int | None = None
+    experiment: Experiment, *, at_once: int = 1, nodes: int = 1, threads: int | None = None, may_compile: bool = False
 ) -> Hardware:
     """The device, precision and kernels of an experiment's specification; ``auto`` measures in this process.
 
     ``at_once``: the training steps that the processor computes at the same time, each on one core.
     ``nodes``: the nodes on this machine, which would share its GPUs.
     ``threads``: that compute one step; by default as many as this process has.
+    ``may_compile``: whether ``auto`` may compile the step if the run is long enough.
 
     Raises UserError if this machine does not have the device.
     """
@@ -75,35 +77,8 @@ def choose_hardware(
             )
         device, why = _FASTER[key]
     chosen = precision(device)
-    return Hardware(device, why, chosen, kernels_for(experiment, chosen, device, threads or torch.get_num_threads()))
-
-
-def kernels_for(
-    experiment: Experiment, precision: Precision = FP32, device: torch.device = CPU, threads: int = 1
-) -> Kernels:
-    """The kernels of the specification. Raises UserError if it asks for some that cannot train the task."""
-    obstacle = "clients have a contrastive loss" if experiment.specification.strategy.contrastive else ""
-    if experiment.placement.recomputation():
-        obstacle = "the run recomputes blocks"
-    return choose_kernels(
-        experiment.specification.kernels,
-        experiment.task,
-        experiment.loss,
-        precision,
-        device,
-        threads=threads,
-        obstacle="no worker has the whole model" if experiment.placement.divided else obstacle,
-        steps=gradients_in(experiment),
-    )
-
-
-def gradients_in(experiment: Experiment) -> int:
-    """About how many gradients all workers compute, unless the run stops early."""
-    specification, strategy = experiment.specification, experiment.specification.strategy
-    if local_steps := getattr(strategy, "local_steps", 0) if strategy.unit == "round" else 0:
-        return specification.total * strategy.cohort_size(specification.size) * local_steps
-    samples = specification.total * strategy.epochs_per_round() * len(experiment.task.train)
-    return round(samples / specification.batch_size)
+    kernels = kernels_for(experiment, chosen, device, threads or torch.get_num_threads(), may_compile=may_compile)
+    return Hardware(device, why, chosen, kernels)
 
 
 def step_seconds(experiment: Experiment, precision: Precision, device: torch.device) -> float:

@@ -24,6 +24,7 @@ from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
 from manyhands.training.division import Division
+from manyhands.training.fallback import Fallbacks
 from manyhands.training.fast_learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import OwnLoss, loss_of
@@ -76,7 +77,13 @@ class Runtime:
             device=self.device,
             seed=self.experiment.specification.seed,
             micro_batch=self.experiment.specification.batch_size,
+            fallbacks=self.fallbacks,
         )
+
+    @cached_property
+    def fallbacks(self) -> Fallbacks:
+        """What the learners of this process have given up."""
+        return Fallbacks()
 
     @cached_property
     def reads_ahead(self) -> bool:

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Self
 
@@ -20,6 +20,8 @@ from manyhands.nodes.trace import Trace
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.saved_model import save_model
 from manyhands.training.evaluation import Evaluation
+from manyhands.training.fallback import Fallbacks
+from manyhands.training.kernels import Kernels
 from manyhands.training.learner import Learner
 
 Job = Callable[[Learner], Any]
@@ -106,15 +108,27 @@ class RunWriter:
         self.early = EarlyRows(experiment)
         self.write_own_results: Callable[[], None] = lambda: None
         """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
+        self._noted = Fallbacks()
         self._note_hardware(run)
 
     def _note_hardware(self, run: Run) -> None:
-        """Add it to ``run.json`` if the cluster did not know it before, or if the run goes on on another device."""
+        """Add it to ``run.json`` if the cluster did not know it before, or if the run goes on with other hardware."""
         record, hardware = run.folder.read_run(), self._runtime.hardware.to_json()
         if "device" not in record and not run.resume:
             run.folder.update_run(**hardware)
         elif record.get("device", {}).get("chosen") != hardware["device"]["chosen"]:
             run.folder.update_run(device=hardware["device"])
+        if run.resume and record.get("kernels", {}).get("chosen", "torch") != hardware["kernels"]["chosen"]:
+            run.folder.update_run(kernels=hardware["kernels"])
+
+    def _note_fallbacks(self) -> None:
+        """Correct ``run.json`` if the run has given up a faster way to compute."""
+        fallbacks, folder = self._runtime.fallbacks, self.recorder.folder
+        if fallbacks.kernels != self._noted.kernels:
+            folder.update_run(kernels=Kernels(name="torch", why=fallbacks.kernels).to_json())
+        if fallbacks.executor != self._noted.executor:
+            folder.update_run(executor={"name": "threads", "why": fallbacks.executor})
+        self._noted = replace(fallbacks)
 
     def resume(self) -> Checkpoint:
         """Go back to the newest checkpoint, and return it. The cluster gives its nodes their state from it."""
@@ -207,6 +221,7 @@ class RunWriter:
 
     def save(self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None) -> None:
         """Write a checkpoint, and what chance has decided until then."""
+        self._note_fallbacks()
         if orders := {rank: report.order for rank, report in enumerate(reports) if report.order is not None}:
             self.recorder.record_order(completed, orders)
         self.checkpoint(completed, now, reports, cluster).save(self.recorder.folder)

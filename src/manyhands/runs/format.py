@@ -56,7 +56,7 @@ class PrecisionRecord(TypedDict):
 
 
 class KernelsRecord(TypedDict):
-    chosen: Literal["native", "cuda-graph", "torch"]
+    chosen: Literal["native", "compiled", "cuda-graph", "torch"]
     why: NotRequired[str]
 
 

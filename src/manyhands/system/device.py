@@ -96,6 +96,17 @@ def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 @contextmanager
+def torch_threads(count: int) -> Iterator[None]:
+    """Let torch compute each operation with so many threads inside the ``with`` block."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(count)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+@contextmanager
 def repeatable(device: torch.device) -> Iterator[None]:
     """On a CUDA device, make torch compute the same bits every time, in full float32 precision.
 

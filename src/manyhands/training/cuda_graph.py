@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from manyhands.training.fallback import Mismatch, fall_back
+from manyhands.training.fallback import Fallbacks, Mismatch, fall_back
 
 WARM_UP = 2
 """calls that are not recorded: libraries choose their kernels in them, and rare shapes are not worth it"""
@@ -31,10 +31,13 @@ class CudaGraph:
     fails, a line says so, and the function computes its shape and all new ones itself.
 
     changes: which of its inputs the function changes in place.
+    fallbacks: gets that line.
     """
 
-    def __init__(self, compute: Callable[..., tuple[Tensor, ...]], changes: slice = slice(0)) -> None:
-        self._compute, self._changes = compute, changes
+    def __init__(
+        self, compute: Callable[..., tuple[Tensor, ...]], changes: slice = slice(0), fallbacks: Fallbacks | None = None
+    ) -> None:
+        self._compute, self._changes, self._fallbacks = compute, changes, fallbacks or Fallbacks()
         self._calls = Counter[Shape]()
         self._recordings: dict[Shape, Recording] = {}
         self._fails = False
@@ -48,7 +51,7 @@ class CudaGraph:
             try:
                 recording = self._recordings[shape] = Recording(self._compute, inputs, self._changes)
             except RuntimeError as error:
-                fall_back("training steps are not recorded for the GPU", error)
+                self._fallbacks.kernels = fall_back("training steps are not recorded for the GPU", error)
                 self._fails = True
                 return self._compute(*inputs)
         return recording.replay(inputs)

@@ -1,4 +1,6 @@
-"""What happens if a faster way to compute on a GPU fails its check against eager PyTorch, or raises an error."""
+"""What happens if a faster way to compute fails its check against eager PyTorch, or raises an error."""
+
+from dataclasses import dataclass
 
 import torch
 
@@ -10,8 +12,21 @@ class Mismatch(RuntimeError):
     """A faster way to compute gives other results than eager PyTorch."""
 
 
-def fall_back(instead: str, error: RuntimeError) -> None:
-    """Say in one line what is done ``instead``, and why. A lack of memory is raised again: it has other remedies."""
+@dataclass
+class Fallbacks:
+    """Why a run has given up the kernels and the executor that were chosen for it; empty as long as it has not."""
+
+    kernels: str = ""
+    executor: str = ""
+
+
+def fall_back(instead: str, error: RuntimeError) -> str:
+    """Say in one line what is done ``instead``, and why; returns that line.
+
+    A lack of memory is raised again: it has other remedies.
+    """
     if isinstance(error, torch.OutOfMemoryError):
         raise error
-    terminal.warn([f"{instead}, which is slower: {error if isinstance(error, Mismatch) else in_one_line(error)}"])
+    line = f"{instead}, which is slower: {error if isinstance(error, Mismatch) else in_one_line(error)}"
+    terminal.warn([line])
+    return line

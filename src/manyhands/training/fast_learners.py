@@ -10,10 +10,11 @@ from torch import Tensor
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.training.compiled import CompiledGradient
 from manyhands.training.cuda_graph import CudaGraph
 from manyhands.training.kernels import NativeGradient, TransformerGradient, takes_tokens
 from manyhands.training.learner import Learner, total_loss
-from manyhands.training.loss import PLAIN, Contrast, Objective
+from manyhands.training.loss import PLAIN, Contrast, CrossEntropy, Objective
 
 FETCHED = 2**20
 """the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
@@ -102,11 +103,41 @@ class TransformerLearner(VectorLearner):
         return self._add_eagerly(gradient, weights, batch, rank) if loss is None else loss
 
 
+class CompiledLearner(VectorLearner):
+    """Computes full batches with a compiled function, and all others eagerly: each shape would be compiled anew."""
+
+    def _prepare(self) -> None:
+        self.compiled = CompiledGradient(self)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        parts, step = self.loader.micro_batches(batch), self.compiled.step
+        if any(len(part) != step.samples for part in parts) or (len(parts) > 1 and not self.averages_samples):
+            return self._add_eagerly(gradient, weights, batch, rank)
+        self.loader.read_ahead(parts, rank)
+        tensors = [self.loader.inputs(part, rank) for part in parts]
+        if not all(map(step.takes, tensors)):
+            return self._add_eagerly(gradient, weights, batch, rank)
+        losses = []
+        for part, data in zip(parts, tensors, strict=True):
+            with step.naming_faults([(weights, part, rank)]):
+                own, loss, weights[self.parameters :] = self.compiled(weights, data)
+            step.check_numbers(loss, part, rank)
+            gradient.add_(own, alpha=1 / len(parts))
+            losses.append(loss / len(parts))
+        return total_loss(losses)
+
+    @property
+    def averages_samples(self) -> bool:
+        """Whether the loss is known to be a mean in which all samples count the same."""
+        targets, _ = self.compiled.step.shapes[-1]
+        return self.traits.per_sample or (type(self.loss) is CrossEntropy and len(targets) == 1)
+
+
 class GraphLearner(Learner):
     """Gives a GPU all the work of a gradient in one call, as a CUDA graph."""
 
     def _prepare(self) -> None:
-        self._recorded = CudaGraph(self._compute, changes=slice(1))
+        self._recorded = CudaGraph(self._compute, changes=slice(1), fallbacks=self.fallbacks)
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
         weights, total = self.state.weights, self.state.gradient
@@ -129,7 +160,12 @@ class GraphLearner(Learner):
         return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
 
 
-LEARNERS: dict[str, type[Learner]] = {"torch": Learner, "native": NativeLearner, "cuda-graph": GraphLearner}
+LEARNERS: dict[str, type[Learner]] = {
+    "torch": Learner,
+    "native": NativeLearner,
+    "compiled": CompiledLearner,
+    "cuda-graph": GraphLearner,
+}
 """by the name of their kernels"""
 
 

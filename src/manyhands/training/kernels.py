@@ -47,7 +47,7 @@ class Kernels:
     """What computes the gradients of a run, and the reason for it."""
 
     name: str
-    """native, cuda-graph or torch"""
+    """native, compiled, cuda-graph or torch"""
     why: str
     """one line"""
 
@@ -78,6 +78,7 @@ def choose_kernels(
     PyTorch, if it does. ``steps``: about how many gradients all workers compute in the run. Raises UserError if those
     that are wanted cannot train the task.
     """
+    assert wanted != "compiled", "`experiment.hardware` chooses these, because it takes a learner to try them"
     if wanted == "torch":
         return Kernels(name="torch", why="asked for")
     if wanted == "cuda-graph" or (wanted == "auto" and device.type == "cuda"):

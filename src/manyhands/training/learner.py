@@ -19,6 +19,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
 from manyhands.training.evaluation import Evaluation, evaluate
+from manyhands.training.fallback import Fallbacks
 from manyhands.training.lightning import trainer_of
 from manyhands.training.loader import BatchLoader
 from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
@@ -60,7 +61,10 @@ class Learner:
         device: torch.device,
         seed: int,
         micro_batch: int | None = None,
+        fallbacks: Fallbacks | None = None,
     ) -> None:
+        self.fallbacks = fallbacks or Fallbacks()
+        """of its run"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
         with seeds.seeded(seeds.of_weights(seed)):
             self.module = task.model().to(device).train()
@@ -272,25 +276,36 @@ class Learner:
         They end with the first loss that is not finite. The processor stops there; a GPU takes all steps, because its
         losses are read only at the end.
         """
-        parameters = weights[: self.parameters]
-        state = optimizer.init(parameters)
+        step = self.stepper(weights, optimizer, lr, mask, objective)
         self.bind(weights)
         gradient = torch.zeros(self.parameters, device=self.device)
         self.collect(gradient)
-        before = parameters.clone() if objective.fixed else parameters
-        step = optimizer.step if self.traits.known else optimizer.step_used
         losses: list[Tensor] = []
         for batch in batches:
             self.clear(gradient)
             losses.append(self.autograd(batch, rank, contrast=contrast) if contrast else self.backward(batch, rank))
             if not self._on_gpu and not isfinite(losses[-1]):
                 break
-            objective.add_gradient(gradient, parameters)
-            optimizer.seek(state, batch.position)
-            step(parameters, gradient, state, lr, mask, self.shapes)
-            objective.restore(parameters, before)
+            step(gradient, batch)
         read = torch.stack(losses).tolist() if losses else []
         return read[: 1 + next((place for place, loss in enumerate(read) if not isfinite(loss)), len(read))]
+
+    def stepper(
+        self, weights: Tensor, optimizer: Optimizer, lr: float, mask: Tensor | None, objective: Objective
+    ) -> Callable[[Tensor, Batch], None]:
+        """A function that takes the local steps of a new optimizer. Each changes ``weights`` and the given gradient."""
+        parameters = weights[: self.parameters]
+        state = optimizer.init(parameters)
+        before = parameters.clone() if objective.fixed else parameters
+        descend = optimizer.step if self.traits.known else optimizer.step_used
+
+        def step(gradient: Tensor, batch: Batch) -> None:
+            objective.add_gradient(gradient, parameters)
+            optimizer.seek(state, batch.position)
+            descend(parameters, gradient, state, lr, mask, self.shapes)
+            objective.restore(parameters, before)
+
+        return step
 
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None

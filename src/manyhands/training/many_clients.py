@@ -64,7 +64,7 @@ class ManyClients:
         self._dropouts = [layer for layer in module.modules() if isinstance(layer, Dropout) and layer.rate]
         self._shapes = _shapes(learner, self._dropouts)
         compute = vmap(grad_and_value(self._loss))
-        self._recorded = CudaGraph(compute, changes=slice(1, 1 + self._buffers))
+        self._recorded = CudaGraph(compute, changes=slice(1, 1 + self._buffers), fallbacks=learner.fallbacks)
         self._gradients = self._recorded if isinstance(learner, GraphLearner) else compute
         """computes the gradients and losses of clients"""
         self._most = 2**30
@@ -82,7 +82,7 @@ class ManyClients:
             try:
                 return self.train(clients, optimizer, mask)
             except RuntimeError as error:
-                fall_back("clients are computed one after another", error)
+                self._learner.fallbacks.executor = fall_back("clients are computed one after another", error)
                 self.failed = True
         return self._learner.train_many(clients, optimizer, mask)
 

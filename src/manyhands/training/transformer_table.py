@@ -115,7 +115,8 @@ class Trace(TorchFunctionMode):
         self.functions: list[Function] = []
         self._tokens, self._context = tokens, tokens.shape[1]
         parameters = trainable(module)
-        self._weights = dict(zip(parameters, accumulate((one.numel() for one in parameters), initial=0), strict=False))
+        starts = accumulate((one.numel() for one in parameters), initial=0)
+        self._weights: dict[Tensor, int] = dict(zip(parameters, starts, strict=False))
         """where each trainable parameter starts"""
         self._results: dict[Tensor, int] = {}
         """the number of the function that has computed each"""

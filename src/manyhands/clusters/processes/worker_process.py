@@ -29,6 +29,7 @@ from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import Hardware, choose_hardware, step_seconds
+from manyhands.experiment.kernel_choice import kernels_for
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.experiment.writer import Run
@@ -239,6 +240,10 @@ def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) 
     hardware = Hardware.from_json(chosen, device)
     if device.type == "cuda":
         step_seconds(experiment, hardware.precision, device)  # loads the kernels now, not on the clock of the run
+    if hardware.kernels.name == "compiled" and place.rank:  # likewise; node 0 has compiled to choose them
+        also = kernels_for(experiment, hardware.precision, device, torch.get_num_threads())
+        if also.name != "compiled":
+            raise UserError(f"node {place.rank} cannot compile the step as node 0 does: use --kernels torch")
     return Runtime(experiment, hardware)
 
 

@@ -36,8 +36,10 @@ class SimulatedBackend(Backend):
     def choose_hardware(self, experiment: Experiment) -> Hardware:
         """Several nodes compute at once, each in one thread."""
         specification = experiment.specification
-        cores = specification.cluster.require(Simulated).threads or available_cores()
-        return choose_hardware(experiment, at_once=min(cores, specification.size), threads=1)
+        cluster = specification.cluster.require(Simulated)
+        at_once = min(cluster.threads or available_cores(), specification.size)
+        here = cluster.executor != "ray"  # its machines may have no compiler
+        return choose_hardware(experiment, at_once=at_once, threads=1, may_compile=here)
 
     def describe(self, runtime: Runtime) -> Json:
         return super().describe(runtime) | {"executor": choose_executor(runtime).to_json()}
