@@ -18,6 +18,7 @@ from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.sites.checks import check_specification
 from manyhands.clusters.sites.experiments import SitesExperiment, in_order_of, of_client, without_data
 from manyhands.clusters.sites.options import SiteOptions
+from manyhands.clusters.sites.privacy import is_private
 from manyhands.clusters.sites.site import Site
 from manyhands.clusters.sites.transport import Connect, require_libraries
 from manyhands.config.json_files import read_json
@@ -139,6 +140,8 @@ def replay(
     original = RunFolder(Path(folder))
     saved = original.read_run()
     specification = as_chosen(original, read_specification(original, trust=trust, task=task.name if task else ""))
+    if isinstance(specification.cluster, Sites) and is_private(specification.strategy):
+        raise UserError(f"{folder} cannot be replayed, because its cohorts and noise were secret, and are not stored")
     rows, changes = original.read_rows(ORDER, OrderRow), saved.get("changes", [])
     if not (rows or changes):
         raise UserError(

@@ -207,6 +207,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.measures import headline_of
     from manyhands.report.clients import in_words
     from manyhands.report.numbers import duration, measured
+    from manyhands.report.summary import guarantee
     from manyhands.runs.reading import kept_row
 
     run = RunFolder(folder)
@@ -247,6 +248,6 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             compression, workers = specification["strategy"]["compression"], specification["workers"]
             print(f"{compression} saves no bytes with {workers} workers, so they sent the decompressed updates")
         if "epsilon" in (facts := record["facts"]):
-            print(f"client-level differential privacy with ε = {facts['epsilon']:.4g} at δ = {facts['delta']:g}")
+            print(f"client-level differential privacy with {guarantee(facts)}")
         show_viewers(viewers)
     print(folder)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.clients import fairness, in_words
 from manyhands.report.series import UNDISTURBED, in_text
@@ -106,11 +107,18 @@ def _replies(rows: Sequence[Row]) -> str:
 def _privacy(rows: Sequence[Row]) -> str:
     """What differential privacy guarantees to the clients."""
     guaranteed = [
-        f"{in_text(row.series.label)} with ε = {facts['epsilon']:.4g} at δ = {facts['delta']:g}"
+        f"{in_text(row.series.label)} with {guarantee(facts)}"
         for row in rows
         if "epsilon" in (facts := row.series.runs[0].facts) and "delta" in facts
     ]
     return f"Differential privacy of the clients: {', '.join(guaranteed)}." if guaranteed else ""
+
+
+def guarantee(facts: Json) -> str:
+    """The ε and δ in the facts of a run with differential privacy."""
+    known = facts.get("epsilon_if_cohorts_are_known")
+    watched = "" if known is None else f" (ε = {known:.4g} against anyone who sees which sites take part)"
+    return f"ε = {facts['epsilon']:.4g} at δ = {facts['delta']:g}{watched}"
 
 
 def _compression(rows: Sequence[Row]) -> str:

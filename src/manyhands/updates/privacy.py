@@ -29,6 +29,8 @@ class Privacy(Value):
     url: ClassVar[str] = ""
     private: ClassVar[bool] = True
     """whether it does anything; all clients then have equal weights"""
+    enforced: ClassVar[bool] = False
+    """whether it protects real data: the server then clips replies itself, and hides how many clients replied"""
 
     def check(self) -> None:
         """Raise UserError if it cannot work here."""
@@ -78,7 +80,7 @@ class DifferentialPrivacy(Privacy):
     Gaussian mechanism (dp-accounting): each client takes part in a round with the same probability, independently of
     the others. Neighbouring datasets differ by one client.
 
-    This is for experiments. It assumes that:
+    Only with ``--cluster sites`` does this protect real data. Elsewhere it is for experiments, and assumes that:
 
     - the server is honest, and reveals neither single replies nor the noise;
     - no client is an attacker, since attackers need not clip their replies;

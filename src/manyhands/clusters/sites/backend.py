@@ -13,6 +13,7 @@ from manyhands.clusters.sites import checks
 from manyhands.clusters.sites.experiments import SitesExperiment, as_tried, frozen_digest, shapes_of
 from manyhands.clusters.sites.hub import Hub, Member, new_record, now_in_words
 from manyhands.clusters.sites.messages import BadMessageError, Job, Ready
+from manyhands.clusters.sites.privacy import check_privacy
 from manyhands.clusters.sites.server import Server
 from manyhands.clusters.sites.transport import Transport, require_libraries
 from manyhands.config.json_files import Json, read_json
@@ -50,6 +51,7 @@ class SitesBackend(Backend):
     def check(self, experiment: Experiment) -> None:
         specification = experiment.specification
         checks.check_specification(specification)
+        check_privacy(experiment)
         super().check(experiment)
         quorum = specification.cluster.require(Sites).quorum or specification.size
         if quorum > specification.size:

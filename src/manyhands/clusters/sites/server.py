@@ -25,6 +25,7 @@ from manyhands.clusters.sites.messages import (
     Tested,
     Work,
 )
+from manyhands.clusters.sites.privacy import enforcing
 from manyhands.clusters.sites.scores import NOTHING_TESTED, check_tested, evaluation_of, evaluations_of, record_of
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError
@@ -124,7 +125,7 @@ class Server:
     def __init__(self, runtime: Runtime, run: Run, hub: Hub, classes: Sequence[str]) -> None:
         self._runtime, self._run, self._hub, self._classes = runtime, run, hub, classes
         self._specification = runtime.experiment.specification
-        self._strategy = self._specification.strategy
+        self._strategy = enforcing(self._specification, run.folder)
         self._independent = checks.are_independent(self._strategy)
         self._learner = runtime.make_learner()
         self._start = digest_of(self._learner.initial_weights)
