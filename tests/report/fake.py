@@ -279,6 +279,26 @@ def with_clients(
     return folder
 
 
+def at_sites(folder: Path, why: str) -> Path:
+    """Make a run of three workers one at sites: one is connected, one has left, and one was refused for this reason."""
+    time = "2026-01-02T03:00:00+01:00"
+    usual = {"why": "", "since": time, "samples": 20, "test_samples": 4, "answered": 2, "missed": 0, "connections": 1}
+    tests = [
+        {"completed": 2, "loss": 0.5, "metrics": {"accuracy": 0.75}},
+        {"completed": 0, "loss": 0.9, "metrics": {"accuracy": 0.5}},
+    ]
+    sites = [
+        usual | {"rank": 0, "name": "north", "state": "connected", "test": tests[0]},
+        usual | {"rank": 1, "name": "south", "state": "away", "test": tests[1]},
+        usual | {"rank": 2, "name": "west", "state": "refused", "why": why},
+    ]
+    events = [{"time": time, "site": "west", "text": f"west was refused: {why}"}]
+    write_json(folder / "sites.json", {"run": "1", "updated": time, "sites": sites, "events": events, "model": None})
+    metrics = [{"name": "accuracy", "higher_is_better": True, "share": True}]
+    write_json(folder / "run.json", read_json(folder / "run.json") | {"metrics": metrics})
+    return folder
+
+
 def with_sample_images(folder: Path) -> Path:
     """Make a run one whose partition changes what samples look like: a black dot for each worker."""
     partition = read_json(folder / "partition.json")

@@ -324,3 +324,17 @@ def test_a_lost_connection_comes_back(page: Any, running: Running) -> None:
     running.start()
     assert until(lambda: "67.89" in page.inner_text(".tiles"))
     page.wait_for_selector("#lost", state="hidden")
+
+
+@pytest.mark.slow
+def test_the_states_of_sites_are_live_and_only_text(page: Any, running: Running, fake: ModuleType) -> None:
+    image = "<img src=x onerror=alert(3)>"
+    folder = fake.at_sites(fake.write_run(running.root / "real", "fedavg", workers=3, status="running"), why=image)
+    try:
+        page.goto(f"{running.base}/run?id=real")
+        assert page.inner_text(".sites tr:has(.state.bad) td:last-child") == image
+        states = folder / "sites.json"
+        states.write_text(states.read_text().replace('"away"', '"connected"'), encoding="utf-8")
+        assert until(lambda: page.locator(".sites .state.live").count() == 2)
+    finally:
+        shutil.rmtree(folder)

@@ -25,6 +25,7 @@ from manyhands.report.prediction import is_prediction, prediction_sheet, read_pr
 from manyhands.report.run_section import ledger_tables
 from manyhands.report.series import Bands, prefixes
 from manyhands.report.sheets import Sheet, kept_apart
+from manyhands.report.sites import site_tables
 from manyhands.report.tables import Row, Table, by_condition, summary_rows, summary_table
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs.reading import RunView, StudyView, find_runs
@@ -216,6 +217,16 @@ class Contents:
         return [replace(one, key=f"{name}crashes") for one, name in zip(tables, names, strict=True)]
 
     @cached_property
+    def sites(self) -> list[Table]:
+        """The tables of each run at sites."""
+        several = len(self.runs) > 1
+        return [
+            replace(table, title=f"{table.title} of {run.name}") if several else table
+            for run, key in zip(self.runs, self._keys, strict=True)
+            for table in site_tables(run, f"{key}_" if several else "")
+        ]
+
+    @cached_property
     def times_figures(self) -> list[Figure]:
         return times_figures(self.times)
 
@@ -316,7 +327,7 @@ class Contents:
     @property
     def tables(self) -> list[Table]:
         """All tables of the runs, including the numbers of the figures."""
-        tables = self.results
+        tables = self.results + self.sites
         for one in chain(self._compared, *self.of_runs):
             chart = one.chart
             tables.append(Table(key=one.key, title=one.title, words=one.caption, header=chart.header, rows=chart.rows))

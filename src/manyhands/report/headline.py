@@ -6,6 +6,7 @@ from manyhands.report import numbers
 from manyhands.report.differences import final_score, may_be_as_fast, may_be_chance
 from manyhands.report.ranking import Ranking, order
 from manyhands.report.series import in_text
+from manyhands.report.sites import untested
 from manyhands.report.tables import Row, time_text
 from manyhands.report.target import FEW, aim, data_of, goal, seeds_at, too_far_apart, too_noisy
 from manyhands.runs.reading import guessed, has_learned_nothing
@@ -284,6 +285,7 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     compared = len(rows) > 1 or any(row.speedup and row.series.workers > 1 for row in rows)
     said = ["One seed: other seeds may change the numbers and the order."] if one and compared else []
     apart = [row for _, group in ranking.apart for row in group]
+    said += dict.fromkeys(filter(None, (untested(run) for row in (*rows, *apart) for run in row.series.runs)))
     if rows:
         series, target = [row.series for row in (*rows, *apart)], rows[0].target
         said += filter(None, [too_far_apart(series, target) or too_noisy(series, target)])

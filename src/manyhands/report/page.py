@@ -116,6 +116,7 @@ def render(contents: Contents) -> str:
         times_figures=contents.times_figures,
         rounds=[table.as_table(f"rounds_{number}") for number, table in enumerate(contents.rounds)],
         crashes=contents.crashes,
+        sites=contents.sites,
         sections=sections,
         methods=[(method, colours[method.name]) for method in methods(runs)],
         runs=[

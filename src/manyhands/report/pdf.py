@@ -148,7 +148,12 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
             _table(part.table) | {"figures": shown(part.figures), "shown": part.shows_table} for part in contents.sweeps
         ],
         "tables": [
-            _table(one) for one in [*([contents.networks.table] if contents.networks else []), *contents.comparisons]
+            _table(one)
+            for one in [
+                *([contents.networks.table] if contents.networks else []),
+                *contents.comparisons,
+                *contents.sites,
+            ]
         ],
         "figures": shown([one for one in figures if one.key not in placed]),
         "commands": _commands(contents),

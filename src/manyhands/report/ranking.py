@@ -141,13 +141,17 @@ def _reason(row: Row, usual: Series) -> str:
         ONE: one and usual.workers > 1,
         "own models at the clients" if run.has_own_models else "one model for all clients": run.has_own_models
         != other.has_own_models,
-        f"real processes{_cores(run)}" if series.clock == "real" else "simulated": series.clock != usual.clock,
+        _real(run) if series.clock == "real" else "simulated": series.clock != usual.clock,
         _data(run): not one and run.partition_text != other.partition_text,
         f"slow {run.stragglers}" if run.stragglers else "no slow worker": not one
         and run.stragglers != other.stragglers,
         run.faults or "no faults": not one and run.faults != other.faults,
     }
     return ", ".join(text for text, differs in differences.items() if differs)
+
+
+def _real(run: RunView) -> str:
+    return "real sites" if run.sites else f"real processes{_cores(run)}"
 
 
 def _cores(run: RunView) -> str:
@@ -178,4 +182,6 @@ def _data(run: RunView) -> str:
     text = run.partition_text
     if run.acts:
         return ""
+    if run.sites:
+        return "each with its own data"
     return "iid data" if text == UNDISTURBED else f"skewed data ({text})"

@@ -28,6 +28,8 @@ def device(rows: Sequence[Row]) -> str:
 
 
 def _device(run: RunView) -> str:
+    if run.sites:
+        return ""  # only that of the server is known
     if run.clock == "simulated":
         profile = str(run.specification["cluster"].get("profile") or "")
         return DEVICES.get(profile, profile and f"the device of {profile}")

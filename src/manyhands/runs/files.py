@@ -22,6 +22,7 @@ from manyhands.runs.format import (
     LedgerRecord,
     OperationsRecord,
     PartitionRecord,
+    SitesRecord,
     UnplayableRecord,
     WorkersRow,
 )
@@ -180,6 +181,11 @@ def check_evaluation(evaluation: Json) -> None:
     _need_table([evaluation["per_class_accuracy"], *evaluation["confusion"]], classes + 1, classes)
     for pair in evaluation.get("confused", ()):
         _need(max(pair["true"], pair["predicted"]) < classes and all(map(_BASE64.fullmatch, pair["images"])))
+
+
+def check_sites(sites: Json) -> None:
+    """As `check_ledger`, for ``sites.json``."""
+    check_type(SitesRecord, sites)
 
 
 def check_episode(episode: Json) -> None:

@@ -279,6 +279,7 @@ class SitesRecord(TypedDict):
     """``sites.json``"""
 
     run: str
+    updated: NotRequired[str]
     sites: list[SiteRecord]
     events: list[SiteEventRecord]
     model: SitesModelRecord | None

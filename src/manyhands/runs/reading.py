@@ -22,6 +22,7 @@ from manyhands.runs.files import (
     check_ledger,
     check_operations,
     check_partition,
+    check_sites,
     clients_row,
     finite,
     history_row,
@@ -30,7 +31,7 @@ from manyhands.runs.files import (
     read_part,
     workers_row,
 )
-from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, WORKERS, read_record
+from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WORKERS, read_record
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 
 BASELINE = "single"
@@ -62,6 +63,8 @@ class RunView:
     """what is missing or damaged"""
     early: list[Json] = field(default_factory=list)
     """the rows of evaluations within epochs"""
+    sites: Json | None = None
+    """``sites.json`` of a run at sites"""
 
     @classmethod
     def read(cls, folder: Path) -> "RunView":
@@ -80,6 +83,7 @@ class RunView:
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
             partition=read_part(folder / "partition.json", check_partition, problems, "partition"),
             evaluation=evaluation if evaluation and "classes" in evaluation else None,
+            sites=read_part(folder / SITES, check_sites, problems) if (folder / SITES).exists() else None,
             problems=tuple(problems),
         )
 

@@ -3,7 +3,7 @@
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ from manyhands.report.charts.partition import partition_figures
 from manyhands.report.contents import read_run
 from manyhands.report.run_section import plain
 from manyhands.report.series import Series, collect_series
+from manyhands.report.sites import site_tables, untested
 from manyhands.report.tables import columns_of, summary_rows
 from manyhands.runs import commands
 from manyhands.runs.files import accounts_so_far
@@ -71,7 +72,7 @@ class Views:
     def whole(self, id_: str) -> Json:
         """The figures of a run that do not show its history. They take long to make and seldom change."""
         folder = self.index.folder(id_)
-        settled = self.index.stamp(id_, but=("history.jsonl", "early.jsonl", "checkpoints"))
+        settled = self.index.stamp(id_, but=("history.jsonl", "early.jsonl", "sites.json", "checkpoints"))
         return {"figures": self._keep((id_, "whole"), settled, lambda: self._drawn(folder))}
 
     @staticmethod
@@ -115,9 +116,11 @@ class Views:
             return {"problems": [problem], "tiles": [], "scales": [], "figures": [], "nodes": [], "facts": []}
         nodes = run.ledger["nodes"] if run.ledger else accounts_so_far(folder, run.workers)
         missing = "is missing" if not run.finished else ""  # some files are written only at the end
+        problems = [text for text in run.problems if not (missing and text.endswith((missing, "yet")))]
         return {
-            "problems": [text for text in run.problems if not (missing and text.endswith((missing, "yet")))],
+            "problems": [*problems, *filter(None, [untested(run)])],
             "tiles": _tiles(run),
+            "sites": [asdict(table) for table in site_tables(run)],
             "scales": _scales([run]),
             "figures": _figures(collect_series([_thinned(run)]), scale),
             "nodes": [figure.to_json() for figure in accounts_figures(nodes, so_far=run.ledger is None)],

@@ -140,4 +140,6 @@ def _tiles(images: Sequence[tuple[str, str]]) -> Json:
 
 def _title(run: RunView) -> str:
     assert run.partition is not None
+    if run.sites:
+        return numbers.count(run.workers, "site")
     return f"{run.partition.get('partition', 'partition')}, {numbers.count(len(run.partition['counts']), 'worker')}"

@@ -1,6 +1,6 @@
 // One run: its progress, curves and nodes, and the actions for it.
 import { scales, show, useTheme } from "./charts.js";
-import { address, ago, chip, command, h, lasting, problems, progress, quoted, share, since, status, update } from "./dom.js";
+import { address, ago, chip, command, h, lasting, problems, progress, quoted, share, since, status, table, update } from "./dom.js";
 import { act, ask, latest, listen, soon } from "./live.js";
 
 export function run(main, query) {
@@ -16,6 +16,9 @@ export function run(main, query) {
   const notes = h("div", {});
   const tiles = h("dl", { class: "tiles" });
   const output = h("div", {});
+  const siteStates = h("div", {});
+  const siteEvents = h("details", { class: "data" });
+  const sites = h("section", { class: "sites", hidden: true }, siteStates, siteEvents);
   const chooser = h("div", { class: "chooser", hidden: true });
   const learning = h("div", { class: "figures" });
   const nodes = h("section", { hidden: true, "aria-labelledby": "nodes" }, h("h2", { id: "nodes" }, "Nodes"));
@@ -26,7 +29,7 @@ export function run(main, query) {
   const results = h("section", { hidden: true, "aria-labelledby": "results" },
     h("h2", { id: "results" }, "Data and results"), whole);
   const about = h("section", {});
-  const parts = [head, notes, output, tiles, chooser, learning, nodes, results, about];
+  const parts = [head, notes, output, tiles, sites, chooser, learning, nodes, results, about];
   main.replaceChildren(...parts);
   document.title = `${id} · manyhands`;
 
@@ -96,11 +99,27 @@ export function run(main, query) {
       h("div", {}, h("dt", {}, name), h("dd", {}, value), h("small", {}, what))));
   }
 
+  function renderSites() {
+    const [states, events] = content.sites ?? [];
+    const kinds = { connected: "live", finished: "good", away: "warn", refused: "bad" };
+    const marked = ([name, state, ...rest]) => [name, h("span", { class: `state ${kinds[state] ?? ""}` }, state), ...rest];
+    sites.hidden = !states;
+    siteEvents.hidden = !events;
+    if (states) {
+      update(siteStates, JSON.stringify(states), () => [h("h2", {}, states.title), h("p", { class: "words" }, states.words),
+        table(states.header, states.rows.map(marked), states.title)]);
+    }
+    if (events) {
+      update(siteEvents, JSON.stringify(events), () => [h("summary", {}, events.title), table(events.header, events.rows, events.title)]);
+    }
+  }
+
   function render() {
     renderHead();
     renderNotes();
     if (!content.run) return;
     renderTiles();
+    renderSites();
     chooser.hidden = content.figures.length === 0;
     const { scales: offered } = content;
     update(chooser, JSON.stringify([offered, scale]), () => [h("h2", {}, "Learning"), scales(offered, scale, (chosen) => {
