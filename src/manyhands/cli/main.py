@@ -18,6 +18,7 @@ GROUPS = {
     "train at sites that keep their data": {
         "invite": "write the invitations with which sites join a server",
         "join": "take part in a server's run, with data that stay here",
+        "nvflare": "write an NVFlare job that repeats a run at real sites",
     },
     "look at results": {
         "report": "write one HTML page about runs and studies",
