@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache, wraps
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -60,10 +60,10 @@ class Recomputation:
     """see `Traits.draws`"""
 
     @classmethod
-    def of(cls, task: Task, precision: Precision, *, flat: bool = False) -> Self:
+    def of(cls, task: Task, precision: Precision, *, flat: bool = False) -> "Recomputation":
         """``flat``: whether workers call the `blocks_of` the model themselves, and not the sequences around them."""
 
-        def measure(model: nn.Module) -> Self:
+        def measure(model: nn.Module) -> Recomputation:
             blocks = blocks_to_recompute(nn.Sequential(*blocks_of(model)) if flat else model)
             meter = _Meter(model.train(), blocks)
             meter.run(Specimen.of(task, MEASURED), precision)
@@ -176,7 +176,7 @@ class _Meter:
 
 
 @cache
-def _recomputing(kind: type[nn.Module], draws: bool) -> type[nn.Module]:
+def _recomputing(kind: Any, draws: bool) -> type[nn.Module]:
     """A subclass whose forward pass is a checkpoint. The model keeps its modules, and its tensors their names."""
 
     @wraps(kind.forward)
