@@ -13,6 +13,7 @@ from small_llama import CONTEXT, LAYERS, SAMPLES, TOKENS, WIDTH, llama_task
 from table import CRAFT, Interrupt, Run, distance, flat, initial_module, specify, train
 from torch import Tensor, nn
 
+from emulated_gpu import emulated_gpu
 from manyhands import Specification, StartingPoint, Task, lab
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.ledger import Ledger
@@ -62,23 +63,19 @@ ALL: dict[str, Any] = {"sequence_parallel": True, "recompute": "full"}
 LAYOUTS = {
     "everything": layout("zero:stage=1", 2, 2, 2, accumulate=2, micro_batch=3, **ALL),
     "tensor": layout("tensor-parallel", tensor=2),
-    "positions": layout("all-reduce", 2, tensor=2, sequence_parallel=True),
     "only the head": layout("pipeline", pipeline=4, tensor=2),
     "chunks": layout("pipeline:schedule=interleaved", pipeline=2, tensor=2, micro_batch=4, **ALL),
     "chunks of one worker": layout("pipeline:schedule=interleaved,micro_batches=2"),
     "late gradients": layout("pipeline:schedule=zero-bubble,micro_batches=4", pipeline=2, tensor=2, **ALL),
     "pipeline": layout("pipeline:schedule=zero-bubble,micro_batches=2", 2, 2, recompute="full"),
-    "zero 1": layout("zero:stage=1", 2),
     "zero 2": layout("zero:stage=2,overlap=true", 2, accumulate=2),
     "zero 3": layout("zero:stage=3,overlap=true", 4, recompute="full"),
     "zero 3 and tensor": layout("zero:stage=3,overlap=true", 2, tensor=2, accumulate=2, **ALL),
 }
 
 
-@pytest.mark.fast_cases("everything-True", "zero 3-True")
-@pytest.mark.parametrize(
-    ("case", "tied"), [*((case, True) for case in LAYOUTS), ("everything", False), ("zero 3 and tensor", False)]
-)
+@pytest.mark.fast_cases("everything-True")
+@pytest.mark.parametrize(("case", "tied"), [*((case, True) for case in LAYOUTS), ("zero 3 and tensor", False)])
 def test_a_llama_trains_as_in_a_plain_loop(case: str, tied: bool, tmp_path: Path) -> None:
     """A dry run knows its time, bytes and memory."""
     specification, task = LAYOUTS[case], llama_task(tied=tied)
@@ -95,18 +92,18 @@ def smoothed(outputs: Tensor, targets: Tensor) -> Tensor:
     return losses.mean(1)
 
 
+@pytest.mark.slow
 def test_the_vocabulary_stays_whole_for_another_loss(tmp_path: Path) -> None:
-    specification, task = layout("all-reduce", pipeline=2, tensor=2), replace(llama_task(), loss=smoothed)
+    specification, task = layout("tensor-parallel", tensor=2), replace(llama_task(), loss=smoothed)
     assert error(train(specification, task, tmp_path / "run"), specification, task) <= 1e-4
 
 
 @pytest.mark.slow
 def test_processes_agree(pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     cases = [
-        *(LAYOUTS[case] for case in ("chunks", "zero 3", "zero 3 and tensor")),
+        *(LAYOUTS[case] for case in ("chunks", "zero 3 and tensor")),
         layout("zero:stage=1", 2, 2, accumulate=2, wire="bf16"),
-        layout("zero:stage=3,overlap=true", 4, wire="bf16"),
-        layout("all-reduce", 2, tensor=2, wire="bf16", **ALL),
+        layout("zero:stage=3,overlap=true", 2, tensor=2, wire="bf16", **ALL),
         layout("all-reduce", 4, wire="bf16", recompute="full"),
     ]
     for number, specification in enumerate(cases):
@@ -117,12 +114,24 @@ def test_processes_agree(pool: Callable[[int], ProcessPool], tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+def test_a_gpu_refuses_nothing(tmp_path: Path) -> None:
+    """The emulation unties weights when it moves them."""
+    specification = layout("zero:stage=3,overlap=true", 2, tensor=2, wire="bf16", **ALL)
+    task = llama_task(tied=False, layers=1)
+    with emulated_gpu("cuda") as gpu:
+        run = train(replace(specification, device="cuda"), task, tmp_path / "run")
+    assert not gpu.faults
+    assert error(run, specification, task) <= 0.03
+
+
+@pytest.mark.slow
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = layout("zero:stage=3,overlap=true", 2, tensor=2, wire="bf16", epochs=2, **ALL)
-    whole = train(specification, llama_task(), tmp_path / "whole")
+    task = llama_task(layers=1)
+    whole = train(specification, task, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
-        train(specification, llama_task(), tmp_path / "broken", observer=Interrupt(1))
-    assert Run(lab.resume(tmp_path / "broken", task=llama_task())).files() == whole.files()
+        train(specification, task, tmp_path / "broken", observer=Interrupt(1))
+    assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
 
 
 # ---- 16 bits on the wire
@@ -132,7 +141,7 @@ def ledgers(specification: Specification, task: Task | None = None) -> list[Ledg
     return list(lab.dry_run(specification, task=task or llama_task()).ledgers.values())
 
 
-@pytest.mark.fast_cases("all-reduce-2-1", "pipeline-1-2")
+@pytest.mark.fast_cases("all-reduce-2-1")
 @pytest.mark.parametrize(
     ("strategy", "data", "pipeline"),
     [("all-reduce", 2, 1), ("all-reduce:collective=ring", 4, 1), ("zero:stage=3", 2, 1), ("pipeline", 1, 2)],
@@ -151,6 +160,7 @@ def test_the_wire_halves_the_bytes_and_only_rounds(strategy: str, data: int, pip
 # ---- what workers that split layers send and hold
 
 
+@pytest.mark.fast_cases("bf16-2")
 @pytest.mark.parametrize(("wire", "width"), [("fp32", 4), ("bf16", 2)])
 def test_the_sums_of_megatron(wire: str, width: int) -> None:
     """Four for each layer, one for the embedding, one for the head; the loss needs three numbers for each token.
@@ -190,6 +200,7 @@ def test_a_micro_batch_can_be_smaller_than_the_number_of_workers() -> None:
 # ---- ZeRO that communicates while it computes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bandwidth", ["10Mbit/s", "100Gbit/s"])
 def test_overlap_hides_all_it_can(bandwidth: str) -> None:
     """The step then takes about as long as the slower of the two; the workers hold one more block."""

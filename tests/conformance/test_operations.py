@@ -6,6 +6,7 @@ from importlib import resources
 from typing import Any
 
 import pytest
+from small_llama import llama_task
 from table import SYNCHRONOUS, craft, specify, task_of
 from toys import Normed
 
@@ -52,6 +53,18 @@ def test_they_agree_on_workers_that_act(strategy: str, tab: Any) -> None:
     unit = "rounds" if strategy == "fedavg" else "epochs"
     specification = Specification(strategy=parse_strategy(strategy), workers=4, batch_size=8, **{unit: 2})  # type: ignore[arg-type]
     check(acting_task(CartPole(), steps=4 * 8 * 32), specification, tab)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["all-reduce", "tensor-parallel"])
+def test_they_agree_on_the_options_of_large_models(strategy: str, tab: Any) -> None:
+    specification = specify(strategy, 2, batch_size=1, wire="bf16", recompute="full")
+    check(llama_task(layers=1), replace(specification, sequence_parallel=strategy != "all-reduce"), tab)
+
+
+def test_the_page_does_not_play_collectives_in_the_background() -> None:
+    outline = lab.outline(specify("zero:overlap=true", 2), llama_task(layers=1))
+    assert "while they compute" in record_operations(outline, ModelInfo.of(outline))["unplayable"]
 
 
 def conditions(workers: int, trained: int) -> list[tuple[str, str, tuple[str, ...]]]:

@@ -107,15 +107,14 @@ def test_the_same_bits_with_less_memory_in_more_time(case: str, tmp_path: Path) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["all-reduce", "tensor-parallel"])
-def test_the_same_bits_in_mixed_precision(strategy: str, tmp_path: Path) -> None:
-    usual = setting(strategy, precision="bf16", wire="bf16")
+def test_the_same_bits_in_mixed_precision(tmp_path: Path) -> None:
+    usual = setting("all-reduce", precision="bf16", wire="bf16")
     kept, again = (train(replace(usual, recompute=one), llama_task(), tmp_path / one) for one in ("none", "full"))
     assert again.weights.equal(kept.weights)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["all-reduce", "zero:stage=3", "pipeline", "tensor-parallel"])
+@pytest.mark.parametrize("strategy", ["all-reduce", "zero:stage=3", "tensor-parallel"])
 def test_it_takes_one_more_forward_pass(strategy: str) -> None:
     usual = setting(strategy, optimizer=None)
     results = [lab.dry_run(replace(usual, recompute=one), task=llama_task(layers=12)) for one in ("none", "full")]

@@ -18,6 +18,7 @@ class Single(Strategy):
     paper = "Robbins & Monro 1951, A Stochastic Approximation Method"
     url = "https://doi.org/10.1214/aoms/1177729586"
     sends = "nothing"
+    rounds_to_wire = True  # so that it can be the baseline of runs with --wire
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():

@@ -13,10 +13,11 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from math import ceil, floor
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
+from manyhands.clusters.simulated.collective_calls import Vector
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
@@ -29,6 +30,7 @@ from manyhands.experiment.heterogeneity import Even
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
 from manyhands.nodes.message import Message
+from manyhands.nodes.node import Started
 from manyhands.runs.folder import OPERATIONS, RunFolder
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.partition import Iid
@@ -56,6 +58,7 @@ the end of the computation. ``how`` is "native", "ring", "half" for one phase of
 worker.
 ``["end"]``: wait until the cluster was evaluated.
 """
+T = TypeVar("T")
 
 
 class RecordingNode(SimulatedNode):
@@ -94,8 +97,9 @@ class RecordingNode(SimulatedNode):
         loop = await self._cluster()
         whole, last = loop.nominal(len(batch))
         more = loop.overlap_ns(last)
-        behind = (last + more) * loop.profile.backward_share
-        self._note("mean", whole + more, [[size, floor(behind * (1 - done))] for size, done in loop.buckets], "native")
+        behind, width = (last + more) * loop.backward_share, (self.wire or self.weights).itemsize
+        buckets = [[size // 4 * width, floor(behind * (1 - done))] for size, done in loop.buckets]
+        self._note("mean", whole + more, buckets, "native")
         return await super()._overlapped_mean_gradient(batch)
 
     async def _pass(
@@ -166,6 +170,19 @@ class RecordingNode(SimulatedNode):
             await self._cluster()
             self._note("mean", 0, [[tensor.nbytes, 0]], "native")
         return await super().add_up(tensor, axis)
+
+    async def add_up_positions(self, tensor: Tensor) -> Tensor:
+        own = await super().add_up_positions(tensor)
+        self._note("mean", 0, [[tensor.nbytes, 0]], "half")
+        return own
+
+    async def gather_positions(self, tensor: Tensor) -> Tensor:
+        whole = await super().gather_positions(tensor)
+        self._note("mean", 0, [[whole.nbytes, 0]], "half")
+        return whole
+
+    async def _start(self, vector: Vector[T], name: str) -> Started[T]:
+        raise RunError("the workers gather weights while they compute")
 
     async def _end_round(self) -> None:
         await self._cluster()
