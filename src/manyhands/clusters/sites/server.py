@@ -128,6 +128,7 @@ class Server:
         self._strategy = enforcing(self._specification, run.folder)
         self._independent = checks.are_independent(self._strategy)
         self._learner = runtime.make_learner()
+        self._learner.state.release()  # it only saves the model, with the weights that it is given then
         self._start = digest_of(self._learner.initial_weights)
         self._writer = RunWriter(runtime, run, self._learner)
         self._writer.evaluator = _SitesEvaluator(runtime, test=lambda weights: self._test(self._completed, weights)[0])
