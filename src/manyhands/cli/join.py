@@ -26,7 +26,7 @@ class Join:
     invitation: Path
     """file from manyhands invite"""
     task: str = ""
-    """the model with this site's data, e.g. FILE.py:NAME or patients.csv/mlp"""
+    """the model with this site's data, as FILE.py:NAME; or a built-in task, with --part"""
     site: SiteOptions = field(default_factory=SiteOptions, metadata=FLAT)
     code: tuple[str, ...] = ()
     """classes of your own that the run may use, such as its strategy, each as FILE.py:NAME"""

@@ -32,6 +32,7 @@ from federation import (
 from torch import Tensor, nn
 
 from manyhands import Node, Sites, Task, lab, limits
+from manyhands.cli import join
 from manyhands.cli.main import main
 from manyhands.clusters.sites import hub, messages, replies
 from manyhands.clusters.sites.checks import job_of, read_job
@@ -217,6 +218,16 @@ def test_a_job_cannot_name_code_or_files(tmp_path: Path, monkeypatch: pytest.Mon
             read_job(usual | change)
         assert "trace" not in str(caught.value), "it has tried to open the file"
     assert not Path("ran").exists()
+
+
+def test_a_site_runs_a_strategy_only_if_it_has_installed_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (file := tmp_path / "mine.py").write_text("from manyhands.strategies import FedAvg\nclass Mine(FedAvg): ...")
+    job = job_of(specified("fedavg")) | {"strategy": {"name": "mine"}}
+    with pytest.raises(UserError, match="'mine' is not installed at this site: add --code"):
+        read_job(job)
+    monkeypatch.setitem(STRATEGIES, "mine", Curious)  # so that the name is removed afterwards
+    join._install(f"{file}:Mine")
+    assert type(read_job(job).strategy).__name__ == "Mine"
 
 
 @dataclass(frozen=True, kw_only=True)

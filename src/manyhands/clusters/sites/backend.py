@@ -140,7 +140,7 @@ class SitesBackend(Backend):
             self._model = model
         elif model["classes"] != self._model["classes"]:
             raise BadMessageError("its classes differ from those of the other sites: give all tasks the same classes=")
-        elif any(model[key] != self._model[key] for key in ("weights", "marks", "called")):  # type: ignore[literal-required]
+        elif any(model[key] != self._model[key] for key in ("weights", "marks", "called")):
             raise BadMessageError("its model changes other buffers than those of the other sites")
         if record["samples"] not in (None, ready["samples"]):
             raise BadMessageError(f"it has {ready['samples']:,} samples, but it has joined with {record['samples']:,}")
