@@ -317,5 +317,5 @@ def test_large_tensors_travel_in_parts() -> None:
     messages.send(sender, Packet(Hello, {"version": "", "more": 1}, sent))
     assert list(map(len, sender.sent[1:])) == [PART, PART, 2_400_000 - 2 * PART, 2, 48]
     packet = messages.receive(reader, [Hello], lambda head: 3 * PART)
-    torch.testing.assert_close(packet.tensors, sent, rtol=0, atol=0)
+    assert all(one.dtype == other.dtype and one.equal(other) for one, other in zip(packet.tensors, sent, strict=True))
     assert "more" not in packet.head
