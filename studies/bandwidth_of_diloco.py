@@ -52,6 +52,7 @@ STEP, SHARE = 0.1, 0.8
 A100 = DeviceProfile.load("a100")
 DEVICE = replace(
     A100,
+    gpu=None,  # an ideal device on an ideal link
     compression={name: {use: [0] * len(SIZES) for use in uses} for name, uses in A100.compression.items()},
     overhead_seconds=0,
     flops_per_second=6 * LAYERS * WIDTH**2 / STEP,  # two per weight in the forward pass, and twice that backwards

@@ -7,16 +7,16 @@ stays, without activations and without the buffers for the block that is being c
 includes these buffers. They are proportional to the size of a block. So we divide the same number of parameters into 16
 and into 25 layers, and extend the line through the two peaks to blocks of no size.
 
-`manyhands layouts` compares more ways to divide such a model.
+`manyhands plan` compares more ways to divide such a model.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from manyhands import Simulated, Specification
+from manyhands import Specification
 from manyhands.optim.optimizers import AdamW
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
-from manyhands.training.mesh import Mesh
 
 NAME = "ZeRO: resident memory of each worker"
 PUBLISHED = Published(
@@ -37,14 +37,20 @@ FEW, MANY = (16, 6250), (25, 5000)
 
 def peaks(layers: int, width: int) -> list[float]:
     """For each strategy, the most that a worker holds apart from activations, in GB."""
-    from manyhands.predict.layouts import LayoutPredictor
+    import torch
+
+    from manyhands import lab
+    from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
     from manyhands.tasks.registry import outline_task
 
-    task = f"shakespeare/gpt:layers={layers},width={width},heads=50"
-    run = Specification(task=task, workers=WORKERS, batch_size=1, optimizer=AdamW(), cluster=Simulated(profile="a100"))
-    predictor = LayoutPredictor(outline_task(task), run, memory=200e9)
-    costs = [predictor.predict(parse_strategy(strategy), Mesh(WORKERS)) for strategy in STRATEGIES]
-    return [(cost.needs - cost.memory["activations"]) / 1e9 for cost in costs]
+    name = f"shakespeare/gpt:layers={layers},width={width},heads=50"
+    run = Specification(task=name, workers=WORKERS, batch_size=1, samples=WORKERS, epochs=1, optimizer=AdamW())
+    outline = replace(lab.outline(run, outline_task(name)), numbers=torch.bfloat16)
+    model, found = ModelInfo.of(outline), []
+    for strategy in map(parse_strategy, STRATEGIES):
+        memory = dry_run(outline.divided_as(replace(run, strategy=strategy)), model=model).ledgers[0].memory
+        found.append(sum(size for kind, size in memory.items() if kind != "activations") / 1e9)
+    return found
 
 
 def measure(_: object) -> Mapping[str, Sequence[float]]:

@@ -72,7 +72,7 @@ UNKNOWN = {
     "--schedule line": "unknown schedule 'line': choose from constant",
     "--precision fp8": "--precision must be fp32 or bf16 or auto, not 'fp8'",
     "--device tpu": "unknown --device 'tpu': choose from cpu, cuda, mps, auto",
-    "--cluster.profile cray": "unknown device profile 'cray': choose from a100, nominal",
+    "--cluster.profile cray": "unknown device profile 'cray': choose from nominal, a100",
     f"--cluster.profile {'x' * 300}": "unknown device profile 'xxx",
     "--cluster.bandwidth 1Gb": "'1Gb' is not a rate",
     "--lr fast": "--lr must be a number, not 'fast'",

@@ -52,7 +52,7 @@ TOO_LARGE = {
     f"predict {TASK} --strategy gossip:topology=networkx:complete_graph,n --workers 5000": EDGES,
     f"advise {TASK} --workers 1000000000": WORKERS,
     "layouts --workers 1000000000": "must be from 1 to 100,000",
-    "layouts --batch-size 1000000000000": "use a smaller --batch-size",
+    "layouts --batch-size 1000000000000": "must be from 1 to 1,000,000",
     "bench communication --workers 500000": PROCESSES,
     "bench communication --largest 1000000GiB": "use a smaller --largest",
     f"bench scaling {TASK} --workers 2000000 --batch-size 2000000": "more than the 6000 training samples",

@@ -49,6 +49,7 @@ START: dict[str, list[str]] = {
     "bench scaling": ["--task", "mnist-mini/logistic", "--out", "out"],
     "bench large-batch": ["--task", "mnist-mini/logistic", "--samples", "60", "--out", "out"],
     "validate": ["--out", "out"],
+    "plan": ["--model", "gpt2", "--per-host", "2", "--out", "out"],
     "layouts": ["--task", "addition/gpt:layers=1", "--workers", "2"],
     "ui": ["--no-browser"],
 }

@@ -40,6 +40,8 @@ BUCKET = Limit(1_000_000_000, "numbers")
 """of a quantisation, which fills up the last one"""
 COMBINATIONS = Limit(100_000, "combinations")
 """of the lists of one command"""
+BLOCKS = Limit(500, "blocks")
+"""of a model that is planned"""
 FILE_SIZE = Limit(2_000, "MB")
 """of a text, a table, a list of groups, a JSON file or a Python file"""
 SITE_MESSAGE = Limit(3, "times the model")

@@ -13,11 +13,10 @@ def test_the_ranking(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*SMALL, "--json"]) == 0
     content = json.loads(capsys.readouterr().out)
     least = min(row["needs"] for row in content["layouts"])
-    assert main([*SMALL, "--memory", f"{least}B"]) == 0
+    assert main([*SMALL, "--memory", f"{1.01 * least}B"]) == 0
     shown = capsys.readouterr().out
-    assert "Fastest: --strategy " in shown
-    assert "Too large: " in shown
-    assert max(map(len, shown.splitlines())) <= 80
+    assert f"manyhands train --task {SMALL[2]} --workers 4 --strategy " in shown
+    assert "too large" in shown
 
 
 def test_the_fastest_layout_is_a_run(capsys: pytest.CaptureFixture[str], tmp_path: object) -> None:

@@ -3,11 +3,23 @@
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.clusters import slow_nodes
-from manyhands.cli.flags import FLAT, Augment, BatchSizes, FirstSamples, Output, StrategyTexts, Strict, TaskName, parse
+from manyhands.cli.flags import (
+    FLAT,
+    Augment,
+    BatchSizes,
+    FirstSamples,
+    Output,
+    PerHost,
+    StrategyTexts,
+    Strict,
+    TaskName,
+    parse,
+)
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
@@ -36,9 +48,10 @@ class Advise:
     """numbers of workers; 1 is the strategy single"""
     network: str = "1G"
     """network by name (1G, 10G, wan, 4g …) or rate, with or without a latency: 300Mbit/s,1ms"""
+    per_host: PerHost = 1
     batch_size: BatchSizes = (16, 64)
     profile: str = "nominal"
-    """device profile: an included one by name, or a JSON file from manyhands calibrate"""
+    """device profile: nominal, a GPU such as a100 or h100, or a JSON file from manyhands calibrate"""
     strict: Strict = False
     slow: tuple[str, ...] = ()
     """slow nodes as RANK:FACTOR; with 3:4, node 3 takes four times as long"""
@@ -65,7 +78,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.advise import Advice, rank
-    from manyhands.predict.configurations import grid, parse_network
+    from manyhands.predict.configurations import grid, link_inside, parse_network
     from manyhands.predict.predictor import Predictor, check_profile, predict
     from manyhands.progress import counting
     from manyhands.report.numbers import measured
@@ -88,14 +101,19 @@ def run(argv: Sequence[str]) -> int:
         samples=options.samples,
         seed=options.seed,
     )
-    cluster, networks = (
+    combine = partial(
+        grid,
+        base,
         Simulated(profile=options.profile, slow=slow_nodes(options.slow)),
-        [parse_network(options.network)],
+        networks=[parse_network(options.network)],
+        batch_sizes=options.batch_size,
+        per_host=options.per_host,
+        inside=link_inside(profile, ""),
+        mixed=bool(profile.gpu),
     )
-    named = resolve_strategies(options.strategy, options.task)
     several = [count for count in options.workers if count > 1]
-    alone = grid(base, cluster, strategies=[Single()], workers=[1], networks=networks, batch_sizes=options.batch_size)
-    together = grid(base, cluster, strategies=named, workers=several, networks=networks, batch_sizes=options.batch_size)
+    alone = combine(strategies=[Single()], workers=[1])
+    together = combine(strategies=resolve_strategies(options.strategy, options.task), workers=several)
     configurations = [*(alone if 1 in options.workers else ()), *together]
     task = load_task(options.task, output.data_dir, augment=options.augment)
     headline, target = task.metrics[0], options.target

@@ -36,6 +36,7 @@ StrategyTexts = Annotated[
 ]
 BatchSizes = Annotated[tuple[Count, ...], "batch sizes of each worker"]
 Strict = Annotated[bool, "fail, instead of warning, if the profile is from another task or machine"]
+PerHost = Annotated[Count, "workers in each host, which share its --network"]
 Augment = Annotated[bool, "crop and flip the training images at random"]
 
 

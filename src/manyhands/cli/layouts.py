@@ -1,21 +1,24 @@
-"""``manyhands layouts``: how to divide a large model among workers."""
+"""``manyhands layouts``: ``manyhands plan`` for a task, with the network and the batch of each worker."""
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass
-from math import ceil
-from typing import Annotated, Literal
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from manyhands.bounds import Bounds, Count
 from manyhands.cli.flags import AsJson, parse
+from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import AdamW, Optimizer
 
+if TYPE_CHECKING:
+    from manyhands.predict.plan.job import Job
+    from manyhands.predict.plan.search import Plan
+
 DESCRIPTION = """Rank the ways to divide a large model among workers: which fit into memory, and which is fastest.
 
-Workers can hold copies of the model (data), consecutive blocks of it (pipeline), or shares of each block (tensor).
-Copies can also divide the optimizer's state (ZeRO 1), the gradients (2) and the weights (3) among them. This simulates
-one step of each layout. It does not train, and needs no memory for the model."""
+This is the search of manyhands plan, which has more options. Here, the network and the batch are those of each worker;
+there, they are those of each host and of the whole cluster."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,22 +31,22 @@ class Layouts:
     """dataset and model, or your own: FILE.py:NAME; nothing is downloaded"""
     workers: Annotated[int, Bounds(least=1, most=100_000)] = 64
     """number of workers"""
-    memory: str = "80GB"
-    """memory of each worker"""
+    memory: str = ""
+    """memory of each worker; default: that of the GPU, or 80GB"""
     network: str = "100Gbit/s,5us"
     """network between hosts, for each worker: name (1G, 100G-roce …) or rate, maybe with a latency: 300Mbit/s,1ms"""
     per_host: Count = 8
     """workers in each host"""
-    inside: str = "2400Gbit/s"
-    """rate of the links within a host, for each worker; default: NVLink of an A100"""
-    batch_size: Count = 8
+    inside: str = ""
+    """rate of the links within a host, for each worker; default: those of the GPU"""
+    batch_size: Annotated[int, Bounds(least=1, most=1_000_000)] = 8
     """batch size per worker; all layouts have the same number of samples in a step"""
     precision: Literal["mixed", "fp32"] = "mixed"
-    """mixed: bfloat16, with float32 weights in the optimizer, as usual on GPUs; fp32: as in manyhands train"""
+    """mixed: bfloat16, with float32 weights in the optimizer, as usual on GPUs; fp32: all in float32"""
     optimizer: Optimizer | None = None
     """optimizer of each worker; default: adamw, as usual for language models"""
     profile: str = "a100"
-    """device profile: an included one by name (a100, nominal), or a JSON file from manyhands calibrate"""
+    """device profile: an included one by name (a100, h100, nominal …), or a JSON file from manyhands calibrate"""
     json: AsJson = False
     quiet: bool = False
     """print only the options of the fastest layout"""
@@ -52,44 +55,87 @@ class Layouts:
 def run(argv: Sequence[str]) -> int:
     options = parse(Layouts, argv, "manyhands layouts", DESCRIPTION)
 
-    from manyhands.config.units import bytes_of, bytes_per_second
-    from manyhands.experiment.cluster import Simulated
-    from manyhands.experiment.specification import Specification
-    from manyhands.predict.configurations import parse_network
-    from manyhands.predict.layouts import LayoutPredictor, rank_layouts
-    from manyhands.report.layouts import in_terminal
+    from manyhands.config.units import format_size
+    from manyhands.predict.plan.answer import Answer
+    from manyhands.predict.plan.commands import why_not_train
+    from manyhands.predict.plan.search import plain_ddp, search
+    from manyhands.report.plan import terminal_plan
     from manyhands.system import terminal
-    from manyhands.system.machine_memory import check_memory
+
+    job, given = _job(options), {"precision": options.precision}
+    with terminal.bar("searching", 1, "") as line:
+        ranking = search(job, given, line.move)
+    runnable = [plan for plan in ranking.plans if not why_not_train(job, plan.layout)]
+    if options.json:
+        print(json.dumps(_cluster(options, job) | {"layouts": [_row(job, plan) for plan in runnable]}))
+    elif not options.quiet:
+        terminal_plan(Answer(job=job, ranking=ranking, ddp=plain_ddp(job, given)).to_json())
+    elif runnable[0].fits:
+        print(_row(job, runnable[0])["options"])
+    else:
+        raise UserError(f"no layout fits into {format_size(job.machines.memory)}: manyhands plan says what would")
+    return 0
+
+
+def _job(options: Layouts) -> "Job":
+    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.config.units import bytes_per_second
+    from manyhands.predict.configurations import link_inside, parse_network
+    from manyhands.predict.plan.job import Job
+    from manyhands.predict.plan.machines import Machines, memory_for_tensors
+    from manyhands.predict.plan.tracing import model_of_task
     from manyhands.tasks.registry import outline_task
 
-    samples = options.workers * options.batch_size
-    check_memory(16 * samples, f"the positions of the {samples:,} samples in a step need", "--batch-size")
-    network, task = parse_network(options.network), outline_task(options.task)
-    if task.acting:
-        raise UserError(
-            f"the workers of {options.task} need the whole model to choose their actions, so it cannot be divided"
-        )
-    hosts = ceil(options.workers / options.per_host)
-    bandwidth = network.bandwidth if options.per_host == 1 else options.inside
-    uplink = f"{8 * options.per_host * bytes_per_second(network.bandwidth):.0f}bit/s" if hosts > 1 else ""
-    specification = Specification(
-        task=options.task,
-        workers=options.workers,
-        batch_size=options.batch_size,
-        optimizer=options.optimizer or AdamW(),
-        cluster=Simulated(
-            profile=options.profile, bandwidth=bandwidth, latency=network.latency, racks=hosts, uplink=uplink
-        ),
+    profile, network = DeviceProfile.load(options.profile), parse_network(options.network)
+    machines = Machines(
+        profile=profile,
+        memory=memory_for_tensors(profile, options.memory or ("" if profile.gpu else "80GB")),
+        size=options.workers,
+        per_host=min(options.per_host, options.workers),
+        inside=link_inside(profile, options.inside),
+        network=replace(network, bandwidth=f"{8 * options.per_host * bytes_per_second(network.bandwidth):.0f}bit/s"),
     )
-    predictor = LayoutPredictor(task, specification, bytes_of(options.memory), options.precision)
-    with terminal.bar("simulating layouts", 1, "") as line:
-        content = rank_layouts(predictor, line.move)
-    if options.json:
-        print(json.dumps(content))
-    elif options.quiet:
-        if not content["layouts"][0]["fits"]:
-            raise UserError(f"no layout fits into {options.memory}")
-        print(content["layouts"][0]["options"])
-    else:
-        terminal.console().print(in_terminal(content))
-    return 0
+    model = model_of_task(outline_task(options.task))
+    return Job(model, machines, options.workers * options.batch_size, options.optimizer or AdamW())
+
+
+def _cluster(options: Layouts, job: "Job") -> Json:
+    machines = job.machines
+    return {
+        "task": options.task,
+        "profile": options.profile,
+        "hosts": machines.hosts,
+        "bandwidth": machines.inside if options.per_host > 1 else machines.network.bandwidth,
+        "uplink": machines.network.bandwidth if machines.hosts > 1 else "",
+        "workers": machines.size,
+        "memory": machines.memory,
+        "parameters": job.model.parameters,
+    }
+
+
+def _row(job: "Job", plan: "Plan") -> Json:
+    from manyhands.predict.plan.commands import batches_of, train_options
+    from manyhands.predict.plan.step import Step
+
+    layout, time = plan.layout, plan.time
+    batch_size, accumulate = batches_of(job, layout)
+    return {
+        "data": layout.data,
+        "pipeline": layout.pipeline,
+        "tensor": layout.tensor,
+        "zero": layout.zero,
+        "layout": str(layout),
+        "batch_size": batch_size,
+        "accumulate": accumulate,
+        "options": " ".join(train_options(job, layout)),
+        "step_seconds": plan.seconds,
+        "seconds": {
+            "compute": time.compute + time.launch,
+            "communication": time.tensor + time.data,
+            "idle": time.pipeline,
+        },
+        "memory": {kind: round(size) for kind, size in plan.memory.items()},
+        "needs": sum(map(round, plan.memory.values())),
+        "bytes_sent": round(Step(job, layout).bytes_sent),
+        "fits": plan.fits,
+    }

@@ -4,11 +4,12 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.clusters import slow_nodes
-from manyhands.cli.flags import FLAT, BatchSizes, FirstSamples, Output, StrategyTexts, Strict, parse
+from manyhands.cli.flags import FLAT, BatchSizes, FirstSamples, Output, PerHost, StrategyTexts, Strict, parse
+from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import Even, Heterogeneity
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
@@ -32,7 +33,7 @@ without a latency: 1Gbit/s or 300Mbit/s,1ms. home-dsl and 4g have two rates; the
 class Predict:
     """The options of ``manyhands predict``."""
 
-    first = "--task --strategy --workers --network --profile --batch-size --accumulate --slow --out --json"
+    first = "--task --strategy --workers --network --per-host --profile --batch-size --accumulate --slow --out --json"
 
     task: str = "mnist-mini/lenet5"
     """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME; nothing is downloaded"""
@@ -43,11 +44,22 @@ class Predict:
     """how the workers are arranged if several hold a copy of the model together, as in manyhands train"""
     network: tuple[str, ...] = ("1G",)
     """networks by name, or rates with or without a latency, as in 300Mbit/s,1ms"""
+    per_host: PerHost = 1
+    inside: str = ""
+    """rate of each worker's link within its host; default: NVLink or PCIe, as a GPU has it, or loopback"""
     batch_size: BatchSizes = (32,)
     accumulate: Count = 1
     """batches whose gradients a worker accumulates for one step"""
+    micro_batch: Count | None = None
+    """with --mesh, the samples of each pass through the model, as in manyhands train"""
+    recompute: Literal["none", "full"] = "none"
+    """full: compute each block again in the backward pass, as in manyhands train"""
+    sequence_parallel: bool = False
+    """with tensor parallelism, also divide the positions of a text, as in manyhands train"""
+    precision: Literal["mixed", "fp32"] | None = None
+    """mixed: 16 bits, also in the messages of all-reduce and of divided models; default: mixed on GPUs"""
     profile: str = "nominal"
-    """device profile: an included one by name, or a JSON file from manyhands calibrate"""
+    """device profile: nominal, a GPU such as a100 or h100, or a JSON file from manyhands calibrate"""
     strict: Strict = False
     partition: Partition = field(default_factory=Iid)
     """how the samples are divided among the workers"""
@@ -79,6 +91,7 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Predict, argv, "manyhands predict", DESCRIPTION)
 
     from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.predict.configurations import link_inside
     from manyhands.predict.predictor import Predictor, check_profile, predict
     from manyhands.predict.retime import task_to_time
     from manyhands.progress import counting
@@ -89,9 +102,11 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.runs.migrations import stamped
 
     profile = DeviceProfile.load(options.profile)
+    mixed = options.precision == "mixed" if options.precision else bool(profile.gpu)
+    profile = profile if mixed else profile.in_float32()
     predictor = Predictor(task_to_time(options.task, options.partition, options.output.data_dir), profile)
     warnings = check_profile(profile, options.task, options.strict)
-    configurations = _configurations(options)
+    configurations = _configurations(options, link_inside(profile, options.inside), mixed)
     output = options.output
     with counting(len(configurations), "predicting") as count:
         predictions = predict(configurations, predictor, warnings=warnings, show=count)
@@ -111,16 +126,21 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def _configurations(options: Predict) -> "list[Configuration]":
+def _configurations(options: Predict, inside: str, mixed: bool) -> "list[Configuration]":
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.configurations import grid, parse_network
     from manyhands.studies.grid import resolve_strategies
 
+    if options.per_host > 1 and options.racks > 1:
+        raise UserError("--per-host makes each host a rack: remove --racks, or use manyhands plan --sites")
     base = Specification(
         task=options.task,
         accumulate=options.accumulate,
         mesh=options.mesh,
+        micro_batch=options.micro_batch,
+        recompute=options.recompute,
+        sequence_parallel=options.sequence_parallel,
         partition=options.partition,
         epochs=options.epochs,
         samples=options.samples,
@@ -143,4 +163,7 @@ def _configurations(options: Predict) -> "list[Configuration]":
         workers=options.workers,
         networks=map(parse_network, options.network),
         batch_sizes=options.batch_size,
+        per_host=options.per_host,
+        inside=inside,
+        mixed=mixed,
     )

@@ -8,8 +8,10 @@ round numbers, one way, from host to host. Measure your own network with ``manyh
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import product
+from math import ceil
 from typing import Any
 
+from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.config.lists import check_combinations
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import UserError
@@ -20,6 +22,8 @@ from manyhands.strategies import Single, Strategy
 
 DEFAULT_LATENCY = "50us"
 """between hosts at one Ethernet switch"""
+INSIDE = "1us"
+"""the latency within a host"""
 
 
 @dataclass(frozen=True)
@@ -103,6 +107,21 @@ def parse_network(text: str) -> NetworkKind:
     return NetworkKind(text, bandwidth.strip(), latency.strip())
 
 
+def link_inside(profile: DeviceProfile, given: str) -> str:
+    """The rate of a worker's link within its host."""
+    return given or (profile.gpu.link if profile.gpu else NETWORKS["loopback"].bandwidth)
+
+
+def in_hosts(cluster: Simulated, workers: int, per_host: int, inside: str, network: NetworkKind) -> Simulated:
+    """The cluster with several workers in each host, which share the host's network. A host is a rack."""
+    if per_host == 1:
+        return replace(cluster, bandwidth=network.bandwidth, latency=network.latency)
+    if workers <= per_host:
+        return replace(cluster, bandwidth=inside, latency=INSIDE)
+    hosts = ceil(workers / per_host)
+    return replace(cluster, bandwidth=inside, latency=network.latency, racks=hosts, uplink=network.bandwidth)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Configuration:
     """What to predict. ``cluster`` has everything but the network, and ``base`` has everything else."""
@@ -113,14 +132,22 @@ class Configuration:
     batch_size: int
     cluster: Simulated
     base: Specification
+    per_host: int = 1
+    """workers that share the network of a host"""
+    inside: str = ""
+    """the rate of their links to each other"""
+    mixed: bool = False
+    """whether numbers travel in 16 bits, where the strategy can send them like that"""
 
     @property
     def specification(self) -> Specification:
         """Raises UserError if such a run is impossible."""
-        cluster = replace(self.cluster, bandwidth=self.network.bandwidth, latency=self.network.latency)
-        return replace(
+        cluster = in_hosts(self.cluster, self.workers, self.per_host, self.inside, self.network)
+        run = replace(
             self.base, strategy=self.strategy, workers=self.workers, batch_size=self.batch_size, cluster=cluster
         )
+        can_round = self.strategy.rounds_to_wire or (run.mesh is not None and run.mesh.holders > 1)
+        return replace(run, wire="bf16") if self.mixed and can_round else run
 
     def __str__(self) -> str:
         return f"{self.strategy} ×{self.workers} {self.network} batch {self.batch_size}"
@@ -139,9 +166,16 @@ class Configuration:
             "stragglers": list(self.cluster.slow),
             "speeds": str(self.cluster.speeds),
             "links": str(self.cluster.links),
+            "per_host": self.per_host,
+            "precision": "mixed" if self.mixed else "fp32",
             "racks": self.cluster.racks,
             "uplink": self.cluster.uplink,
         }
+
+
+def undivided(run: Specification) -> Specification:
+    """The same run with a whole model at each worker."""
+    return replace(run, mesh=None, micro_batch=None, sequence_parallel=False, wire="fp32")
 
 
 def grid(
@@ -152,6 +186,9 @@ def grid(
     workers: Iterable[int],
     networks: Iterable[NetworkKind],
     batch_sizes: Iterable[int],
+    per_host: int = 1,
+    inside: str = "",
+    mixed: bool = False,
 ) -> list[Configuration]:
     """All combinations, without duplicates. ``single`` always has one worker, and this worker is never slow."""
     lists = list(networks), list(batch_sizes), list(strategies), list(workers)
@@ -165,7 +202,10 @@ def grid(
             network=network,
             batch_size=batch_size,
             cluster=replace(cluster, slow=(), speeds=Even(), links=Even()) if alone else cluster,
-            base=replace(base, mesh=None) if alone else base,
+            base=undivided(base) if alone else base,
+            per_host=per_host,
+            inside=inside,
+            mixed=mixed,
         )
         configurations[str(one)] = one
     return list(configurations.values())

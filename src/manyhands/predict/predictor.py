@@ -25,7 +25,7 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
-from manyhands.predict.configurations import Configuration
+from manyhands.predict.configurations import Configuration, undivided
 from manyhands.runs.environment import hardware
 from manyhands.strategies import Single
 from manyhands.strategies.local_sgd import Periodic
@@ -149,10 +149,9 @@ class Predictor:
         cluster = specification.cluster
         assert isinstance(cluster, Simulated)
         single = replace(
-            specification,
+            undivided(specification),
             strategy=Single(),
             workers=1,
-            mesh=None,
             rounds=None,
             cluster=Simulated(profile=cluster.profile, cpus=cluster.cpus),
         )

@@ -21,6 +21,7 @@ from manyhands.report.charts.networks import ByNetwork
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.crashes import crash_tables
 from manyhands.report.films import Film, films
+from manyhands.report.plan import is_plan, plan_sheet, read_plan
 from manyhands.report.prediction import is_prediction, prediction_sheet, read_prediction
 from manyhands.report.run_section import ledger_tables
 from manyhands.report.series import Bands, prefixes
@@ -72,7 +73,7 @@ def _find(path: Path) -> tuple[list[Path], list[Path]]:
     """The folders of runs, and of benchmarks or predictions, at a path or below. A benchmark's runs are part of it."""
     if (path / "run.json").exists() or (path / "study.json").exists() or not path.is_dir():
         return find_runs(path), []
-    if is_bench(path) or is_prediction(path):
+    if is_bench(path) or is_prediction(path) or is_plan(path):
         return [], [path]
     benches = sorted(file.parent for file in path.rglob(RESULT) if not (file.parent / "run.json").exists())
     runs = find_runs(path) if not benches or any(path.rglob("run.json")) else []
@@ -82,6 +83,8 @@ def _find(path: Path) -> tuple[list[Path], list[Path]]:
 def _read_sheet(folder: Path) -> Sheet:
     if is_bench(folder):
         return bench_sheet(folder)
+    if is_plan(folder):
+        return plan_sheet(read_plan(folder), folder.resolve().name)
     return prediction_sheet(read_prediction(folder), folder.resolve().name)
 
 

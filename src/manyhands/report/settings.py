@@ -14,7 +14,7 @@ from manyhands.runs import commands
 from manyhands.runs.reading import RunView
 from manyhands.system import shell
 
-DEVICES = {"nominal": "an invented CPU core (30\u00a0GFLOP/s)", "a100": "an A100 from its data sheet"}
+DEVICES = {"nominal": "an invented CPU core (30\u00a0GFLOP/s)", "a100": "a simulated A100"}
 """the profiles that come with the package"""
 _PERIODS = ("period", "local_steps", "local_epochs")
 _ALWAYS = ("task", "strategy", "workers", "batch_size", "seed")

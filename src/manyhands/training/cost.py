@@ -1,6 +1,6 @@
 """The computing cost of a model: its floating-point operations, and when the backward pass finishes each gradient."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -8,6 +8,7 @@ from torch import nn
 
 from manyhands.system.tensors import evaluation_mode, trainable
 from manyhands.training.flops import Count, counting_flops, tensors_in
+from manyhands.training.work import Work, loss_work
 
 
 @dataclass(frozen=True)
@@ -18,6 +19,8 @@ class Cost:
     """for each parameter tensor in backward order: its size, and the share of the backward pass done by then"""
     backward: float = 1.0
     """share of the operations of the forward pass that are in layers with a backward pass"""
+    work: Work = field(default_factory=Work, compare=False)
+    """of the forward pass and the loss, for the time on a GPU"""
 
 
 def measure_cost(module: nn.Module, *inputs: Any, samples: int | None = None) -> Cost:
@@ -36,13 +39,14 @@ def measure_cost(module: nn.Module, *inputs: Any, samples: int | None = None) ->
     adapted = {id(layer.weight) for layer in module.modules() if isinstance(layer, nn.Linear) and trainable(layer)}
     count = Count(watched=set(map(id, parameters)), trained=adapted)
     with torch.enable_grad(), evaluation_mode(module), counting_flops(count):
-        module(*inputs)
+        outputs = tensors_in(module(*inputs))
     ready, done = [], 0
     for parameter in reversed(parameters):
         done = max(done, count.backward - count.before.get(id(parameter), count.backward))
         ready.append((parameter.numel(), done / count.backward if count.backward else 1.0))
     backward = count.backward / count.total if count.total else 1.0
-    return Cost(forward_flops=count.total // samples, ready=tuple(ready), backward=backward)
+    work = (count.work + loss_work(outputs[0].numel() if outputs else 0)).per_sample(samples)
+    return Cost(forward_flops=count.total // samples, ready=tuple(ready), backward=backward, work=work)
 
 
 def buckets(

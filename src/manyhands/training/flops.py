@@ -12,10 +12,13 @@ from math import prod
 from typing import Any
 
 import torch
-from torch import Tensor
+import torch.nn.functional as F
+from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
+
+from manyhands.training.work import Work
 
 
 class Count:
@@ -29,6 +32,10 @@ class Count:
         """those of them that the backward pass goes through"""
         self.before: dict[int, int] = {}
         """for each watched tensor that was used, by id: how many of the latter came before its first use"""
+        self.work = Work()
+        """for all samples together"""
+        self.kernels = 0
+        """that have read or written numbers"""
         self.in_trained_layer = False
         self.paused = False
 
@@ -45,6 +52,17 @@ class Count:
             self.backward += flops * (self.in_trained_layer or any(tensor.requires_grad for tensor in inputs))
         elif not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled()):
             self.backward += flops  # not in no_grad, but in an autograd.Function, such as a reentrant checkpoint
+
+    def add_call(self, flops: int, tensors: Collection[Tensor], attention: float) -> None:
+        """A function has read or written these tensors. ``attention``: the share of it that a fused kernel computes."""
+        sizes = {id(tensor): (isinstance(tensor, nn.Parameter), tensor.numel()) for tensor in tensors}.values()
+        self.work += Work(
+            products=0 if attention else flops,
+            attention=attention * flops,
+            activations=sum(size for is_weight, size in sizes if not is_weight),
+            weights=sum(size for is_weight, size in sizes if is_weight),
+            calls=1,
+        )
 
 
 @contextmanager
@@ -83,6 +101,7 @@ class _Functions(TorchFunctionMode):
         count, tensors = self.count, tensors_in([arguments, options])
         if getattr(function, "__name__", "") not in ("__get__", "size", "dim", "numel"):  # these only describe a tensor
             count.use(tensors)
+        total, kernels = count.total, count.kernels
         count.in_trained_layer = any(id(tensor) in count.trained for tensor in tensors)
         if function in _RECURRENT:  # each device has other kernels for them
             steps, weights = arguments[0], arguments[3 if isinstance(arguments[3], list | tuple) else 2]
@@ -90,9 +109,14 @@ class _Functions(TorchFunctionMode):
             count.add(2 * prod(steps.shape[:-1]) * matrices, tensors)
             count.paused = True
         try:
-            return function(*arguments, **(options or {}))
+            result = function(*arguments, **(options or {}))
         finally:
             count.in_trained_layer = count.paused = False
+        if count.kernels > kernels:
+            causal = bool(options and options.get("is_causal"))
+            attention = (0.5 if causal else 1.0) if function is F.scaled_dot_product_attention else 0.0
+            count.add_call(count.total - total, [*tensors, *tensors_in(result)], attention)
+        return result
 
 
 class _Kernels(TorchDispatchMode):
@@ -118,6 +142,7 @@ class _Kernels(TorchDispatchMode):
                     return result
         result, tensors = function(*arguments, **options), tensors_in([arguments, options])
         self.count.use(tensors)
+        self.count.kernels += not getattr(function, "is_view", False)
         if kernel.__name__ in _PRODUCTS and any(tensor.layout != torch.strided for tensor in tensors[-2:]):
             self.count.add(_sparse_product(*tensors[-2:]), tensors)
         elif formula := _MORE.get(kernel.__name__):

@@ -90,7 +90,7 @@ def test_a_profile_that_is_no_object_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_profile_that_is_not_there_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"profile 'abacus': choose from a100, nominal, or name a \.json file"):
+    with pytest.raises(UserError, match=r"profile 'abacus': choose from nominal, a100, .*, or name a \.json file"):
         DeviceProfile.load("abacus")
     with pytest.raises(UserError, match=r"none\.json is missing"):
         DeviceProfile.load(str(tmp_path / "none.json"))

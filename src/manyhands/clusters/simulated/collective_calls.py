@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
-from manyhands.clusters.simulated.costs import Costs, time_ns, traffic
+from manyhands.clusters.simulated.costs import Costs, traffic
 from manyhands.clusters.simulated.devices import Devices
 from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
@@ -215,8 +215,7 @@ class CollectiveCalls:
     def _time(self, collective: Collective, numbers: int, itemsize: int) -> int:
         key = collective, numbers, itemsize
         if key not in self._times:
-            network = self._costs.network_of(collective, max(self._workers) + 1)
-            self._times[key] = time_ns(collective, network, self._workers, numbers, itemsize)
+            self._times[key] = self._costs.time_of(collective, self._profile, self._workers, numbers, itemsize)
         return self._times[key]
 
     def _shares_of(self, collective: Collective, numbers: int, itemsize: int, parcels: int) -> list[_Share]:

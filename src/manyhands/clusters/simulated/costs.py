@@ -15,11 +15,13 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
+from manyhands.clusters.simulated.fabric import HOP_SECONDS, Fabric, Tier
 from manyhands.clusters.simulated.network import Flows, Network, round_ns
-from manyhands.clusters.simulated.profile import BackendCosts
+from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
+from manyhands.training.mesh import Ranks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +68,18 @@ class Costs:
         own = {host: bandwidth / factor for host, factor in self.links.items() if host < hosts}
         network = Network.star(hosts, bandwidth, self.latency + round(delay * 1e9), own)
         return network.in_racks(self.racks[:hosts], self.uplink * self.backend.efficiency) if self.racks else network
+
+    def time_of(self, collective: Collective, profile: DeviceProfile, ranks: Ranks, numbers: int, itemsize: int) -> int:
+        """The time (ns) of a collective operation of some workers. GPUs on even links use NCCL's own."""
+        if self.links or not (profile.gpu and isinstance(collective, Native | HalfRing) and isinstance(ranks, range)):
+            return time_ns(collective, self.network_of(collective, max(ranks) + 1), ranks, numbers, itemsize)
+        latency = self.latency / 1e9
+        tiers = [Tier(1, self.bandwidth, 0.0 if self.racks or latency <= HOP_SECONDS else latency)]  # 0: within a host
+        if self.racks:
+            tiers.append(Tier(self.racks.index(1) if 1 in self.racks else len(self.racks), self.uplink, latency))
+        fabric = Fabric(profile, max(len(self.racks), ranks.stop), tiers)
+        seconds = fabric.all_reduce_seconds if isinstance(collective, Native) else fabric.gather_seconds
+        return round(seconds(len(ranks), ranks.step, numbers * itemsize) * 1e9)
 
     @property
     def latency_ns(self) -> int:

@@ -63,6 +63,8 @@ class DryRun(NamedTuple):
     """by rank; empty unless asked for"""
     steps: Mapping[int, float] = MappingProxyType({})
     """the seconds until all coordinators had taken each of the steps that were asked for"""
+    kept: int = 0
+    """bytes that the strategy keeps at the first worker"""
 
 
 class ModelInfo(NamedTuple):
@@ -212,6 +214,7 @@ def dry_run(
         rows=rows,
         traces={node.rank: node.account.trace for node in loop.nodes} if traced else {},
         steps=times,
+        kept=sum([tensor.nbytes for tensor in loop.nodes[0].state.values()]),
     )
 
 

@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import Any, get_args
 
 from manyhands.bounds import NotNegative, Positive, check_bounds
+from manyhands.clusters.simulated.gpus import GPUS, LAUNCH_SECONDS, Gpu, gpu_named
 from manyhands.config.json_files import make, read_json
 from manyhands.errors import UserError
 from manyhands.runs.migrations import migrated
+from manyhands.training.work import Work
 from manyhands.updates.compression import Use, UseKind
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)
@@ -28,6 +30,16 @@ def _nominal_compression() -> dict[str, Any]:
     shipped = resources.files("manyhands.clusters.simulated") / "profiles" / "nominal.json"
     times: dict[str, Any] = read_json(shipped)["compression"]
     return times
+
+
+def _gpu_compression(gpu: Gpu) -> dict[str, Any]:
+    """Those of an A100, with the part that grows with the length in proportion to the bandwidth of the memory."""
+    times = read_json(resources.files("manyhands.clusters.simulated") / "gpu_compression.json")["compression"]
+    slower = GPUS["a100"].bandwidth / gpu.bandwidth
+    return {
+        name: {kind: [each[0] + (one - each[0]) * slower for one in each] for kind, each in uses.items()}
+        for name, uses in times.items()
+    }
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +109,8 @@ class DeviceProfile:
     """the network that was measured"""
     measured: Mapping[str, Any] = field(default_factory=dict)
     """the measurements behind the other fields"""
+    gpu: Gpu | None = None
+    """if it is one: then a and b also depend on the kernels of the model, see `for_model`"""
     description: str
     source: str
 
@@ -106,16 +120,18 @@ class DeviceProfile:
 
     @classmethod
     def load(cls, name: str) -> "DeviceProfile":
-        """Read a shipped profile (``nominal``) or a JSON file with this class's fields (``my/laptop.json``).
+        """Read a shipped profile (``nominal``, ``h100``) or a JSON file with this class's fields (``my/laptop.json``).
 
         Raises UserError if there is none, or if it is damaged, has other fields or a newer format.
         """
+        if gpu := gpu_named(name):
+            return cls.of_gpu(gpu, GPUS[gpu])
         file: Traversable = Path(name)
         if not name.lower().endswith(".json"):
             profiles = (resources.files("manyhands.clusters.simulated") / "profiles").iterdir()
             shipped = {file.name.removesuffix(".json"): file for file in profiles}
             if name not in shipped:
-                names = ", ".join(sorted(shipped))
+                names = ", ".join([*sorted(shipped), *GPUS])
                 raise UserError(f"unknown device profile '{name}': choose from {names}, or name a .json file")
             file = shipped[name]
         content = migrated("profile", read_json(file), name)
@@ -125,8 +141,22 @@ class DeviceProfile:
         except UserError as error:
             raise UserError(f"device profile '{name}': {error}") from None
 
+    @classmethod
+    def of_gpu(cls, name: str, gpu: Gpu) -> "DeviceProfile":
+        """A GPU that computes with numbers of 16 bits."""
+        return cls(
+            name=name,
+            flops_per_second=gpu.peak * gpu.efficiency.products,
+            overhead_seconds=0.0,
+            memory_bytes_per_second=gpu.bandwidth * gpu.efficiency.memory,
+            compression=_gpu_compression(gpu),
+            gpu=gpu,
+            description=f"NVIDIA {gpu.title}, in mixed precision",
+            source=f"its data sheet and {gpu.checked or 'assumptions'}",
+        )
+
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        return {key: value for key, value in asdict(self).items() if key != "gpu" or value}
 
     @property
     def digest(self) -> str:
@@ -156,6 +186,36 @@ class DeviceProfile:
                 efficiency=backend.efficiency / link,
             ),
         )
+
+    def in_float32(self) -> "DeviceProfile":
+        """The same device without mixed precision. That makes a difference only for a GPU."""
+        if not self.gpu:
+            return self
+        rate = self.flops_per_second * self.gpu.peak_float32 / self.gpu.peak
+        return replace(self, flops_per_second=rate, gpu=replace(self.gpu, peak=self.gpu.peak_float32, itemsize=4))
+
+    def kernel_seconds(self, work: Work, samples: int) -> float:
+        """How long a GPU is busy with a forward pass: it computes, and it reads and writes its memory.
+
+        The smaller the matrices of a product, the more the second part counts.
+        """
+        assert self.gpu
+        flops = work.products + work.attention * self.gpu.efficiency.products / self.gpu.efficiency.attention
+        traffic = self.gpu.itemsize * work.traffic(samples)
+        return samples * flops / self.flops_per_second + traffic / self.memory_bytes_per_second
+
+    def launch_seconds(self, work: Work) -> float:
+        """How long the processor needs to start the kernels of a forward pass on a GPU."""
+        return work.calls * LAUNCH_SECONDS
+
+    def for_model(self, work: Work, flops: int, samples: int) -> "DeviceProfile":
+        """The profile whose a and b are those of a model with this work and these FLOPs, near this batch size."""
+        if not (self.gpu and flops):
+            return self
+        busy = self.kernel_seconds(work, samples)
+        each = (busy - self.kernel_seconds(work, 0)) / samples
+        overhead = (1 + self.backward_to_forward) * (max(busy, self.launch_seconds(work)) - each * samples)
+        return replace(self, flops_per_second=flops / each, overhead_seconds=self.overhead_seconds + overhead)
 
     @property
     def backward_share(self) -> float:

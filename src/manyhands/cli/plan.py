@@ -1,0 +1,159 @@
+"""``manyhands plan``: how to train a model on some GPUs, and how long it takes."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from manyhands.bounds import Bounds, Count, NotNegative
+from manyhands.cli.clusters import slow_nodes
+from manyhands.cli.flags import AsJson, parse
+from manyhands.errors import UserError
+from manyhands.optim.optimizers import AdamW, Optimizer
+from manyhands.system import terminal
+
+if TYPE_CHECKING:
+    from manyhands.predict.plan.answer import Answer
+    from manyhands.predict.plan.job import Job
+
+DESCRIPTION = """Find the fastest way to train a model on some GPUs, with its time, memory and cost.
+
+This searches DDP, ZeRO and FSDP, tensor and pipeline parallelism, micro-batches, recomputation and precision.
+Strategies that change what the model learns, such as DiLoCo, are listed apart. It needs no GPU, weights or data.
+
+Models by name: gpt2, gpt3-175b, llama-2-7b, llama-3.2-1b, llama-3.1-8b, llama-3.1-70b, mistral-7b and others."""
+
+SAMPLES = 8
+"""for each GPU in a step, by default"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The options of ``manyhands plan``."""
+
+    first = "--model --gpu --hosts --per-host --network --context --batch --layout --tokens --price --json"
+
+    model: str = "llama-3.2-1b"
+    """a well-known model, a Hugging Face config.json or name, or a task such as cifar10/resnet50 or FILE.py:NAME"""
+    gpu: str = "a100"
+    """a100, a100-40gb, h100, h200, v100, t4, l4, rtx3090, rtx4090, or a JSON file from manyhands calibrate"""
+    hosts: Annotated[int, Bounds(least=1, most=100_000)] = 1
+    """number of machines"""
+    per_host: Annotated[int, Bounds(least=1, most=1000)] = 8
+    """GPUs in each machine"""
+    network: str = "100Gbit/s"
+    """network of each host, for all its GPUs together: name (10G, wan …) or rate, maybe with a latency: 1Gbit/s,1ms"""
+    context: Annotated[int, Bounds(least=1, most=10_000_000)] | None = None
+    """tokens in a sample; default: 2048, or that of the task"""
+    batch: Annotated[int, Bounds(least=1, most=100_000_000)] | None = None
+    """samples in a step of the whole cluster; default: 8 for each GPU"""
+    layout: str = ""
+    """one plan instead of a search, e.g. data=64,zero=3,micro-batch=8,recompute=full; also tensor, pipeline, chunks,
+    precision and outer"""
+    tokens: Annotated[float, Bounds(least=1, most=1e18)] | None = None
+    """tokens of the whole training, e.g. 20e9, or samples if the model has no tokens; gives the days"""
+    price: NotNegative | None = None
+    """price of one GPU for an hour; gives the cost"""
+    sites: Count = 1
+    """number of sites, each with the same number of hosts"""
+    uplink: str = ""
+    """link of each site to the others, e.g. 1Gbit/s,20ms"""
+    slow: tuple[str, ...] = ()
+    """slow GPUs as RANK:FACTOR; with 3:1.5, GPU 3 takes 50 % longer"""
+    strategy: tuple[str, ...] = ()
+    """strategies to list apart, as in streaming-diloco:period=50; default: DiLoCo, local SGD and PowerSGD"""
+    inside: str = ""
+    """rate of each GPU's link within its host; default: NVLink or PCIe, as the GPU has it"""
+    memory: str = ""
+    """memory that each GPU has for tensors, e.g. 30GB; default: 96 % of the GPU's"""
+    optimizer: Optimizer | None = None
+    """optimizer; default: adamw"""
+    out: Path | None = None
+    """a new folder for the report; default: one in runs/, or none with --json"""
+    json: AsJson = False
+    quiet: bool = False
+    """print only errors and where the results are"""
+
+
+def run(argv: Sequence[str]) -> int:
+    options = parse(Plan, argv, "manyhands plan", DESCRIPTION)
+    if options.price is not None and not options.tokens:
+        raise UserError("--price needs the length of the training: add --tokens, e.g. --tokens 20e9")
+
+    from manyhands.report.page import write_sheet
+    from manyhands.report.plan import PLAN, plan_sheet, terminal_plan
+    from manyhands.runs.folder import RunFolder, new_run_path
+    from manyhands.runs.migrations import stamped
+
+    answer = _answer(options, _job(options))
+    content = answer.to_json()
+    if options.json and not options.out:
+        print(json.dumps(stamped(content)))
+        return 0
+    with terminal.bar("trying other bandwidths", None, ""):
+        content["by_bandwidth"] = answer.by_bandwidth()
+    folder = RunFolder.create(options.out or new_run_path(Path("runs"), "plan"), {PLAN: content})
+    write_sheet(plan_sheet(content), page := folder.path / "report.html")
+    if options.json:
+        print(json.dumps({"folder": str(folder.path), "report": str(page)} | stamped(content)))
+        return 0
+    if not options.quiet:
+        terminal_plan(content)
+    print(folder.path)
+    return 0
+
+
+def _job(options: Plan) -> "Job":
+    from manyhands.clusters.simulated.gpus import GPUS, gpu_named
+    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.experiment.cluster import Simulated
+    from manyhands.predict.configurations import link_inside, parse_network
+    from manyhands.predict.plan.catalogue import find_model
+    from manyhands.predict.plan.job import Job
+    from manyhands.predict.plan.machines import Machines, memory_for_tensors
+
+    if not (gpu_named(options.gpu) or options.gpu == "nominal" or options.gpu.lower().endswith(".json")):
+        raise UserError(f"unknown GPU '{options.gpu}': choose from {', '.join(GPUS)}, or name a calibrated .json file")
+    profile = DeviceProfile.load(options.gpu)
+    machines = Machines(
+        profile=profile,
+        memory=memory_for_tensors(profile, options.memory),
+        size=options.hosts * options.per_host,
+        per_host=options.per_host,
+        inside=link_inside(profile, options.inside),
+        network=parse_network(options.network),
+        sites=options.sites,
+        uplink=parse_network(options.uplink) if options.uplink else None,
+        slow=Simulated(slow=slow_nodes(options.slow)).slow_factors(),
+    )
+    model = find_model(options.model, options.context)
+    return Job(model, machines, options.batch or SAMPLES * machines.size, options.optimizer or AdamW())
+
+
+def _answer(options: Plan, job: "Job") -> "Answer":
+    from manyhands.predict.plan.answer import Answer
+    from manyhands.predict.plan.layout import read_layout
+    from manyhands.predict.plan.methods import USUAL, predict_methods
+    from manyhands.predict.plan.search import Ranking, best_with, plain_ddp, search, what_would_fit
+    from manyhands.strategies import parse_strategy
+
+    usual = () if options.layout or job.machines.hosts == 1 else USUAL
+    strategies = [parse_strategy(text) for text in options.strategy or usual]
+    with terminal.bar("searching", 1, "") as line:
+        if options.layout:
+            ranking = Ranking([best_with(job, job.complete(read_layout(options.layout)))], [])
+        else:
+            ranking = search(job, {}, line.move)
+            if not ranking.plans[0].fits:
+                raise UserError(what_would_fit(job, ranking.plans))
+        methods, not_predicted = predict_methods(job, ranking.plans, strategies)
+    return Answer(
+        job=job,
+        ranking=ranking,
+        ddp=plain_ddp(job, {}),
+        methods=methods,
+        not_predicted=not_predicted,
+        tokens=options.tokens,
+        price=options.price,
+    )

@@ -1,0 +1,196 @@
+"""The GPUs that can be named: their data sheets, and how much of that training reaches.
+
+The rates are those of NVIDIA's data sheets, without sparsity, and with sums in float32.
+"""
+
+from dataclasses import dataclass, replace
+
+GIB = 2**30
+
+
+@dataclass(frozen=True, kw_only=True)
+class Efficiency:
+    """What training reaches on a kind of GPU. ``benchmarks/gpu_runs.py`` fits these constants to published runs."""
+
+    products: float
+    """share of the peak rate in products of large matrices"""
+    attention: float
+    """share of the peak rate in fused attention"""
+    memory: float
+    """share of the bandwidth of the memory"""
+    call_seconds: float
+    """processor time to start a collective operation between two layers"""
+    copy_rate: float
+    """bytes/s at which a collective operation would go over infinitely fast links within a host"""
+    network_rate: float
+    """the same between two hosts; each doubling of the hosts adds that time again"""
+    hop_seconds: float
+    """of each step of a collective operation between hosts, without the latency of the network"""
+
+
+AMPERE = Efficiency(
+    products=0.776,
+    attention=0.274,
+    memory=0.851,
+    call_seconds=414e-6,
+    copy_rate=1230e9,
+    network_rate=259e9,
+    hop_seconds=36e-6,
+)
+HOPPER = Efficiency(
+    products=0.609,
+    attention=0.274,
+    memory=0.734,
+    call_seconds=414e-6,
+    copy_rate=1230e9,
+    network_rate=326e9,
+    hop_seconds=52e-6,
+)
+THROTTLED = replace(AMPERE, products=0.5, attention=0.2)
+"""an assumption for cards of about 70 W, which cannot hold the clock rate of their data sheet"""
+
+LAUNCH_SECONDS = 30e-6
+"""processor time of eager PyTorch for a function that starts kernels; an assumption"""
+USABLE = 0.96
+"""share of a GPU's memory for tensors; the rest is for CUDA, NCCL and gaps between tensors"""
+UNCHECKED = 1.4
+"""the factor by which a time may be wrong if it was not compared with measurements; an assumption"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Gpu:
+    """A kind of GPU."""
+
+    title: str
+    memory: float
+    """bytes"""
+    peak: float
+    """operations per second with numbers of 16 bits"""
+    peak_float32: float
+    """without TF32"""
+    bandwidth: float
+    """of its memory (bytes/s)"""
+    link: str
+    """the rate to the other GPUs of its host, in each direction"""
+    link_name: str
+    efficiency: Efficiency
+    checked: str = ""
+    """the published runs with which its predictions were compared, if any"""
+    error: float = UNCHECKED
+    """four of five of those runs were within this factor of their prediction"""
+    bfloat16: bool = True
+    """whether it computes in bfloat16; otherwise mixed precision means float16"""
+    itemsize: int = 2
+    """bytes of the numbers with which it computes"""
+
+
+_FOUNDRY, _NANOTRON = "MosaicML's runs of llm-foundry", "Hugging Face's runs of nanotron"
+_PCIE_3, _PCIE_4 = "6GB/s", "12GB/s"  # 16 lanes; these cards send through the host's memory, which halves their rate
+
+GPUS = {
+    "a100": Gpu(
+        title="A100 80 GB",
+        memory=80 * GIB,
+        peak=312e12,
+        peak_float32=19.5e12,
+        bandwidth=2039e9,
+        link="300GB/s",
+        link_name="NVLink",
+        efficiency=AMPERE,
+        checked=_FOUNDRY,
+        error=1.1,
+    ),
+    "a100-40gb": Gpu(
+        title="A100 40 GB",
+        memory=40 * GIB,
+        peak=312e12,
+        peak_float32=19.5e12,
+        bandwidth=1555e9,
+        link="300GB/s",
+        link_name="NVLink",
+        efficiency=AMPERE,
+        checked=_FOUNDRY,
+        error=1.1,
+    ),
+    "h100": Gpu(
+        title="H100",
+        memory=80 * GIB,
+        peak=989e12,
+        peak_float32=67e12,
+        bandwidth=3350e9,
+        link="450GB/s",
+        link_name="NVLink",
+        efficiency=HOPPER,
+        checked=_NANOTRON,
+        error=1.4,
+    ),
+    "h200": Gpu(
+        title="H200",
+        memory=140 * GIB,
+        peak=989e12,
+        peak_float32=67e12,
+        bandwidth=4800e9,
+        link="450GB/s",
+        link_name="NVLink",
+        efficiency=HOPPER,
+    ),
+    "v100": Gpu(
+        title="V100 32 GB",
+        memory=32 * GIB,
+        peak=125e12,
+        peak_float32=15.7e12,
+        bandwidth=900e9,
+        link="150GB/s",
+        link_name="NVLink",
+        efficiency=AMPERE,
+        bfloat16=False,
+    ),
+    "t4": Gpu(
+        title="T4",
+        memory=15 * GIB,
+        peak=65e12,
+        peak_float32=8.1e12,
+        bandwidth=320e9,
+        link=_PCIE_3,
+        link_name="PCIe 3",
+        efficiency=THROTTLED,
+        bfloat16=False,
+    ),
+    "l4": Gpu(
+        title="L4",
+        memory=22.5 * GIB,
+        peak=121e12,
+        peak_float32=30.3e12,
+        bandwidth=300e9,
+        link=_PCIE_4,
+        link_name="PCIe 4",
+        efficiency=THROTTLED,
+    ),
+    "rtx3090": Gpu(
+        title="RTX 3090",
+        memory=24 * GIB,
+        peak=71e12,
+        peak_float32=35.6e12,
+        bandwidth=936e9,
+        link=_PCIE_4,
+        link_name="PCIe 4",
+        efficiency=AMPERE,
+    ),
+    "rtx4090": Gpu(
+        title="RTX 4090",
+        memory=24 * GIB,
+        peak=165e12,
+        peak_float32=82.6e12,
+        bandwidth=1008e9,
+        link=_PCIE_4,
+        link_name="PCIe 4",
+        efficiency=AMPERE,
+    ),
+}
+_ALSO = {"a10080gb": "a100", "h10080gb": "h100", "v10032gb": "v100", "3090": "rtx3090", "4090": "rtx4090"}
+
+
+def gpu_named(text: str) -> str | None:
+    """The key in `GPUS` for a name such as ``A100-40GB``, ``a100_40gb`` or ``RTX 4090``; None if there is none."""
+    plain = "".join(filter(str.isalnum, text.lower()))
+    return ({name.replace("-", ""): name for name in GPUS} | _ALSO).get(plain)

@@ -1,0 +1,112 @@
+"""Finds the model that ``--model`` names."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from manyhands.config.json_files import read_json
+from manyhands.config.own_code import file_of, in_one_line
+from manyhands.errors import UserError
+from manyhands.predict.plan.model import Model
+from manyhands.predict.plan.tracing import model_of_task, trace
+from manyhands.predict.plan.transformer import SAME_SHAPES, SHAPES, USUAL_CONTEXT, from_config
+from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
+from manyhands.tasks.models import pretrained
+from manyhands.tasks.models.shapes import on_meta
+from manyhands.tasks.registry import HUB, acts, outline_task, parse_name
+
+_OWNERS = ("", "meta-llama", "mistralai", "qwen", "openai-community")
+"""of the well-known shapes on the hub"""
+_VARIANT = re.compile(r"^meta-|(-(instruct|chat|hf|v0\.\d))+$")
+"""what the name of a model on the hub has besides its shape"""
+
+
+def find_model(text: str, context: int | None) -> Model:
+    """A well-known shape, a ``config.json`` or its folder, a task, or a model of the Hugging Face hub.
+
+    ``context``: the tokens of a sample. Raises UserError if there is no such model.
+    """
+    path = Path(text).expanduser()
+    if text.lower().endswith(".json") or (path / "config.json").is_file():
+        return _from_config(read_json(path / "config.json" if path.is_dir() else path), text, context)
+    if _is_task(text):
+        return _from_task(text, context)
+    source = text.removeprefix(HUB)
+    owner, _, name = source.lower().rpartition("/")
+    name = _VARIANT.sub("", name)
+    if owner in _OWNERS and (shape := SHAPES.get(SAME_SHAPES.get(name, name))):
+        return _with_valid_task(shape.model(text, context))
+    if not owner and source == text:
+        raise UserError(
+            f"unknown model '{text}': choose from {', '.join(SHAPES)}; or name a config.json, a model of the Hugging "
+            "Face hub as OWNER/NAME, or a task such as cifar10/resnet50"
+        )
+    return _from_config(pretrained.config_of(source).to_dict(), source, context)
+
+
+def _with_valid_task(model: Model) -> Model:
+    """The built-in model cannot have every shape, such as heads of an odd width."""
+    try:
+        outline_task(model.task)
+    except UserError:
+        return replace(model, task="")
+    return model
+
+
+def _is_task(text: str) -> bool:
+    with_data = text.partition("/")[0] in (*CARDS, *TEXTS) or "/hf:" in text or re.search(r"\.(csv|tsv|jsonl)/", text)
+    return bool(with_data or acts(text) or file_of(text) or (text.startswith(HUB) and text.count("/") > 1))
+
+
+def _from_task(name: str, context: int | None) -> Model:
+    if context and name.startswith("shakespeare/") and "context" not in parse_name(name)[2]:
+        name += f"{',' if ':' in name else ':'}context={context}"
+    model = model_of_task(outline_task(name))
+    if context and context != model.tokens:
+        has = f"{model.tokens:,} tokens" if model.tokens else "no tokens"
+        raise UserError(f"a sample of {name} has {has}: remove --context {context}")
+    return model
+
+
+def _from_config(config: dict[str, Any], source: str, context: int | None) -> Model:
+    if shape := from_config(config, source):
+        return _with_valid_task(shape.model(source, context))
+    kind = config.get("model_type")
+    unknown = (
+        f"{source} has an unknown architecture, {kind!r}: use a model like llama or gpt2, or a task (FILE.py:NAME)"
+    )
+    try:
+        transformers = pretrained.library()
+    except UserError:
+        raise UserError(f"{unknown}. With the library transformers, more are known") from None
+    if not isinstance(kind, str) or kind not in transformers.CONFIG_MAPPING:
+        raise UserError(unknown)
+    try:
+        with pretrained.quietly():
+            return _built(transformers, transformers.AutoConfig.for_model(**config), source, context)
+    except Exception as error:  # the library raises many kinds, and some of its models need values
+        raise UserError(f"cannot plan {source} ({kind}) from its shapes alone: {in_one_line(error)}") from None
+
+
+def _built(transformers: Any, config: Any, source: str, context: int | None) -> Model:
+    """A language model of transformers, on the device "meta"."""
+    is_masked = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
+    if config.is_encoder_decoder or not (is_masked or type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING):
+        raise UserError("it is no language model with one stack of layers; use a task, such as DATA/hf:MODEL")
+    config.use_cache = False
+    kind = transformers.AutoModelForMaskedLM if is_masked else transformers.AutoModelForCausalLM
+    if (module := on_meta(lambda: kind.from_config(config))) is None:
+        raise UserError("transformers cannot build it")
+    tokens = context or min(USUAL_CONTEXT, getattr(config, "max_position_embeddings", USUAL_CONTEXT))
+
+    def check(tensor: int, pipeline: int) -> None:
+        if tensor > 1:
+            raise UserError(f"it is not known how GPUs would split the layers of {config.model_type}")
+
+    text = torch.zeros(1, tokens, dtype=torch.int64, device="meta")
+    mask = torch.ones(1, 1, tokens, tokens, dtype=torch.bool, device="meta")  # making one would need values
+    model = trace(source, module, lambda: module(text, attention_mask=mask), 1, check)
+    return replace(model, tokens=tokens)

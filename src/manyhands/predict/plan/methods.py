@@ -1,0 +1,146 @@
+"""The time of strategies that change what is learned, such as DiLoCo: a dry run of their own code.
+
+Each copy of the model is one worker of the strategy. It has the weights of the copy's fullest GPU, that GPU's share of
+the links, and the time of the copy's step.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from math import ceil, isqrt
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.specification import Specification
+from manyhands.predict.plan.job import Job
+from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.search import Plan, best_with
+from manyhands.predict.plan.stages import stages_of
+from manyhands.predict.plan.step import Step
+from manyhands.strategies import Strategy
+from manyhands.strategies.base import DividedModel
+from manyhands.strategies.local_sgd import Periodic
+from manyhands.tasks.sources import Samples
+from manyhands.tasks.task import Task
+from manyhands.updates.compression import Uncompressed
+
+USUAL = (
+    "diloco:period=100,compression=bf16",
+    "local-sgd:period=16,compression=bf16",
+    "all-reduce:compression=powersgd:4",
+)
+"""the strategies that a plan lists unless it is given others"""
+TUNED = 3
+"""meshes whose micro-batches are chosen again for the strategies"""
+KEPT = 12
+"""bytes for each parameter that DiLoCo with compression keeps: old weights, a momentum and an error"""
+MATRICES = 16
+"""of the same size, in place of those of the model"""
+LEAST_STEPS = 8
+"""of the shorter of two dry runs, whose difference is the time of steps in the middle of a training"""
+
+
+@dataclass(frozen=True)
+class Method:
+    """A strategy among the copies of a layout without ZeRO. Times are means over its period."""
+
+    strategy: Strategy
+    plan: Plan
+
+
+def predict_methods(
+    job: Job, plans: Sequence[Plan], strategies: Sequence[Strategy]
+) -> tuple[list[Method], list[tuple[Strategy, str]]]:
+    """The strategies that can be predicted, and the others with the reason."""
+    methods, others = [], []
+    for strategy in strategies:
+        try:
+            methods.append(_predict(job, plans, strategy))
+        except UserError as error:
+            others.append((strategy, str(error)))
+    return methods, others
+
+
+def _predict(job: Job, plans: Sequence[Plan], strategy: Strategy) -> Method:
+    """With the fastest copies of these plans that leave room for what the strategy keeps.
+
+    Raises UserError if there are none, or if the strategy is not for such a job.
+    """
+    if isinstance(strategy, DividedModel) or strategy.unit == "round" or strategy.algorithm:
+        raise UserError("it does not train copies of a model step by step: use --layout, or manyhands predict")
+    if isinstance(strategy, Periodic) and strategy.period == "epoch":
+        raise UserError(f"a plan has no epochs: give a period in steps, as in {strategy.name}:period=100")
+    suitable = [plan for plan in plans if plan.fits and _suits(job, plan.layout, strategy)]
+    tuned = [_for_itself(job, plan.layout) for plan in sorted(suitable, key=_without_others)[:TUNED]]
+    for plan in sorted([*tuned, *(one for one in suitable if one.layout.chunks == 1)], key=_without_others):
+        if plan.fits and (found := _simulate(job, plan, strategy)).fits:
+            return Method(strategy, found)
+    raise UserError("no layout with several copies of the model and without ZeRO has room for it")
+
+
+def _without_others(plan: Plan) -> float:
+    return plan.seconds - plan.time.data - plan.time.stragglers
+
+
+@lru_cache(maxsize=16)
+def _for_itself(job: Job, layout: Layout) -> Plan:
+    """The same mesh with what is fastest for one copy, which has no all-reduce to hide, and with room for `KEPT`."""
+    holders = layout.tensor * layout.pipeline
+    room = job.machines.memory - KEPT * job.model.parameters / holders
+    machines = replace(job.machines, size=holders, memory=room, sites=1, uplink=None, slow={})
+    fields = {"data": 1, "tensor": layout.tensor, "pipeline": layout.pipeline, "zero": 0, "chunks": 1}
+    best = best_with(replace(job, machines=machines, batch=job.batch // layout.data), fields)
+    return Plan.of(job, replace(best.layout, data=layout.data))
+
+
+def _suits(job: Job, layout: Layout, strategy: Strategy) -> bool:
+    if layout.sharded or layout.data == 1 or layout.outer != "data":
+        return False
+    unties = layout.pipeline > 1 and job.model.tied and not isinstance(strategy.compression, Uncompressed)
+    return not unties and (strategy.divisible or layout.tensor * layout.pipeline == 1)
+
+
+def _simulate(job: Job, plan: Plan, strategy: Strategy) -> Plan:
+    layout, holders = plan.layout, plan.layout.tensor * plan.layout.pipeline
+    parameters = max(sum(chunk.parameters for chunk in stage) for stage in stages_of(job.model, layout))
+    run = Specification(
+        strategy=strategy,
+        workers=layout.data,
+        batch_size=1,
+        epochs=1,
+        optimizer=job.optimizer,
+        cluster=job.machines.simulated(holders),
+    )
+    cycle = strategy.cycle(layout.data)
+    steps = cycle * ceil(LEAST_STEPS / cycle)
+    size = 2 * steps * layout.data
+    samples = Samples(torch.zeros(()).expand(size, 1), torch.zeros((), dtype=torch.int64).expand(size))
+    task = Task(model=lambda: _Weights(parameters), train=samples, test=samples, classes=("0", "1"))
+    outline = Outline(run, task, counts_activations=False)
+    alone = plan.time._replace(data=0.0, stragglers=0.0)
+    profile = replace(job.machines.profile, overhead_seconds=alone.seconds - Step(job, layout).update_seconds)
+    try:
+        model = ModelInfo.of(outline)
+        short, long = (dry_run(outline.shortened(count), profile, model) for count in (steps, 2 * steps))
+    except RunError as error:
+        raise UserError(f"it cannot be predicted without training: {error}") from None
+    more = max(0.0, (long.seconds - short.seconds) / steps - alone.seconds)
+    stragglers = min(more, plan.time.stragglers)
+    memory = dict(plan.memory) | {"optimizer": plan.memory["optimizer"] + long.kept}
+    time = alone._replace(data=more - stragglers, stragglers=stragglers)
+    return Plan(layout, time, memory, sum(memory.values()) <= job.machines.memory)
+
+
+class _Weights(nn.Module):
+    """About so many parameters in square matrices, which compute nothing."""
+
+    def __init__(self, parameters: float) -> None:
+        super().__init__()
+        side = max(1, isqrt(round(parameters / MATRICES)))
+        self.layers = nn.ModuleList([nn.Linear(side, side, bias=False) for _ in range(MATRICES)])
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs.expand(-1, 2)

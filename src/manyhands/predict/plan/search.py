@@ -1,0 +1,179 @@
+"""Finds the fastest layouts of a job.
+
+Each mesh and stage of ZeRO gets one plan: the fastest of its micro-batches, recomputation, precision, schedules and
+orders of ranks that fits. A layout is skipped only if a lower bound shows that it is slower than that.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import product
+from math import isqrt
+from typing import Any, NamedTuple
+
+from manyhands.clusters.simulated.gpus import GPUS, USABLE
+from manyhands.config.units import format_size
+from manyhands.errors import UserError
+from manyhands.predict.plan.commands import why_not_train
+from manyhands.predict.plan.job import Job
+from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.stages import memory_of
+from manyhands.predict.plan.step import Step, StepTime
+
+LONGEST = 64
+"""most stages of a pipeline that are searched"""
+CHUNKS = (1, 2, 4)
+WORTH = 0.97
+"""a layout that ``manyhands train`` cannot run is kept only if it takes less than this share of its twin's time"""
+Fields = Mapping[str, Any]
+"""some fields of a `Layout`"""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A layout with its predictions."""
+
+    layout: Layout
+    time: StepTime
+    memory: Mapping[str, float]
+    """bytes of the fullest GPU, by kind"""
+    fits: bool
+
+    @classmethod
+    def of(cls, job: Job, layout: Layout) -> "Plan":
+        memory = memory_of(job, layout)
+        return cls(layout, Step(job, layout).time(), memory, sum(memory.values()) <= job.machines.memory)
+
+    @property
+    def seconds(self) -> float:
+        return self.time.seconds
+
+    @property
+    def needs(self) -> float:
+        return sum(self.memory.values())
+
+
+class Ranking(NamedTuple):
+    plans: Sequence[Plan]
+    """those that fit, then the others; the fastest first"""
+    refused: Sequence[tuple[Layout, str]]
+    """the meshes that are impossible, with the reason"""
+
+
+def search(job: Job, given: Fields, show: Callable[[float], object] = lambda share: None) -> Ranking:
+    """All layouts with the given fields. ``show`` gets the share that is done. Raises UserError if there is none."""
+    (meshes, refused), size = _meshes(job), job.machines.size
+    if not meshes or (job.batch % size and size % job.batch):
+        near = " or ".join(f"{count * size:,}" for count in (job.batch // size, job.batch // size + 1) if count)
+        raise UserError(f"--batch {job.batch:,} cannot be divided among {size:,} GPUs: use {near}")
+    plans: list[Plan] = []
+    for number, mesh in enumerate(meshes):
+        show(number / len(meshes))
+        for zero in _stages_of_zero(mesh):
+            plans += _plans(job, _fields(mesh) | {"zero": zero} | dict(given))
+    return Ranking(sorted(plans, key=lambda plan: (not plan.fits, plan.seconds)), refused)
+
+
+def best_with(job: Job, fields: Fields) -> Plan:
+    """The fastest layout with these fields that fits, or else the smallest. They include the mesh and ZeRO."""
+    return _plans(job, fields)[-1]
+
+
+def plain_ddp(job: Job, given: Fields) -> Plan | None:
+    """A whole copy at each GPU; None if the batch cannot be divided among them."""
+    size = job.machines.size
+    return None if job.batch % size else best_with(job, _fields(Layout(data=size)) | {"zero": 0} | dict(given))
+
+
+def _plans(job: Job, fields: Fields) -> list[Plan]:
+    """The best layout with these fields that ``manyhands train`` can run, and last any that is clearly better."""
+    layouts = list(_variants(job, fields))
+    own = _best(job, [layout for layout in layouts if not why_not_train(job, layout)])
+    other = _best(job, [layout for layout in layouts if why_not_train(job, layout)])
+    if own and other and not (other.fits and (not own.fits or other.seconds < WORTH * own.seconds)):
+        return [own]
+    return [plan for plan in (own, other) if plan]
+
+
+def _best(job: Job, layouts: Sequence[Layout]) -> Plan | None:
+    needs = {layout: sum(memory_of(job, layout).values()) for layout in layouts}
+    fitting = [layout for layout in layouts if needs[layout] <= job.machines.memory]
+    if not fitting:
+        return Plan.of(job, min(layouts, key=lambda one: (one.precision != "mixed", needs[one]))) if layouts else None
+    mixed = [layout for layout in fitting if layout.precision == "mixed"]  # float32 is never faster
+    bounds = {layout: Step(job, layout).least_seconds for layout in mixed or fitting}
+    best: Plan | None = None
+    for layout in sorted(bounds, key=bounds.__getitem__):
+        if best and bounds[layout] >= best.seconds:
+            break
+        plan = Plan.of(job, layout)
+        best = plan if best is None or plan.seconds < best.seconds else best
+    return best
+
+
+def _variants(job: Job, fields: Fields) -> Iterator[Layout]:
+    data, stages, machines = fields["data"], fields["pipeline"], job.machines
+    choices: dict[str, Sequence[Any]] = {
+        "micro_batch": divisors(job.batch // data),
+        "recompute": ("none", "full"),
+        "precision": ("mixed", "fp32") if machines.profile.gpu else ("fp32",),
+        "chunks": [count for count in CHUNKS if count == 1 or 1 < stages <= (len(job.model.blocks) - 2) / count],
+        "outer": ("data", "pipeline") if min(data, stages, machines.hosts) > 1 else ("data",),
+    }
+    open_ = {name: values for name, values in choices.items() if name not in fields}
+    for values in product(*open_.values()):
+        layout = Layout(**fields, **dict(zip(open_, values, strict=True)))
+        if layout.chunks == 1 or "chunks" in fields or layout.accumulate(job.batch) % stages == 0:  # as in Megatron-LM
+            yield layout
+
+
+def _meshes(job: Job) -> tuple[list[Layout], list[tuple[Layout, str]]]:
+    """The possible ways to arrange the GPUs, and the others with the reason."""
+    size, possible, refused = job.machines.size, [], []
+    for tensor in divisors(size):
+        for pipeline in divisors(size // tensor):
+            mesh = Layout(data=size // (tensor * pipeline), tensor=tensor, pipeline=pipeline)
+            try:
+                job.check(tensor, pipeline)
+                if pipeline > LONGEST:
+                    raise UserError(f"pipelines of more than {LONGEST} stages need --layout")
+                if job.batch % mesh.data:
+                    raise UserError("the batch cannot be divided among so many copies")
+                possible.append(mesh)
+            except UserError as error:
+                refused.append((mesh, str(error)))
+    return possible, refused
+
+
+def _fields(mesh: Layout) -> dict[str, Any]:
+    return {"data": mesh.data, "tensor": mesh.tensor, "pipeline": mesh.pipeline}
+
+
+def _stages_of_zero(mesh: Layout) -> list[int]:
+    """Those that differ from each other."""
+    return sorted({replace(mesh, zero=zero).sharded for zero in (0, 1, 2, 3)})
+
+
+def divisors(number: int) -> list[int]:
+    small = [each for each in range(1, isqrt(number) + 1) if number % each == 0]
+    return sorted({*small, *(number // each for each in small)})
+
+
+def what_would_fit(job: Job, plans: Sequence[Plan]) -> str:
+    """For a job of which no plan fits."""
+    machines, least = job.machines, min(plans, key=lambda plan: plan.needs)
+    ways = []
+    for hosts in (machines.hosts * 2**power for power in range(1, 13)):
+        more = replace(machines, size=hosts * machines.per_host, sites=1, uplink=None)
+        larger = replace(job, machines=more, batch=more.size)
+        frugal = [replace(mesh, zero=3, recompute="full") for mesh in _meshes(larger)[0]]
+        if any(sum(memory_of(larger, layout).values()) <= machines.memory for layout in frugal):
+            ways.append(f"--hosts {hosts}")
+            break
+    roomy = [name for name, gpu in GPUS.items() if USABLE * gpu.memory >= least.needs]
+    ways += [f"--gpu {min(roomy, key=lambda name: GPUS[name].memory)}"] if roomy else []
+    if job.model.tokens and least.needs - least.memory["activations"] < machines.memory:
+        ways.append("a shorter --context")
+    return (
+        f"no plan fits into the {format_size(machines.memory)} that a GPU has for tensors: the smallest, "
+        f"{least.layout.name}, needs {format_size(least.needs)}. Use {' or '.join(ways or ['a smaller model'])}"
+    )

@@ -1,0 +1,271 @@
+"""A plan in the terminal and on a page, both from the content of ``plan.json``."""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from manyhands.config.json_files import Json, read_json
+from manyhands.config.units import format_rate
+from manyhands.errors import UserError
+from manyhands.report import numbers
+from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.figure import BLUE, GREY, RED, Figure, Line, Point, lines
+from manyhands.report.sheets import Sheet
+from manyhands.report.tables import for_terminal
+from manyhands.runs.migrations import migrated
+from manyhands.system import terminal
+
+PLAN = "plan.json"
+SHOWN = 5
+"""plans in the terminal, besides plain DDP"""
+LEARNING = "These change what the model learns, so they can need more steps:"
+
+
+def _name(row: Json) -> str:
+    marks = {"R": row["recompute"] == "full", "fp32": row["precision"] == "fp32", "*": row.get("why_not_train")}
+    return " ".join([row["name"], *(mark for mark, applies in marks.items() if applies)])
+
+
+def _three_digits(value: float) -> str:
+    return f"{float(f'{value:.3g}'):,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def _columns(content: Json) -> dict[str, Callable[[Json], str]]:
+    unit = "tokens" if content["model"]["context"] else "samples"
+    return {
+        "plan": _name,
+        "batches": lambda row: f"{row['micro_batch']}×{row['accumulate']}",
+        "step": lambda row: numbers.duration(row["seconds"]),
+        f"{unit}/s": lambda row: _three_digits(row[f"{unit}_per_second"]),
+        "MFU": lambda row: numbers.percent(row["mfu"], 0),
+        "memory": lambda row: numbers.size(row["memory"]),
+        "limit": lambda row: row["limit"] if row["fits"] else "too large",
+    }
+
+
+def _range(row: Json) -> str:
+    return f"{numbers.duration(row['low'])} to {numbers.duration(row['high'])}"
+
+
+def _sentence(content: Json) -> str:
+    best, ddp = content["plans"][0], content["ddp"]
+    step = f"{numbers.duration(best['seconds'])} per step ({_range(best)})"
+    if not best["fits"]:
+        has = numbers.size(content["cluster"]["memory"])
+        return f"{best['name']} does not fit: it needs {numbers.size(best['memory'])} of {has}, and would take {step}."
+    plan = f"{best['name']} with micro-batches of {best['micro_batch']}"
+    plan += " and recomputation" * (best["recompute"] == "full")
+    said = f"Use {plan}: {step}" if len(content["plans"]) > 1 else f"{plan} takes {step}"
+    if ddp and ddp["name"] != best["name"]:
+        ratio = ddp["seconds"] / best["seconds"]
+        said += f"; plain DDP {f'takes {ratio:.2f} times as long' if ddp['fits'] else 'does not fit'}"
+    return f"{said[0].upper()}{said[1:]}."
+
+
+def _whole_training(content: Json) -> str:
+    best = content["plans"][0]
+    if not best["days"]:
+        return ""
+    unit = "tokens" if content["model"]["context"] else "samples"
+    time = f"{_three_digits(best['days'])} days" if best["days"] >= 1 else numbers.duration(best["days"] * 86_400)
+    cost = (
+        "" if best["cost"] is None else f", and cost {_three_digits(best['cost'])} at {content['price']:g} per GPU-hour"
+    )
+    return f"{content['tokens']:,.0f} {unit} take {time}{cost}."
+
+
+def _memory(content: Json) -> str:
+    best, has = content["plans"][0], content["cluster"]["memory"]
+    kinds = ", ".join(f"{kind} {numbers.size(size)}" for kind, size in best["memory_by_kind"].items())
+    return f"Memory of the fullest GPU{f', of {numbers.size(has)}' if has else ''}: {kinds}."
+
+
+def _job(content: Json) -> str:
+    model, cluster = content["model"], content["cluster"]
+    context = f" of {model['context']:,} tokens" if model["context"] else ""
+    links = [f"{format_rate(cluster['inside'])} within a host"] * (cluster["per_host"] > 1)
+    links += [f"{format_rate(cluster['network'])} for each of {cluster['hosts']} hosts"] * (cluster["hosts"] > 1)
+    links += [f"{format_rate(cluster['uplink'])} for each of {cluster['sites']} sites"] if cluster["uplink"] else []
+    return (
+        f"{model['name']}, {model['parameters']:,} parameters, {numbers.count(content['batch'], 'sample')}{context} "
+        f"per step, on {cluster['gpus']:,} × {', '.join([cluster['title'], *links])}."
+    )
+
+
+def _trust(content: Json) -> str:
+    cluster = content["cluster"]
+    if cluster["checked"]:
+        return f"Predicted, not measured. {cluster['title']} was checked against {cluster['checked']}."
+    return f"Predicted, not measured. {cluster['title']} was not checked against measurements: the range is a guess."
+
+
+def _commands(content: Json) -> Iterator[tuple[str, str]]:
+    """How to run the first plan: a heading and a command for each way."""
+    best, model = content["plans"][0], content["model"]
+    if not best["fits"]:
+        return
+    runnable = next((row for row in content["plans"] if row["fits"] and row["train"]), None)
+    if runnable:
+        other = f"{runnable['name']} ({numbers.duration(runnable['seconds'])})"
+        data = "" if model["task"] == model["name"] else "your data and "
+        heading = "manyhands" if runnable is best else f"manyhands, which can run {other}"
+        yield f"{heading}, with {data}--cluster processes under torchrun:", runnable["train"]
+    if best["accelerate"]:
+        recomputes = " and gradient checkpointing" * (best["recompute"] == "full" and best["zero"] < 2)
+        yield f"Accelerate, with a batch size of {best['micro_batch']}{recomputes} in your script:", best["accelerate"]
+    elif best["torchtitan"]:
+        yield "torchtitan:", best["torchtitan"]
+
+
+def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:
+    """What the table of these plans needs explained, and what it does not show."""
+    yield (
+        "batches: samples in a micro-batch × micro-batches in a step. TP, PP, DP: tensor, pipeline, data parallelism."
+        + (" R: with recomputation." * any(row["recompute"] == "full" for row in (*rows, *content["methods"])))
+    )
+    if reasons := dict.fromkeys(row["why_not_train"] for row in rows if row["why_not_train"]):
+        yield f"* Not with manyhands train: {'; '.join(reasons)}."
+    if content["methods"]:
+        yield f"The strategies are {numbers.listed([row['strategy'] for row in content['methods']])}."
+    yield from (f"Not predicted: {row['name']}: {row['why']}." for row in content["not_predicted"])
+    if hidden := [row for row in content["plans"] if row not in rows]:
+        slower = sum(row["fits"] for row in hidden)
+        yield f"Not shown, but in --json: {slower} slower, {len(hidden) - slower} too large."
+    if impossible := content["impossible"]:
+        first = f"{impossible[0]['name']}: {impossible[0]['why']}"
+        yield f"Impossible: {first}{f'; and {len(impossible) - 1} more' * (len(impossible) > 1)}."
+    if not content["ddp"]:
+        yield "Plain DDP is impossible: the batch cannot be divided among all GPUs."
+    if content["cluster"]["float16"]:
+        yield "Mixed precision is float16 on this GPU. manyhands train does not have it, and will be slower."
+    yield _trust(content)
+
+
+def _with_ddp(content: Json, rows: Sequence[Json]) -> list[Json]:
+    return [*rows, content["ddp"]] if content["ddp"] and content["ddp"] not in rows else list(rows)
+
+
+def terminal_plan(content: Json) -> None:
+    """Print the advice, the fastest plans, how to run the first, and notes."""
+    console, columns, plans = terminal.console(), _columns(content), content["plans"]
+
+    def say(text: str, style: str = "") -> None:
+        if text:
+            console.print(terminal.wrapped(text), style=style, markup=False, highlight=False)
+
+    rows = _with_ddp(content, [row for row in plans if row["fits"]][:SHOWN] or plans[:SHOWN])
+    say(_sentence(content), "bold")
+    say(_whole_training(content))
+    for title, shown in ((_job(content), rows), (LEARNING, content["methods"])):
+        if shown:
+            console.print()
+            console.print(
+                for_terminal(list(columns), [[cell(row) for cell in columns.values()] for row in shown], title)
+            )
+    console.print()
+    say(_memory(content))
+    for heading, command in _commands(content):
+        say(heading)
+        console.print(f"  {command}", markup=False, highlight=False, soft_wrap=True)
+    for note in _notes(content, rows):
+        say(note, "dim")
+
+
+# ---- the page
+
+
+def is_plan(folder: Path) -> bool:
+    return (folder / PLAN).is_file()
+
+
+def read_plan(folder: Path) -> Json:
+    """Raises UserError if ``plan.json`` is damaged or of a newer format."""
+    content = migrated("plan", read_json(folder / PLAN), folder / PLAN)
+    try:
+        json.dumps([figure.chart.spec for figure in plan_sheet(content).figures], allow_nan=False)
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError):
+        raise UserError(f"{folder / PLAN} is damaged: run manyhands plan again") from None
+    return content
+
+
+def plan_sheet(content: Json, name: str = "") -> Sheet:
+    """All plans with their memory by kind, and the best plan by bandwidth."""
+    columns = _columns(content) | {"range": _range}
+    for kind in content["plans"][0]["memory_by_kind"]:
+        columns[kind] = _size_of(kind)
+    if content["tokens"]:
+        columns["days"] = lambda row: _three_digits(row["days"])
+    if content["price"] is not None:
+        columns["cost"] = lambda row: _three_digits(row["cost"])
+    rows, rates = _with_ddp(content, content["plans"]), content["by_bandwidth"]
+    by_rate: dict[str, Callable[[Json], str]] = {
+        "bandwidth": lambda row: format_rate(row["bits_per_second"] / 8),
+        "plan": lambda row: row["name"],
+        "--layout": lambda row: row["layout"],
+        "step": lambda row: numbers.duration(row["best"]),
+    }
+    why: dict[str, Callable[[Json], str]] = {"mesh": lambda row: row["name"], "why": lambda row: row["why"]}
+    tables = [
+        _table("bandwidth", "The best plan by bandwidth", "Among the plans below.", by_rate, rates),
+        _table("plans", "Plans", "All of them take the same steps with the same samples.", columns, rows),
+        _table("methods", "Other strategies", LEARNING, columns, content["methods"]),
+        _table("impossible", "Impossible", "", why, content["impossible"]),
+    ]
+    return Sheet(
+        name=name,
+        title=f"Plan for {content['model']['name']}",
+        kind="Predicted, not measured",
+        facts=[("job", _job(content)), ("layout", content["plans"][0]["layout"])],
+        sentences=list(filter(None, [_sentence(content), _whole_training(content), _memory(content)])),
+        problems=[],
+        notes=list(_notes(content, rows)),
+        tables=[table for table in tables if table["rows"]],
+        sections={"bandwidth": [_bandwidth_figure(content)]} if rates else {},
+    )
+
+
+def _size_of(kind: str) -> Callable[[Json], str]:
+    return lambda row: numbers.size(row["memory_by_kind"][kind])
+
+
+def _table(key: str, title: str, words: str, columns: dict[str, Callable[[Json], str]], rows: Sequence[Json]) -> Json:
+    """In the form of a benchmark's table, with text in the cells."""
+    return {
+        "key": key,
+        "title": title,
+        "words": words,
+        "columns": [
+            {"key": name, "heading": name[0].upper() + name[1:], "unit": "", "meaning": ""} for name in columns
+        ],
+        "rows": [{name: cell(row) for name, cell in columns.items()} for row in rows],
+    }
+
+
+def _bandwidth_figure(content: Json) -> Figure:
+    cluster, advised = content["cluster"], content["plans"][0]["name"]
+    link = "a site" if cluster["uplink"] else "a host" if cluster["hosts"] > 1 else "a GPU"
+    series = {"ddp": ("DDP", GREY), "advised": (advised, RED), "best": ("best plan", BLUE)}
+    drawn = [
+        Line(
+            name=name,
+            points=[Point(row["bits_per_second"], row[key]) for row in content["by_bandwidth"]],
+            colour=colour,
+        )
+        for key, (name, colour) in series.items()
+        if content["by_bandwidth"][0][key] and (key != "ddp" or advised != "DDP")
+    ]
+    x = Axis(
+        title=f"Bandwidth of {link}",
+        unit="bit/s",
+        scale="log",
+        write=lambda rate: format_rate((numbers.mean(rate) or 0) / 8),
+    )
+    y = Axis(title="Time of a step", unit="s", scale="log", write=numbers.duration)
+    caption = "Where the lines meet, the choice of the plan does not matter. The table names the best one."
+    return Figure(
+        key="step_by_bandwidth",
+        title="Time of a step",
+        caption=caption,
+        chart=lines(drawn, x, y, each="Plan"),
+        broad=True,
+    )

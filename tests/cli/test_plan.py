@@ -1,0 +1,119 @@
+"""``manyhands plan``: its answer as text, JSON and a page, the commands that it advises, and mistakes."""
+
+import json
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from manyhands.cli.main import main
+from manyhands.tasks import registry
+
+TINY = {"model_type": "llama", "hidden_size": 32, "num_attention_heads": 4, "num_key_value_heads": 2}
+TINY |= {"num_hidden_layers": 4, "intermediate_size": 48, "vocab_size": 70, "tie_word_embeddings": True}
+
+
+def planned(capsys: pytest.CaptureFixture[str], *words: str) -> Any:
+    assert main(["plan", *words, "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+def test_the_answer(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    words = ["--model", "llama-2-7b", "--per-host", "4", "--gpu", "H200", "--tokens", "1e9", "--price", "2"]
+    assert main(["plan", *words, "--out", str(tmp_path / "plan")]) == 0
+    shown, content = capsys.readouterr().out, json.loads((tmp_path / "plan" / "plan.json").read_text())
+    best, times = content["plans"][0], [row["seconds"] for row in content["plans"] if row["fits"]]
+    assert times == sorted(times)
+    assert best["tokens_per_second"] == pytest.approx(32 * 2048 / best["seconds"])
+    assert best["cost"] == pytest.approx(1e9 / best["tokens_per_second"] / 3600 * 4 * 2)
+    assert best["mfu"] == pytest.approx(
+        best["tokens_per_second"] * (6 * 6.607e9 + 12 * 32 * 4096 * 2048) / 4 / 989e12, 1e-3
+    )
+    assert shown.startswith(f"Use {best['name']} ")
+    assert "\nDDP " in shown
+    assert "H200 was not checked against measurements" in " ".join(shown.split())
+    assert max(len(line) for line in shown.splitlines()[:-1] if not line.startswith("  ")) <= 80
+    assert planned(capsys, *words, "--layout", best["layout"])["plans"] == [best]
+    assert main(["report", str(tmp_path / "plan"), "--out", str(tmp_path / "again.html")]) == 0
+    assert "The best plan by bandwidth" in (tmp_path / "again.html").read_text(encoding="utf-8")
+
+
+def test_a_layout_that_is_too_large_is_an_answer(capsys: pytest.CaptureFixture[str]) -> None:
+    (plan,) = planned(capsys, "--model", "llama-3.1-8b", "--layout", "data=8")["plans"]
+    assert not plan["fits"]
+    assert plan["memory"] > 16 * 8e9
+
+
+def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:
+    task = "addition/gpt:layers=2,width=32,heads=2"
+    plans = planned(
+        capsys, "--model", task, "--hosts", "2", "--per-host", "2", "--network", "2Gbit/s", "--strategy", "zero"
+    )
+    assert main(["layouts", "--task", task, "--workers", "4", "--per-host", "2", "--network", "1Gbit/s", "--json"]) == 0
+    rows = json.loads(capsys.readouterr().out)["layouts"]
+    assert [row["step_seconds"] for row in rows] == [row["seconds"] for row in plans["plans"] if row["train"]]
+
+
+@pytest.mark.slow
+def test_predict_gives_the_same_answer(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    task, cluster = "mnist/cnn", ["--per-host", "4", "--network", "1Gbit/s"]
+    (plan,) = planned(capsys, "--model", task, "--hosts", "2", "--batch", "256", "--layout", "data=8", *cluster)[
+        "plans"
+    ]
+    run = [
+        "--task",
+        task,
+        "--profile",
+        "a100",
+        "--workers",
+        "8",
+        "--strategy",
+        "all-reduce",
+        "--out",
+        str(tmp_path / "o"),
+    ]
+    assert main(["predict", *run, *cluster, "--json"]) == 0
+    (prediction,) = json.loads(capsys.readouterr().out)["predictions"]
+    assert plan["seconds"] == pytest.approx(prediction["step_seconds"]["value"], rel=0.05)
+    assert plan["bytes_sent"] == pytest.approx(prediction["bytes_per_step"], rel=1e-3)
+
+
+@pytest.mark.slow
+def test_train_accepts_what_plan_advises(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registry, "load_task", lambda name, *_, **__: registry.outline_task(name))  # no download
+    (tmp_path / "config.json").write_text(json.dumps(TINY))
+    words = ["--model", str(tmp_path), "--hosts", "2", "--per-host", "2", "--context", "8", "--batch", "8"]
+    content = planned(capsys, *words)
+    more = ["data=2,pipeline=2,chunks=2,outer=data", "pipeline=2,zero=1,outer=data", "tensor=2,zero=3,recompute=full"]
+    asked = [planned(capsys, *words, "--layout", f"{one},micro-batch=1")["plans"][0] for one in more]
+    assert len(content["methods"]) == 3
+    for number, command in enumerate(row["train"] for row in (content["plans"][0], *content["methods"][:2], *asked)):
+        short = ["--samples", "8", "--test-samples", "2", "--epochs", "1", "--out", str(tmp_path / str(number))]
+        assert main([*shlex.split(command)[1:], *short, "--quiet"]) == 0, command
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--gpu b200", "unknown GPU 'b200': choose from a100, a100-40gb, h100"),
+        ("--model llama-9", "unknown model 'llama-9': choose from gpt2"),
+        ("--batch 100", "--batch 100 cannot be divided among 8 GPUs: use 96 or 104"),
+        ("--batch 64 --layout micro-batch=3", "with micro-batches of 3: use a multiple of 24"),
+        ("--layout data=4", "needs data × tensor × pipeline = 4 GPUs, but there are 8"),
+        ("--layout zero=4", "zero in --layout must be"),
+        ("--layout tensor=0", "tensor in --layout must be at least 1"),
+        ("--layout dp=8", "--layout cannot read 'dp=8'"),
+        ("--model gpt2 --layout tensor=8", "12 heads cannot be divided among 8 GPUs"),
+        ("--model llama-2-13b --gpu t4 --per-host 4", "Use --hosts 4 or --gpu a100"),
+        ("--hosts 3 --sites 2 --uplink 1G", "--hosts 3 cannot be divided equally among --sites 2"),
+        ("--slow 8:2", "--slow names GPU 8, but the GPUs are 0 to 7"),
+        ("--price 2", "--price needs the length of the training"),
+    ],
+)
+def test_mistakes_end_in_one_line(words: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", *words.split(), "--json"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line

@@ -1,0 +1,34 @@
+"""Jobs for the tests of plans."""
+
+from typing import Any
+
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.predict.configurations import link_inside, parse_network
+from manyhands.predict.plan.job import Job
+from manyhands.predict.plan.machines import Machines, memory_for_tensors
+from manyhands.predict.plan.model import Model
+from manyhands.predict.plan.transformer import SHAPES
+
+LLAMA = SHAPES["llama-3.2-1b"].model("llama", 2048)
+
+
+def job_of(
+    model: Model = LLAMA,
+    hosts: int = 2,
+    per_host: int = 4,
+    network: str = "10Gbit/s",
+    batch: int = 256,
+    gpu: str = "a100",
+    **more: Any,
+) -> Job:
+    profile = DeviceProfile.load(gpu)
+    machines = Machines(
+        profile=profile,
+        memory=memory_for_tensors(profile, ""),
+        size=hosts * per_host,
+        per_host=per_host,
+        inside=link_inside(profile, ""),
+        network=parse_network(network),
+        **more,
+    )
+    return Job(model, machines, batch)

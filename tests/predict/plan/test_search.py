@@ -1,0 +1,48 @@
+"""The search finds the best layout, drops nothing silently, and lists other strategies apart."""
+
+from itertools import product
+
+import pytest
+from tests.predict.plan.jobs import LLAMA, job_of
+
+from manyhands.predict.plan.layout import Layout, read_layout
+from manyhands.predict.plan.methods import predict_methods
+from manyhands.predict.plan.search import Plan, best_with, divisors, search
+from manyhands.predict.plan.transformer import SHAPES
+from manyhands.strategies import parse_strategy
+
+
+@pytest.mark.parametrize("network", ["1Gbit/s", "400Gbit/s"])
+def test_bounds_skip_nothing_better(network: str) -> None:
+    job = job_of(hosts=2, per_host=2, network=network, batch=32, gpu="rtx4090")
+    every = [
+        Plan.of(job, Layout(data=4 // (t * p), tensor=t, pipeline=p, zero=zero, micro_batch=size, recompute=recompute))
+        for t, p in [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (1, 4)]
+        for zero, size, recompute in product((0, 1, 2, 3), divisors(8 * t * p), ("none", "full"))
+    ]
+    found = search(job, {"chunks": 1, "outer": "data"}).plans[0]
+    assert found.seconds == min(plan.seconds for plan in every if plan.fits)
+
+
+def test_every_mesh_is_ranked_or_refused() -> None:
+    plans, refused = search(job_of(SHAPES["gpt2"].model("gpt2", 128), hosts=2, per_host=8, batch=16), {})
+    meshes = {(one.tensor, one.pipeline) for one in (*(plan.layout for plan in plans), *dict(refused))}
+    assert meshes == {(t, p) for t in divisors(16) for p in divisors(16 // t)}
+    assert dict(refused)[Layout(data=2, tensor=8)] == "12 heads cannot be divided among 8 GPUs"
+    assert all(Layout(**read_layout(str(plan.layout))) == plan.layout for plan in plans)
+
+
+def test_a_pipeline_crosses_a_slow_link_once() -> None:
+    job = job_of(SHAPES["llama-2-7b"].model("llama", 2048), network="1Gbit/s", batch=32)
+    assert best_with(job, job.complete({"pipeline": 2, "zero": 1})).layout.outer == "pipeline"
+
+
+@pytest.mark.slow
+def test_diloco_pays_for_one_exchange_in_a_period() -> None:
+    job = job_of(network="100Mbit/s")
+    ddp = best_with(job, job.complete({}))
+    strategies = [parse_strategy(text) for text in ("diloco:period=50,compression=bf16", "fedavg", "local-sgd")]
+    (diloco,), others = predict_methods(job, [ddp], strategies)
+    assert diloco.plan.time.data == pytest.approx(2 * 7 / 8 * 2 * LLAMA.parameters / (0.95 * 1e8 / 8) / 50, rel=0.01)
+    assert diloco.plan.memory["optimizer"] >= ddp.memory["optimizer"] + 7.9 * LLAMA.parameters
+    assert [strategy for strategy, _ in others] == strategies[1:]

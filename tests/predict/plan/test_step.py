@@ -1,0 +1,101 @@
+"""The time and memory of one layout: against formulas from papers, and against dry runs of the whole strategies."""
+
+from dataclasses import replace
+
+import pytest
+from tests.predict.plan.jobs import LLAMA, job_of
+
+from manyhands import Specification, lab
+from manyhands.cli.flags import parse
+from manyhands.clusters.simulated.dry_run import dry_run
+from manyhands.predict.configurations import parse_network
+from manyhands.predict.plan.commands import train_options
+from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.search import Plan
+from manyhands.predict.plan.step import Step, _simulate, pipeline_ends
+from manyhands.predict.plan.tracing import model_of_task
+from manyhands.predict.plan.transformer import gpt
+from manyhands.strategies.pipeline_schedules import Interleaved, OneForwardOneBackward
+from manyhands.tasks.registry import outline_task
+
+
+@pytest.mark.parametrize("chunks", [1, 2])
+def test_the_bubble_of_a_pipeline(chunks: int) -> None:
+    """Narayanan et al. 2021, section 2.2: (p - 1) / v micro-batches."""
+    schedule = Interleaved(chunks) if chunks > 1 else OneForwardOneBackward()
+    ends = pipeline_ends(schedule, 64, [[(1 / chunks, 2 / chunks)] * chunks] * 4, [[(0.0, 0.0)] * chunks] * 4)
+    assert max(ends) == pytest.approx(3 * (64 + 3 / chunks))
+
+
+@pytest.mark.parametrize("link", [(0.0, 0.0), (0.5, 1.0), (6.0, 0.1)])
+def test_two_short_steps_give_a_long_one(link: tuple[float, float]) -> None:
+    passes, links = [[(1.0, 2.0)], [(1.2, 2.4)], [(0.8, 1.7)]], [[link]] * 3
+    whole = _simulate(OneForwardOneBackward(), 100, passes, links)
+    assert pipeline_ends(OneForwardOneBackward(), 100, passes, links) == pytest.approx(whole, rel=0.01)
+
+
+def test_the_table_of_zero() -> None:
+    """Rajbhandari et al. 2020, figure 1 and section 7, but with gradients in float32 as long as they are whole."""
+    model = gpt(148, 2048, 16, vocabulary=1000).model("gpt", 16)
+    job = job_of(model, hosts=8, per_host=8, batch=64)
+    layouts = [Layout(data=64, zero=zero) for zero in (0, 1, 2, 3)]
+    plans = [Plan.of(job, layout) for layout in layouts]
+    assert model.parameters == pytest.approx(7.5e9, rel=0.01)
+    held = [(plan.needs - plan.memory["activations"]) / 1e9 for plan in plans]
+    assert held == pytest.approx([120 + 15, 31.4 + 15, 16.6 + 0.23, 1.9], abs=0.9)
+    sent = [Step(job, layout).bytes_sent / 2 / model.parameters for layout in layouts]
+    assert sent == pytest.approx([2, 2, 2, 3], rel=0.02)
+
+
+def test_recomputation_trades_a_forward_pass_for_memory() -> None:
+    job = job_of(gpt(24, 2048, 16, vocabulary=1000).model("gpt", 1024), hosts=1, per_host=1, batch=64)
+    plain, again = (Plan.of(job, Layout(micro_batch=8, recompute=kind)) for kind in ("none", "full"))
+    assert again.seconds / plain.seconds == pytest.approx(4 / 3, rel=0.01)
+    assert plain.memory["activations"] == pytest.approx(34 * 8 * 1024 * 2048 * 24, rel=0.05)  # Korthikanti et al. 2022
+    assert again.memory["activations"] < plain.memory["activations"] / 7
+
+
+def test_a_slow_link_takes_as_long_as_its_bytes() -> None:
+    """One ring through two hosts sends 2 · 7/8 of the gradient over their link; four rings of two share it."""
+    rate = 0.95 * 1e8 / 8
+    ring, shared = (
+        Plan.of(job_of(network="100Mbit/s"), layout).time.data for layout in (Layout(data=8), Layout(data=2, tensor=4))
+    )
+    assert ring == pytest.approx(2 * 7 / 8 * 2 * LLAMA.parameters / rate, rel=0.01)
+    assert shared == pytest.approx(2 * LLAMA.parameters / rate, rel=0.01)
+
+
+def test_the_link_between_sites_limits_like_a_network() -> None:
+    sites = job_of(hosts=4, network="400Gbit/s", sites=2, uplink=parse_network("1Gbit/s,20ms"))
+    hosts = job_of(hosts=2, per_host=8, network="1Gbit/s,20ms")
+    assert Plan.of(sites, Layout(data=16)).seconds == pytest.approx(Plan.of(hosts, Layout(data=16)).seconds)
+
+
+@pytest.mark.parametrize("layout", [Layout(data=8), Layout(data=8, zero=3), Layout(data=2, tensor=4)], ids=str)
+def test_all_wait_for_a_straggler(layout: Layout) -> None:
+    layout, fast = replace(layout, micro_batch=8), job_of(hosts=1, per_host=8)
+    slow = replace(fast, machines=replace(fast.machines, slow={5: 2.0}))
+    assert Plan.of(slow, layout).seconds / Plan.of(fast, layout).seconds == pytest.approx(2, rel=0.03)
+
+
+TASK = "shakespeare/llama:layers=8,width=2048,heads=16,vocabulary=16384,context=2048,tied=true"
+LAYOUTS = [
+    Layout(data=8, micro_batch=4, recompute="full"),
+    Layout(data=8, zero=1, micro_batch=4),
+    Layout(data=8, zero=2, micro_batch=4),
+    Layout(data=8, zero=3, micro_batch=8),
+    Layout(data=2, tensor=4, micro_batch=32),
+    Layout(pipeline=8, micro_batch=4),
+    Layout(data=4, pipeline=2, micro_batch=4),
+]
+
+
+@pytest.mark.slow
+def test_a_step_takes_as_long_as_in_a_dry_run_of_the_advised_command() -> None:
+    task = outline_task(TASK)
+    job = job_of(model_of_task(task), network="50Gbit/s", batch=64)
+    for layout in LAYOUTS:
+        run = parse(Specification, ["--workers", "8", *train_options(job, layout)], "train", "")
+        outline = lab.outline(replace(run, samples=64, epochs=1, cluster=job.machines.simulated(1)), task)
+        simulated = dry_run(outline.divided_as(outline.specification), job.machines.profile)
+        assert Plan.of(job, layout).seconds == pytest.approx(simulated.seconds, rel=0.05), layout
