@@ -11,7 +11,7 @@ from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, final
 from manyhands.runs.statistics import Estimate, best_decile, spread, worst_decile, worst_decile_by_chance
 
-TESTED = "Each client is tested on its own share of the test set."
+TESTED = "Each client is tested on its own test samples."
 LEAST = 10
 """test samples per client; with fewer, a single one changes the accuracy of a client by more than 10 points"""
 FAIRNESS = (

@@ -115,10 +115,11 @@ def common(runs: Sequence[RunView]) -> list[tuple[str, str]]:
     flat = [flatten(run.specification) for run in runs]
     shared = [key for key in flat[0] if all(key in other and other[key] == flat[0][key] for other in flat)]
     pairs = _pairs({key: flat[0][key] for key in shared if key in MAIN_FACTORS})
-    if any(run.acts for run in runs):  # they have no data that could be divided
+    if any(run.acts or run.sites for run in runs):  # they have no dataset that is divided
         pairs = [(name, value) for name, value in pairs if name != "partition"]
     machines = {json.dumps(run.record.get("hardware"), sort_keys=True) for run in runs}
-    return [*pairs, *([("machine", machine(runs[0].record) or "not recorded")] if len(machines) == 1 else [])]
+    whose = "server" if all(run.sites for run in runs) else "machine"
+    return [*pairs, *([(whose, machine(runs[0].record) or "not recorded")] if len(machines) == 1 else [])]
 
 
 def machine(record: Json) -> str:

@@ -111,7 +111,7 @@ def _by_round(run: RunView, key: str, y: Axis, field: str) -> Figure:
                 for rank, (accuracy, loss) in enumerate(zip(end["accuracy"], end["loss"], strict=True))
             ],
         )
-    caption += " Each client tests the run’s model on its own share of the test set."
+    caption += " Each client tests the run’s model on its own test samples."
     return Figure(key=key, title=f"{y.title} of each client", caption=caption, chart=chart)
 
 
