@@ -79,12 +79,12 @@ def command(contender: str, folder: Path) -> list[str]:
     return [python, *launcher, str(SCRIPTS / f"run_{contender}.py")]
 
 
-def rounds_in(seconds: float, contender: Contender) -> int:
-    """How many rounds a contender needs for a turn of about this length."""
+def first_estimate(contender: Contender, seconds: float) -> float:
+    """Its seconds per round, from a turn of nearly this length."""
     rounds = 2
     while (taken := contender.train(rounds)) < seconds / 2:
         rounds = ceil(rounds * seconds / taken)
-    return ceil(rounds * seconds / taken)
+    return taken / rounds
 
 
 def spread(values: list[float]) -> dict[str, float]:
@@ -95,7 +95,7 @@ def spread(values: list[float]) -> dict[str, float]:
 
 def compare(work: str, commands: dict[str, list[str]], repeats: int, seconds: float, folder: Path) -> dict[str, dict]:
     """The results by contender. They take turns, so that changes of the machine's speed affect all alike."""
-    contenders, results = {}, {}
+    contenders, results, latest = {}, {}, {}
     times: dict[str, list[float]] = {name: [] for name in commands}
     with ExitStack() as stack:
         data = stack.enter_context(tempfile.TemporaryDirectory(dir=folder))
@@ -107,14 +107,15 @@ def compare(work: str, commands: dict[str, list[str]], repeats: int, seconds: fl
             contender.train(1)
             start = round(time.perf_counter() - begun, 1)
             with contender.watching_memory():
-                rounds = rounds_in(seconds, contender)
-            results[name] = {"start": start, "rounds": rounds, "peak_mebibytes": round(contender.peak / 2**20)}
+                latest[name] = first_estimate(contender, seconds)
+            results[name] = {"start": start, "peak_mebibytes": round(contender.peak / 2**20)}
         for turn in range(1, repeats + 1):
             for name, contender in contenders.items():
-                times[name].append(contender.train(results[name]["rounds"]) / results[name]["rounds"])
-                print(
-                    f"  {work} {turn}/{repeats} {name}: {times[name][-1]:.4g} s per round", file=sys.stderr, flush=True
-                )
+                rounds = ceil(seconds / latest[name])
+                latest[name] = contender.train(rounds) / rounds
+                times[name].append(latest[name])
+                line = f"  {work} {turn}/{repeats} {name}: {rounds} rounds of {latest[name]:.4g} s"
+                print(line, file=sys.stderr, flush=True)
     for name, own in times.items():
         results[name]["round"] = spread(own)
         if "manyhands" in times:

@@ -41,7 +41,7 @@ class Contender:
         done = threading.Event()
 
         def watch() -> None:
-            while not done.wait(0.05):
+            while not done.wait(0.1):
                 self.peak = max(self.peak, sum(map(own_memory, self._family())))
 
         watcher = threading.Thread(target=watch)
