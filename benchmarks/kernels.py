@@ -1,15 +1,19 @@
-"""Compare gradients from the package's own kernels with PyTorch's, on one thread and random images.
+"""Compare gradients from the package's own kernels with PyTorch's, on one thread and random samples.
 
 Each case prints a JSON line: images per second of processor time with both, and how many times as fast the kernels are,
 with minimum and maximum. Both compute in turns.
 
-usage: python benchmarks/kernels.py [REPEATS] [MODEL:BATCH …]
+usage: python benchmarks/kernels.py [REPEATS] [MODEL:BATCH[:compiled] …]
        default: 15 repeats of the package's small models with batches of 10, 32 and 64
+
+gpt and llama have 30,000 parameters here, and take texts of 32 tokens. With ``compiled``, ``torch.compile`` takes the
+place of the native kernels; compiling is not timed.
 """
 
 import json
 import sys
 import time
+from functools import partial
 from math import ceil
 from statistics import median
 
@@ -18,26 +22,40 @@ import torch
 
 from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.models import SIMPLE, build
+from manyhands.tasks.models.text import next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.fast_learners import LEARNERS
+from manyhands.training.fast_learners import learner_for
 from manyhands.training.learner import Learner
-from manyhands.training.loss import CrossEntropy
+from manyhands.training.loss import loss_of
 from manyhands.training.precision import Precision
 
 SHAPES = {"niid-cnn": (3, 32, 32), "pfl-cnn": (3, 32, 32)}
 """CIFAR-10's for these models, MNIST's for the others"""
+TEXT_MODELS, CONTEXT, TOKENS = ("gpt", "llama"), 32, 65
 SAMPLES, BLOCK = 2000, 0.1
 """images, and seconds of gradients in a block"""
 
 
-def make_learner(model: str, native: bool) -> Learner:
-    shape = SHAPES.get(model, (1, 28, 28))
+def make_task(model: str) -> Task:
     generator = torch.Generator().manual_seed(0)
+    if model in TEXT_MODELS:
+        text = torch.randint(TOKENS, (SAMPLES, CONTEXT + 1), generator=generator)
+        data, small = (
+            (text[:, :-1], text[:, 1:]),
+            partial(build, model, (CONTEXT,), TOKENS, layers=2, heads=2, width=32),
+        )
+        return Task(model=small, train=data, test=data, loss=next_character)
+    shape = SHAPES.get(model, (1, 28, 28))
     data = torch.randn(SAMPLES, *shape, generator=generator), torch.randint(10, (SAMPLES,), generator=generator)
-    task = Task(model=lambda: build(model, shape, 10), train=data, test=data)
+    return Task(model=lambda: build(model, shape, 10), train=data, test=data)
+
+
+def make_learner(task: Task, kernels: str, batch: int) -> Learner:
     precision, cpu = Precision(name="fp32", why=""), torch.device("cpu")
-    return LEARNERS["native" if native else "torch"](task, loss=CrossEntropy(), precision=precision, device=cpu, seed=0)
+    return learner_for(kernels, task)(
+        task, loss=loss_of(task), precision=precision, device=cpu, seed=0, micro_batch=batch
+    )
 
 
 def seconds(learner: Learner, size: int, steps: int) -> float:
@@ -49,8 +67,9 @@ def seconds(learner: Learner, size: int, steps: int) -> float:
 
 
 def compare(case: str, repeats: int) -> None:
-    model, batch = case.split(":")
-    learners = [make_learner(model, native) for native in (True, False)]
+    model, batch, kernels = [*case.split(":"), "native"][:3]
+    learners = [make_learner(make_task(model), name, int(batch)) for name in (kernels, "torch")]
+    seconds(learners[0], int(batch), 1)  # this compiles
     steps = [ceil(BLOCK / max(seconds(learner, int(batch), 2) for _ in range(2))) for learner in learners]
     pairs = [
         [seconds(learner, int(batch), count) for learner, count in zip(learners, steps, strict=True)]
@@ -59,6 +78,7 @@ def compare(case: str, repeats: int) -> None:
     gains = [torch_seconds / native for native, torch_seconds in pairs]
     result = {
         "benchmark": f"kernels: {model}, batches of {batch}",
+        "kernels": kernels,
         "n": repeats,
         "images_per_second_native": round(int(batch) / median(native for native, _ in pairs)),
         "images_per_second_torch": round(int(batch) / median(other for _, other in pairs)),
