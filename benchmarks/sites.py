@@ -1,11 +1,11 @@
 """What a federation of real sites costs: the time of a round with a small model, and the memory for a large one.
 
-usage: python benchmarks/sites.py [--sites 20] [--large-sites 4 8] [--megabytes 100] [--strategy fedavg]
+usage: python benchmarks/sites.py [--sites 20] [--large-sites 4] [--megabytes 100] [--strategy fedavg]
 
 The server and each site are processes on this machine, connected by TLS on the loopback interface. Each site takes one
 step per round, so a round is almost only overhead. Its time is real time, and includes the test at every site and the
 checkpoint. The server's memory is its peak resident size, less that before the run. Each site of the large model needs
-about six times its size. It runs on Linux and macOS, and prints JSON.
+several times its size. It runs on Linux and macOS, and prints JSON.
 """
 
 import argparse
@@ -106,7 +106,7 @@ def measure(strategy: str, sites: int, width: int, rounds: int) -> dict[str, Any
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sites", type=int, nargs="*", default=[20], help="numbers of sites with the small model")
-    parser.add_argument("--large-sites", type=int, nargs="*", default=[4, 8], help="the same with the large one")
+    parser.add_argument("--large-sites", type=int, nargs="*", default=[4], help="the same with the large one")
     parser.add_argument("--megabytes", type=float, default=100, help="of the large model")
     parser.add_argument("--strategy", default="fedavg", help="a federated one")
     options = parser.parse_args()
