@@ -206,7 +206,7 @@ def plan_sheet(content: Json, name: str = "") -> Sheet:
     }
     why: dict[str, Callable[[Json], str]] = {"mesh": lambda row: row["name"], "why": lambda row: row["why"]}
     tables = [
-        _table("bandwidth", "The best plan by bandwidth", "Among the plans below.", by_rate, rates),
+        _table("bandwidth", "The best plan by bandwidth", "Among the plans below and DDP.", by_rate, rates),
         _table("plans", "Plans", "All of them take the same steps with the same samples.", columns, rows),
         _table("methods", "Other strategies", LEARNING, columns, content["methods"]),
         _table("impossible", "Impossible", "", why, content["impossible"]),

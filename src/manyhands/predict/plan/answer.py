@@ -13,7 +13,7 @@ from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.methods import Method
-from manyhands.predict.plan.search import Plan, Ranking
+from manyhands.predict.plan.search import Plan, Ranking, plain_ddp
 from manyhands.predict.plan.step import Step
 from manyhands.strategies import Strategy
 from manyhands.updates.compression import Uncompressed
@@ -112,9 +112,14 @@ class Answer:
         for rate in RATES if fitting and self.job.machines.size > 1 else ():
             job = replace(self.job, machines=_at_rate(self.job.machines, f"{rate}Gbit/s"))
             seconds = {layout: Step(job, layout).time().seconds for layout in layouts}
+            if (ddp := plain_ddp(job, {})) and ddp.fits:  # its best micro-batches depend on the rate
+                seconds[ddp.layout] = ddp.seconds
             best = min(seconds, key=seconds.__getitem__)
-            ddp = Step(job, self.ddp.layout).time().seconds if self.ddp and self.ddp.fits else None
-            times = {"best": seconds[best], "advised": seconds[fitting[0]], "ddp": ddp}
+            times = {
+                "best": seconds[best],
+                "advised": seconds[fitting[0]],
+                "ddp": seconds.get(ddp.layout) if ddp else None,
+            }
             rows.append({"bits_per_second": rate * 1e9, "name": best.name, "layout": str(best), **times})
         return rows
 
