@@ -19,6 +19,8 @@ C = TypeVar("C", bound="Cluster")
 
 PERIOD_NS = 10_000_000
 """of a quota of processor time, simulated or emulated; kernels with 250 ticks per second do not keep shorter periods"""
+PACKET_SECONDS = 250e-6
+"""the longest time for one packet: large packets need less processor time, small ones share a link more evenly"""
 MAX_HOSTS = 250
 RATES = (1e6 / 8, 32e9 / 8)
 """least and most bytes per second of an emulated link: below, a token bucket holds packets for longer than TCP waits"""

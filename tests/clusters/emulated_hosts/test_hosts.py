@@ -173,6 +173,18 @@ class TestHosts:
             for counted in (sent, received):
                 assert 0.999 * least <= min(counted) <= 1.03 * least
 
+    def test_an_idle_process_keeps_each_core_of_the_hosts_awake(self, pool: ProcessPool) -> None:
+        assert pool.hosts
+        assert pool.hosts._groups
+        group = pool.hosts._groups._idle
+        if not (group / "cpu.idle").exists():
+            pytest.skip("this kernel has no idle groups")
+        assert (group / "cpu.idle").read_text() == "1\n"
+        cores = [
+            core for pid in (group / "cgroup.procs").read_text().split() for core in os.sched_getaffinity(int(pid))
+        ]
+        assert sorted(cores) == pool.hosts.cores[:2]
+
     def test_a_rate_is_a_limit_and_can_be_changed(self, pool: ProcessPool) -> None:
         assert pool.hosts
         measured = {}

@@ -14,6 +14,7 @@ from math import ceil
 from pathlib import Path
 
 from manyhands.clusters.emulated_hosts import cleanup
+from manyhands.clusters.emulated_hosts.awake import keep_awake
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import PERIOD_NS
 
@@ -95,14 +96,20 @@ class ControlGroups:
         self._hierarchies = find_hierarchies((process / "mountinfo").read_text(), (process / "cgroup").read_text())
         name = f"{PREFIX}{os.getpid()}-{next(_NUMBERS)}"
         self.groups = [hierarchy.path / name for hierarchy in self._hierarchies]
+        # It is beside the hosts' group, whose weight would let it take the cores from all other programs.
+        self._idle = next(one.path for one in self._hierarchies if "cpu" in one.controllers) / f"{name}-idle"
+        self._spinning: list[subprocess.Popen[bytes]] = []
         self._locks: list[int] = []
-        self._cleanup = _start_cleanup(self.groups)
+        self._cleanup = _start_cleanup([*self.groups, self._idle])
         try:
             for hierarchy, group in zip(self._hierarchies, self.groups, strict=True):
                 _remove_abandoned(hierarchy.path)
                 self._make(hierarchy, group, count, cpus)
             for host in range(count):
                 self.limit(host, cpus)
+            self._own(self._idle)
+            used = {core for host in range(count) for core in self.cores_of(host, cpus)}
+            self._spinning = keep_awake(sorted(used), self._idle)
         except OSError as error:
             self.close()
             raise UserError(f"emulated hosts need control groups, which cannot be made ({error})") from None
@@ -110,10 +117,13 @@ class ControlGroups:
             self.close()
             raise
 
-    def _make(self, hierarchy: Hierarchy, group: Path, count: int, cpus: float) -> None:
+    def _own(self, group: Path) -> None:
         group.mkdir()
         self._locks.append(os.open(group, os.O_RDONLY))
         _lock(self._locks[-1], wait=True)  # shows that the owner is alive
+
+    def _make(self, hierarchy: Hierarchy, group: Path, count: int, cpus: float) -> None:
+        self._own(group)
         if hierarchy.version == 2:
             (group / "cgroup.subtree_control").write_text("+cpu +cpuset")
         if "cpu" in hierarchy.controllers:  # other processes of the machine must not slow down the hosts
@@ -147,8 +157,10 @@ class ControlGroups:
     def close(self) -> None:
         """Kill the processes that still run in the groups, and remove the groups."""
         self._cleanup.communicate()  # closes its input, and so starts the cleanup
-        for group in self.groups:
+        for group in (*self.groups, self._idle):
             cleanup.clear(str(group))  # in case the cleanup process was killed
+        while self._spinning:
+            self._spinning.pop().communicate()
         for lock in self._locks:
             os.close(lock)
         self._locks.clear()

@@ -25,18 +25,19 @@ from typing import Any
 from manyhands.clusters.emulated_hosts import namespaces
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
 from manyhands.errors import UserError
-from manyhands.experiment.cluster import check_count, check_rate
+from manyhands.experiment.cluster import PACKET_SECONDS, check_count, check_rate
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.05
 """the queue at a port of the switch, in seconds at the rate; it fills when several hosts send to one"""
 MIN_QUEUE = 100_000
-_PACKET_SECONDS = 250e-6
-"""the longest time for one packet: large packets need less processor time, small ones share a link more evenly"""
+_QUEUED_PACKETS = 6
 _SEGMENT = 1600
 """bytes: enough for one TCP segment"""
 _ROOT = 0xFFFFFFFF
 """from <linux/pkt_sched.h>"""
+_BUCKET = 0x10 << 16
+"""the handle of each token bucket"""
 
 
 @dataclass(frozen=True)
@@ -154,7 +155,7 @@ class Hosts:
         check_rate(rate)
         self.rate = rate
         for number, namespace in enumerate(self._namespaces):
-            namespaces.within(namespace, partial(self._shape_end, INTERFACE))
+            namespaces.within(namespace, self._shape_interface)
             namespaces.within(self._switch, partial(self._shape_end, _port(number)))
 
     def _connect(self) -> None:
@@ -192,7 +193,8 @@ class Hosts:
             ip.addr("add", index=interface, address=self.address(number), prefixlen=24)
             if self.delay:
                 self._slow_down(ip, interface)
-        self._shape_end(INTERFACE)
+        _set_tcp("congestion_control", "reno")  # every kernel has it; BBR takes a throttled host for a slow link
+        self._shape_interface()
         with _netlink() as ip:
             ip.link("set", index=interface, state="up")
 
@@ -211,13 +213,22 @@ class Hosts:
                 "remove it; --cluster.network works without netem"
             ) from None
 
+    def _shape_interface(self) -> None:
+        """Limit what leaves a host. Each connection may queue only a few packets there.
+
+        Real hosts let their connections take turns (fq_codel). Without this limit, a request for a tensor would wait
+        for all that its host is sending.
+        """
+        self._shape_end(INTERFACE)
+        _set_tcp("limit_output_bytes", _QUEUED_PACKETS * bucket(self.rate)[0])
+
     def _shape_end(self, name: str) -> None:
         packet, burst, queue = bucket(self.rate)
         parent = 0x00010001 if self.delay and name == INTERFACE else _ROOT
         with _netlink() as ip:
             (index,) = ip.link_lookup(ifname=name)
             ip.link("set", index=index, gso_max_size=packet)
-            ip.tc("replace", "tbf", index, handle="10:", parent=parent, rate=int(self.rate), burst=burst, limit=queue)
+            ip.tc("replace", "tbf", index, handle=_BUCKET, parent=parent, rate=int(self.rate), burst=burst, limit=queue)
 
     def measure(self, seconds: float = 0.3) -> tuple[float, float]:
         """Measure the link between the first two hosts: bytes per second of payload over TCP, and seconds of latency.
@@ -238,8 +249,8 @@ class Hosts:
 
 def bucket(rate: float) -> tuple[int, int, int]:
     """The sizes in bytes of the largest packet, of a burst and of the queue, for a link of this rate."""
-    packet = min(65_536, max(_SEGMENT, round(rate * _PACKET_SECONDS)))
-    burst = max(round(1.2 * rate * _PACKET_SECONDS), packet + _SEGMENT)
+    packet = min(65_536, max(_SEGMENT, round(rate * PACKET_SECONDS)))
+    burst = max(round(1.2 * rate * PACKET_SECONDS), packet + _SEGMENT)
     return packet, burst, max(MIN_QUEUE, round(rate * QUEUE_SECONDS))
 
 
@@ -266,11 +277,32 @@ def _opened(path: str) -> Iterator[int]:
 
 
 def _count(name: str) -> int:
-    """The bytes that have passed an interface's token bucket."""
-    with _netlink() as ip:
-        (index,) = ip.link_lookup(ifname=name)
-        (bucket,) = (q for q in ip.get_qdiscs(index=index) if q.get_attr("TCA_KIND") == "tbf")
-        return int(bucket.get_attr("TCA_STATS2").get_attr("TCA_STATS_BASIC")["bytes"])
+    """The bytes that have passed an interface's token bucket.
+
+    A host counts just before the clock of a run goes on. An ``IPRoute`` would use up its quota for several periods, so
+    this asks over a plain socket.
+    """
+    from pyroute2.netlink import NLM_F_ECHO, NLM_F_REQUEST
+    from pyroute2.netlink.rtnl import RTM_GETQDISC, RTM_NEWQDISC
+    from pyroute2.netlink.rtnl.marshal import MarshalRtnl
+    from pyroute2.netlink.rtnl.tcmsg import tcmsg
+
+    request = tcmsg()
+    request["header"].update(type=RTM_GETQDISC, flags=NLM_F_REQUEST | NLM_F_ECHO)
+    request["index"], request["handle"] = socket.if_nametoindex(name), _BUCKET
+    request.encode()
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
+        kernel.send(request.data)
+        (answer,) = MarshalRtnl().parse(kernel.recv(2**16, socket.MSG_DONTWAIT))  # the kernel has answered already
+    if answer["header"]["type"] != RTM_NEWQDISC:
+        raise OSError(f"{name} has no token bucket")
+    return int(answer.get_attr("TCA_STATS2").get_attr("TCA_STATS_BASIC")["bytes"])
+
+
+def _set_tcp(name: str, value: object) -> None:
+    """Change a setting of TCP, only in the namespace of the calling thread. Some containers do not allow it."""
+    with contextlib.suppress(OSError), open(f"/proc/sys/net/ipv4/tcp_{name}", "w") as file:
+        file.write(str(value))
 
 
 def _port(number: int) -> str:

@@ -97,6 +97,8 @@ class ProcessPool:
         self._calls = 0
         self._now = options
         """the current options of the hosts"""
+        self._links: dict[float, tuple[float, float]] = {}
+        """what `Hosts.measure` has found, by rate"""
         self._imported = program.imported_names()
 
     def __enter__(self) -> "ProcessPool":
@@ -245,7 +247,9 @@ class ProcessPool:
     def _measure(self, options: Processes, folder: RunFolder) -> None:
         if not self.hosts:
             return
-        measured, latency = self.hosts.measure() if self.hosts.count > 1 else (None, None)
+        if self.hosts.count > 1 and self.hosts.rate not in self._links:
+            self._links[self.hosts.rate] = self.hosts.measure()
+        measured, latency = self._links.get(self.hosts.rate, (None, None))
         network = {
             "nominal": self.hosts.rate,
             "measured": measured,
