@@ -80,10 +80,11 @@ def wires() -> Iterator[dict[bool, Wire]]:
 
 
 @pytest.fixture(params=[pytest.param(False, marks=pytest.mark.linux), True], ids=["tcp", "libuv"])
-def wire(wires: dict[bool, Wire], request: pytest.FixtureRequest) -> Wire:
-    """One of the ends. The other process learns from an empty message which one it is."""
+def wire(wires: dict[bool, Wire], request: pytest.FixtureRequest) -> Iterator[Wire]:
+    """One of the ends. The other process changes to it for this test, and learns that from an empty message."""
     wires[True].send(1, Kind.CONTINUE, tag=int(request.param))
-    return wires[request.param]
+    yield wires[request.param]
+    wires[request.param].send(1, Kind.CONTINUE, tag=int(True))
 
 
 def there_and_back(wire: Wire, *tensors: Tensor, progress: float = 0.0) -> tuple[Tensor, ...]:
@@ -126,6 +127,15 @@ def test_what_is_sent_is_what_it_was_when_it_was_sent(wire: Wire) -> None:
     tensor.zero_()
     (received,) = wire.receive_tensors(wire.receive_header(1))
     assert received.sum() == 2**20
+
+
+@pytest.mark.parametrize("numbers", [1, SMALL])
+def test_the_copy_of_a_message_is_freed_when_its_receiver_has_answered(wire: Wire, numbers: int) -> None:
+    """Otherwise a server would keep sixteen copies of the weights for each worker."""
+    there_and_back(wire)
+    for _ in range(3):
+        there_and_back(wire, torch.ones(numbers))
+        assert len(wire._under_way[1]) == 1
 
 
 def test_messages_keep_their_order(wire: Wire) -> None:
@@ -212,7 +222,8 @@ def test_a_header_says_what_follows(
 ) -> None:
     devices = ["cpu", "meta"] * 7
     tensors = [torch.empty(shape, dtype=dtype, device=devices.pop()) for dtype, shape in specs]
-    code = _encode(kind, progress, tag, _describe(tensors), packed=False)
+    code = _encode(kind, progress, tag, _describe(tensors), packed=False, confirmed=3)
     header = _decode(code, source=5)
     assert (header.kind, header.source, header.progress, header.tag) == (kind, 5, progress, tag)
+    assert header.confirmed == 3
     assert header.specs == tuple((each.dtype, each.shape, each.device.type == "cpu") for each in tensors)

@@ -15,10 +15,10 @@ from manyhands.training.mesh import Ranks
 class Connections:
     """All processes of a run must make theirs together."""
 
-    def __init__(self, experiment: Experiment, device: torch.device, rank: int, store: Store) -> None:
+    def __init__(self, experiment: Experiment, device: torch.device, rank: int, store: Store, one_host: bool) -> None:
         self._workers = experiment.workers
         self.channel = StoreChannel(store, rank)
-        self.wire = Wire(rank, device, FOREVER)
+        self.wire = Wire(rank, device, FOREVER, one_host=one_host)
         # All processes must take part in making each group, including those outside it.
         together = [experiment.workers, experiment.coordinators, *experiment.mesh.groups()]
         self.groups: dict[Ranks, dist.ProcessGroup | None] = {

@@ -55,6 +55,11 @@ class ProcessRank:
     local_rank: int
     local_world: int
 
+    @property
+    def one_host(self) -> bool:
+        """Whether all processes are on the same host."""
+        return self.local_world == self.world
+
     @classmethod
     def of_torchrun(cls) -> "ProcessRank | None":
         """The place of this process, if torchrun or another launcher started it. Raises UserError if that is unclear.
@@ -218,7 +223,7 @@ def run_node(
     keep_freed_memory()
     runtime = agree_on_hardware(experiment, place, store)
     with repeatable(runtime.device):
-        return Driver(runtime, place.rank, store, run).run(resume=resume)
+        return Driver(runtime, place.rank, store, run, one_host=place.one_host).run(resume=resume)
 
 
 def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) -> Runtime:
