@@ -54,6 +54,19 @@ def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) 
     assert [row["completed"] for row in resumed.history] == list(range(specification.total + 1))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("cpus", [0.3, 1.0])
+@pytest.mark.parametrize("variant", ["gossip", "fedavg"])
+def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cpus: float, tmp_path: Path) -> None:
+    profile = Path(__file__).parents[1] / "predict" / "recorded" / "lenet5-profile.json"
+    task = task_of(variant, Dropped, 120)
+    specification = replace(harsh(variant), cluster=Simulated(profile=str(profile), cpus=cpus, bandwidth="10Mbit/s"))
+    whole = train(specification, task, tmp_path / "whole")
+    with pytest.raises(KeyboardInterrupt, match="broken"):
+        train(specification, task, tmp_path / "broken", observer=Interrupt(3))
+    assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
+
+
 @pytest.mark.fast_cases("parameter-server:consistency=async")
 @pytest.mark.parametrize("variant", ASYNCHRONOUS)
 def test_work_under_way_at_asynchronous_workers_starts_anew(variant: str, tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """How accurate predictions are: numbers, compared with scipy and examples; tables, sentences and the document."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -107,6 +108,14 @@ def test_sentences_state_what_was_measured() -> None:
     assert sent.endswith("counters differ by at most 1.0%.")
     assert "1.10 to 1.10 times as long" in drift
     assert "+25.0%" in alone
+
+
+def test_a_machine_that_was_not_quiet_is_named() -> None:
+    first, *others = OUTCOMES
+    disturbed = replace(first, measurements=[replace(first.measurements[0], disturbance=0.8), first.measurements[1]])
+    result = Result(kind="validate", title="a test", conditions={})
+    report(result, [disturbed, *others])
+    assert result.sentences[-1].startswith("The machine was not quiet: in 1 of 8 runs")
 
 
 def test_what_was_written_by_hand_stays(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """From what processes saw to a profile: with numbers of which the right answer is known."""
 
 import json
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from hypothesis import strategies as st
 
 from manyhands import lab
 from manyhands.clusters.simulated.devices import PERIOD_NS
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.profile import DeviceProfile, TransferCosts
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.runtime import Runtime
@@ -49,31 +50,40 @@ def node_steps(batches: list[int], a: float, b: float) -> list[dict[str, Any]]:
     ]
 
 
-def node_messages(alpha: float, beta: float, send: float, cpu: float) -> list[dict[str, Any]]:
-    return [
-        {
-            "bytes": size,
-            "one_way": [alpha + beta * size] * 4,
-            "send": [send] * 4,
-            "cpu": [cpu + 0.05 * 2 * (alpha + beta * size)] * 4,
-        }
-        for size in MESSAGES
-    ]
+TRANSFER = TransferCosts(
+    byte_seconds=4e-10,
+    packet_seconds=2e-5,
+    small_bytes=2**14,
+    request_seconds=1e-4,
+    thread_seconds=6e-4,
+    collective_seconds=7e-4,
+    notice_seconds=2e-4,
+    slice_seconds=3e-3,
+)
 
 
-def node_reduce(size: int) -> dict[str, Any]:
-    """4 ms and the wire, of which the processor is busy for 1 ms and a tenth of the time."""
-    seconds = 4e-3 + size / LINK.payload
-    return {"bytes": size, "spans": [(t, t + seconds) for t in range(3)], "cpu": [1e-3 + 0.1 * seconds] * 3}
+def node_talks(rate: float, per_packet: float) -> dict[str, Any]:
+    """A message takes 1 ms and the wire, an all-reduce 4 ms and the wire. Processors need 0.5 and 1 ms of that."""
+    segments = {LINK.nominal: 21, LINK.nominal / 10: 2}[rate]  # in a quarter of a millisecond
+    messages, reduces = [], []
+    for size in MESSAGES:
+        wire, content = size / (0.96 * rate), 2 * size * (4e-10 + per_packet / (segments * 1448))
+        cpu = 5e-4 + content + 2e-4 * (size > 2**14)
+        messages.append({"bytes": size, "one_way": [1e-3 + wire] * 4, "send": [2e-4] * 4, "cpu": [cpu] * 4})
+        spans = [(t, t + 4e-3 + wire) for t in range(3)]
+        reduces.append({"bytes": size, "spans": spans, "cpu": [1e-3 + content], "ring": [3e-4], "notice": [2e-4]})
+    return {"messages": messages, "all_reduce": reduces, "asked": [{"cpu": [2e-3]}, {"cpu": [2.6e-3]}], "small": 2**14}
 
 
 def profile_of(link: LinkSpeed | None) -> DeviceProfile:
     experiment = lab.prepare(Specification(task="mnist-mini/lenet5", workers=2, cluster=Processes()))
     steps = [node_steps([16, 64], a=2e-3, b=1e-4)] * 2
-    messages = [node_messages(alpha=1e-3, beta=1 / LINK.payload, send=2e-4, cpu=5e-4)] * 2
-    reduces = [[node_reduce(size) for size in MESSAGES]] * 2
+    if link:
+        talks = {rate: [node_talks(rate, per_packet=2e-5)] * 2 for rate in (link.nominal, link.nominal / 10)}
+    else:
+        talks = {0.0: [node_talks(LINK.nominal, per_packet=0.0)] * 2}
     overlaps = [{"alone": [1.0], "behind": [1.25], "reduce_alone": [2.0], "reduce_behind": [3.0]}] * 2
-    return calibrate._profile(experiment, Processes(), 0.5, link, steps, messages, reduces, overlaps)
+    return calibrate._profile(Runtime(experiment), 0.5, link, steps, talks, [2e-3, 4e-3], overlaps)
 
 
 def test_a_profile_gives_back_the_times_that_it_came_from() -> None:
@@ -95,10 +105,9 @@ def test_a_profile_gives_back_the_times_that_it_came_from() -> None:
     assert backend.send_seconds == pytest.approx(2e-4)
     assert backend.receive_seconds == pytest.approx(3e-4)
     assert backend.latency_seconds == pytest.approx(1e-3 - 5e-4 - LINK.latency, rel=1e-3)
-    assert backend.transfer_share == pytest.approx(0.05)
-    assert backend.collective_share == pytest.approx(0.1)
+    assert asdict(backend.transfer) == pytest.approx(asdict(TRANSFER))
     assert backend.collective_slowdown == pytest.approx(1.5)
-    assert backend.collective_processor_seconds == pytest.approx(1e-3 / 2)
+    assert backend.collective_processor_seconds == pytest.approx(3e-4 / 2)
     smallest = 4e-3 + MESSAGES[0] / LINK.payload
     assert backend.collective_seconds == pytest.approx((smallest - 1e-3) / 2 - LINK.latency)
     assert profile.network == {"bandwidth": "1Gbit/s", "latency": "20000ns"}
@@ -110,6 +119,7 @@ def test_without_emulated_hosts_the_link_is_what_messages_find() -> None:
     profile = profile_of(None)
     assert profile.backend.efficiency == 1.0
     assert profile.network["latency"] == "1ns"
+    assert (profile.backend.transfer.byte_seconds, profile.backend.transfer.packet_seconds) == pytest.approx((4e-10, 0))
 
 
 @given(st.floats(1.0, 1.5), st.floats(0, 0.24))

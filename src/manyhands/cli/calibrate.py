@@ -107,6 +107,9 @@ def _show(profile: "DeviceProfile") -> None:
         "message: sender, receiver, delay": ", ".join(
             map(format_seconds, (backend.send_seconds, backend.receive_seconds, backend.latency_seconds))
         ),
+        "processor time per MB, per packet": ", ".join(
+            map(format_seconds, (1e6 * backend.transfer.byte_seconds, backend.transfer.packet_seconds))
+        ),
         "delay of a step of all-reduce": format_seconds(backend.collective_seconds),
         "link: rate, payload, latency": (
             f"{profile.network['bandwidth']}, {backend.efficiency:.1%}, {profile.network['latency']}"

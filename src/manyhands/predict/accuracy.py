@@ -17,6 +17,8 @@ from manyhands.errors import UserError
 from manyhands.predict.validate import Outcome
 
 RESAMPLES = 10_000
+DISTURBED = 0.1
+"""cores; a message that finds its core taken waits for up to a tick of the kernel, 4 ms"""
 BEGIN, END = "<!-- written by hand: begin -->", "<!-- written by hand: end -->"
 PLACEHOLDER = "Explain here where the model fails, and why."
 
@@ -105,6 +107,9 @@ GROUPS = (
     ResultColumn("group", "Group", short="group"),
     ResultColumn("n", "Configurations", short="n"),
     ResultColumn("bias", "Bias", short="bias", unit="share").means("Mean error."),
+    ResultColumn("bias_then", "Corrected bias", unit="share").means(
+        "The bias after predictions are corrected for the speed of the machine right before each run."
+    ),
     ResultColumn("mape", "MAPE", short="MAPE", unit="share").means("Mean absolute error."),
     ResultColumn("mape_then", "Corrected MAPE", short="corrected", unit="share").means(
         "The MAPE after predictions are corrected for the speed of the machine right before each run."
@@ -156,6 +161,12 @@ def report(result: Result, outcomes: Sequence[Outcome]) -> Accuracy:
         f"{corrected.tau:.3f}.",
         f"One worker alone, without communication: the error is {alone}.",
     ]
+    runs = [run for one in outcomes for run in one.measurements]
+    if disturbed := sum(run.disturbance > DISTURBED for run in runs):
+        result.sentences.append(
+            f"The machine was not quiet: in {disturbed} of {len(runs)} runs, other "
+            f"programs or virtual machines took more than {DISTURBED:g} of a core. That makes real runs slower."
+        )
     return whole
 
 
@@ -180,6 +191,7 @@ def _groups(outcomes: Sequence[Outcome]) -> list[Row]:
                     "group": name,
                     "n": len(group),
                     "bias": accuracy.bias,
+                    "bias_then": fmean([one.corrected_error for one in group]),
                     "mape": accuracy.mape,
                     "mape_then": fmean([abs(one.corrected_error) for one in group]),
                     "p90": accuracy.p90,

@@ -1,9 +1,10 @@
 """Measures one or two nodes, and makes the device profile from which the simulated cluster predicts all others."""
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from math import ceil
 from pathlib import Path
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
@@ -14,6 +15,7 @@ from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.config.json_files import Json
+from manyhands.config.units import bytes_per_second
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.experiment import Experiment
@@ -27,18 +29,20 @@ from manyhands.report.export import write_file
 from manyhands.runs.environment import hardware
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.migrations import stamped
-from manyhands.strategies import AllReduce, Gossip, Strategy
-from manyhands.strategies.topology import Ring
+from manyhands.strategies import AllReduce, LocalSGD, Strategy
 from manyhands.tasks.registry import load_task, plain_name
 from manyhands.tasks.task import Task
 
 ROUNDS, BLOCKS, REPEATS = 4, 2, 20
-TRAINED, TRAINING_STEPS = 40, 8
+TRAINED, TRAINING_STEPS = 24, 8
 """steps of a real run, in total and per epoch"""
-PLAIN, WRAPPED = Gossip(topology=Ring()), AllReduce()
-"""a strategy that exchanges weights, and one that wraps the model to average gradients while they are computed"""
+PLAIN, WRAPPED = LocalSGD(), AllReduce()
+"""a strategy that only computes in most steps, and one that wraps the model to average gradients meanwhile"""
 MESSAGES = (256, 65_536, 1_048_576, 4_194_304)
 """bytes"""
+OTHER_RATE, OTHER_MESSAGES = 10, (65_536, 262_144)
+"""emulated hosts also send these bytes over a link that is this many times slower, or faster if it is slow already"""
+SLOW_LINK = bytes_per_second("500Mbit/s")
 MIN_CPUS = 0.2
 """of a core: half of it is measured, too"""
 
@@ -57,27 +61,28 @@ def calibrate(
     UserError before it measures anything, see `prepare_calibration`.
     """
     experiment = prepare_calibration(quick_task(task, data_dir), cluster, batch_sizes)
-    runtime = Runtime(experiment, choose_hardware(experiment))
+    runtime = Runtime(experiment, choose_hardware(experiment, threads=cluster.threads))
     with ProcessPool(2, cluster) as pool:
         rounds = []
         for stage in stages()[:ROUNDS]:
             progress(stage)
             rounds.append(_round(runtime, batch_sizes, pool))
-        progress("messages")
-        messages = pool.call(probes.time_messages, MESSAGES, REPEATS)
-        progress("all-reduce")
-        reduces = pool.call(probes.time_all_reduce, MESSAGES, REPEATS)
         progress("overlap")
         overlaps = pool.call(probes.time_overlap, runtime, max(batch_sizes), 2**20, ROUNDS, probes.BLOCK)
-        progress("compression")
         whole_core = replace(pool.options, cpus=1.0) if pool.hosts else None
+        slices = pool.call(probes.time_slices, runtime, middle(batch_sizes), REPEATS, options=whole_core)[1]
+        progress("compression")
         compression = pool.call(time_compressions, REPEATS, options=whole_core)[0]
         link = probes.LinkSpeed(pool.hosts.rate, *pool.hosts.measure()) if pool.hosts else None
         share = pool.cpus(cluster) if pool.hosts else 1.0
-        steps = [_joined(node) for node in zip(*(each.steps for each in rounds), strict=True)]
-        profile = _profile(experiment, cluster, share, link, steps, messages, reduces, overlaps)
-        profile = replace(profile, compression=compression)
-        return _add_trainings(profile, experiment, rounds, middle(batch_sizes), share, pool.options)
+    steps = [_joined(node) for node in zip(*(each.steps for each in rounds), strict=True)]
+    talks = {
+        rate: [_joined_talks(node) for node in zip(*(each.talks[rate] for each in rounds), strict=True)]
+        for rate in rounds[0].talks
+    }
+    profile = _profile(runtime, share, link, steps, talks, slices, overlaps)
+    profile = replace(profile, compression=compression)
+    return _add_trainings(profile, experiment, rounds, middle(batch_sizes), share, cluster)
 
 
 def prepare_calibration(task: Task, cluster: Processes, batch_sizes: Sequence[int]) -> Experiment:
@@ -111,23 +116,24 @@ def check_share(cpus: float) -> None:
 
 def stages() -> list[str]:
     """What `calibrate` measures, one after another."""
-    rounds = [f"steps, round {number + 1} of {ROUNDS}" for number in range(ROUNDS)]
-    return [*rounds, "messages", "all-reduce", "overlap", "compression"]
+    rounds = [f"steps and messages, round {number + 1} of {ROUNDS}" for number in range(ROUNDS)]
+    return [*rounds, "overlap", "compression"]
 
 
 def _profile(
-    experiment: Experiment,
-    cluster: Processes,
+    runtime: Runtime,
     share: float,
     link: probes.LinkSpeed | None,
     steps: Nodes,
-    messages: Nodes,
-    reduces: Nodes,
+    talks: Mapping[float, Sequence[Json]],
+    slices: Sequence[float],
     overlaps: list[Json],
 ) -> DeviceProfile:
     """Everything that follows from the measurements on both nodes."""
-    device, points, compute_spread = probes.fit_device(Runtime(experiment).make_learner(), steps)
-    talking, backend, network = probes.fit_backend(link, messages, reduces)
+    experiment, learner = runtime.experiment, runtime.make_learner()
+    cluster = experiment.specification.cluster.require(Processes)
+    device, points, compute_spread = probes.fit_device(learner, steps)
+    talking, backend, network = probes.fit_backend(link, talks, slices)
     slowdown, collective = (
         [behind / alone for node in overlaps for alone, behind in zip(node[a], node[b], strict=True)]
         for a, b in (("alone", "behind"), ("reduce_alone", "reduce_behind"))
@@ -138,9 +144,10 @@ def _profile(
         name=plain_name(experiment.task.name),
         **device,
         overlap_slowdown=max(1.0, median(slowdown)),
+        overlaps=learner.overlaps,
         backend=replace(backend, collective_slowdown=max(1.0, median(collective))),
         compute_spread=compute_spread,
-        link_spread=max(probes.half_width(message["one_way"]) for message in messages[0]),
+        link_spread=max(point["half_width"] / point["seconds"] for point in talking["messages"]),
         task=experiment.task.name,
         hardware=hardware(),
         network=network,
@@ -151,7 +158,7 @@ def _profile(
 
 
 class _Round(NamedTuple):
-    """Steps alone, and right after them in a real training, so that changes of the machine affect both."""
+    """Steps, messages and real trainings, one after another, so that changes of the machine affect all of them."""
 
     steps: Nodes
     """per node, with a whole core"""
@@ -159,6 +166,8 @@ class _Round(NamedTuple):
     """with the node's share of a core, for one batch size"""
     halved: Nodes
     """with half of that share"""
+    talks: dict[float, list[Json]]
+    """messages and all-reduces per node, by the rate of the link; see `probes.fit_backend`"""
     plain: float
     """seconds of computing per step of a node in a training with `PLAIN`"""
     wrapped: float
@@ -176,16 +185,38 @@ def _round(runtime: Runtime, batch_sizes: Sequence[int], pool: ProcessPool) -> _
         steps(tuple(batch_sizes), 1.0),
         steps((batch,), share),
         steps((batch,), share / 2),
+        _talks(runtime, pool),
         *(_trained(strategy, runtime.experiment, batch, pool) for strategy in (PLAIN, WRAPPED)),
     )
 
 
+def _talks(runtime: Runtime, pool: ProcessPool) -> dict[float, list[Json]]:
+    repeats = ceil(REPEATS / ROUNDS)
+    if not pool.hosts:
+        return {0.0: pool.call(probes.time_communication, runtime, MESSAGES, repeats)}
+    own = bytes_per_second(pool.options.network)
+    other = own / OTHER_RATE if own >= SLOW_LINK else own * OTHER_RATE
+    talks = {}
+    for rate, sizes in ((other, OTHER_MESSAGES), (own, MESSAGES)):
+        options = replace(pool.options, network=f"{8 * rate}bit/s")
+        talks[rate] = pool.call(probes.time_communication, runtime, sizes, repeats, options=options)
+    return talks
+
+
 def _joined(rounds: Sequence[list[Json]]) -> list[Json]:
-    """The measurements of one node from all rounds, by batch size."""
+    """The measurements of one node from all rounds, by batch size or by bytes."""
     return [
-        {"batch": results[0]["batch"]} | {part: [x for one in results for x in one[part]] for part in probes.PARTS}
+        {
+            name: [value for one in results for value in one[name]] if isinstance(first, list) else first
+            for name, first in results[0].items()
+        }
         for results in zip(*rounds, strict=True)
     ]
+
+
+def _joined_talks(rounds: Sequence[Json]) -> Json:
+    """The same for the results of `probes.time_communication`."""
+    return rounds[0] | {kind: _joined([one[kind] for one in rounds]) for kind in ("messages", "all_reduce", "asked")}
 
 
 def _add_trainings(
@@ -202,7 +233,9 @@ def _add_trainings(
     """
     if share < 1:
         whole, limited, halved = (_mean_step(nodes, batch) for nodes in zip(*(one[:3] for one in rounds), strict=True))
-        slowdown, warm_up = probes.fit_limits(whole, limited, halved, share)
+        point = next(point for point in profile.measured["steps"] if point["batch"] == batch)
+        fitted = whole * (1 + point["residual"])  # what the simulation takes for a whole core
+        slowdown, warm_up = probes.fit_limits(fitted, limited, halved, share)
         profile = replace(profile, quota_slowdown=slowdown, warm_up_seconds=warm_up)
     seen = [nodes for one in rounds for nodes in (one.steps, one.limited, one.halved)]
     profile = replace(profile, speed_spread=probes.fit_speeds(seen))
@@ -216,7 +249,7 @@ def _add_trainings(
         "wrapped": wrapped,
         "predicted_without_wrapper": unwrapped,
     }
-    wrapper = max(0.0, (wrapped - unwrapped - (plain - predicted)) * share)
+    wrapper = max(0.0, (wrapped - unwrapped - (plain - predicted)) * share) if profile.overlaps else 0.0
     backend = replace(profile.backend, wrapper_seconds=wrapper)
     return replace(profile, backend=backend, measured=dict(profile.measured) | {"training": training})
 

@@ -1,35 +1,40 @@
 """Measurements on real processes (steps, messages, all-reduce, overlap), and the numbers of a profile that follow.
 
 The functions that begin with ``time`` run on all processes of a pool at once, inside their process group. Each returns
-what its own node measured. There are pauses between messages, so that each message finds a node's CPU quota unused.
+what its own node measured. They make the calls that a strategy would make, on the node that a run would have.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from math import log, sqrt
 from statistics import fmean, median, stdev
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
 import torch.distributed as dist
+from scipy.optimize import nnls
 from torch import Tensor
 
-from manyhands.clusters.processes.wire import Kind, Wire
+from manyhands.clusters.processes.driver import Driver
+from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.clusters.simulated.profile import BackendCosts
+from manyhands.clusters.simulated.profile import BackendCosts, TransferCosts, packets
 from manyhands.config.json_files import Json
 from manyhands.config.units import format_rate
 from manyhands.experiment.cluster import PERIOD_NS
 from manyhands.experiment.runtime import Runtime
-from manyhands.nodes.node import Node
+from manyhands.experiment.writer import NodeReport
 from manyhands.system.cores import processor_seconds
+from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
 from manyhands.training.specimen import cost_of
 
+T = TypeVar("T")
 Nodes = list[list[Json]]
 """for each node, its measurements by size"""
 
@@ -37,7 +42,11 @@ PARTS = ("step", "forward", "backward", "optimizer", "jitter")
 BLOCK = 0.25
 """seconds of steps that are measured together: many periods of a CPU quota"""
 PAUSE = 0.015
-"""seconds between two messages: more than the period of a CPU quota"""
+"""seconds between two messages: more than the period of a CPU quota, so that each finds the quota unused"""
+CACHE = 2**22
+"""bytes: more than the cache of one core"""
+ASKED = 2**19
+"""bytes of the messages that nodes ask for: too many to travel with their header"""
 
 
 # ---- in the processes
@@ -52,12 +61,12 @@ def time_steps(place: ProcessRank, runtime: Runtime, sizes: Sequence[int], block
 
     The sizes take turns, so that changes over time do not look like effects of the size.
     """
-    learner, node = _node_of(place, runtime)
+    node = _node_of(place, runtime)
     results: list[Json] = [{"batch": size} | {part: [] for part in PARTS} for size in sizes]
     for repeat in range(-1, blocks):  # the first is a warm-up
         for size, result in zip(sizes, results, strict=True):
             dist.barrier()
-            measured = _block(learner, node, _batches(node, size), block)
+            measured = _block(node, _batches(node, size), block)
             if repeat >= 0:
                 for name, seconds in measured.items():
                     result[name].append(seconds)
@@ -66,38 +75,49 @@ def time_steps(place: ProcessRank, runtime: Runtime, sizes: Sequence[int], block
 
 def time_one_size(place: ProcessRank, runtime: Runtime, size: int, block: float) -> float:
     """Wall-clock seconds of the mean training step of a node on its own, in a block after one warm-up step."""
-    learner, node = _node_of(place, runtime)
+    node = _node_of(place, runtime)
     draw = _batches(node, size)
-    learner.gradient(node.weights, draw(), node.rank)
+    node.step(_now(node.gradient(draw())))
     dist.barrier()
-    return _steps(learner, node, draw, block)[0]
+    return _steps(node, draw, block)[0]
 
 
-def _node_of(place: ProcessRank, runtime: Runtime) -> tuple[Learner, Node]:
-    learner = runtime.make_learner()
-    return learner, runtime.make_nodes(learner)(place.rank)
+def _node_of(place: ProcessRank, runtime: Runtime) -> ProcessNode:
+    """The experiment must have as many nodes as there are processes."""
+    keep_freed_memory()
+    store = dist.distributed_c10d._get_default_store()
+    return Driver(runtime, place.rank, store, None, one_host=place.one_host).node
 
 
-def _batches(node: Node, size: int) -> Callable[[], Batch]:
+def _now(call: Coroutine[Any, Any, T]) -> T:
+    """The result of a call of a real node, which never has to be resumed."""
+    try:
+        call.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a call of a real node was suspended")
+
+
+def _batches(node: ProcessNode, size: int) -> Callable[[], Batch]:
     assert node.sampler is not None
     node.sampler.batch_size = min(size, len(node.sampler.samples))
     node.plan = replace(node.plan, last_batch=None)  # all batches have this size
     return node.next_batch
 
 
-def _steps(learner: Learner, node: Node, draw: Callable[[], Batch], block: float) -> tuple[float, list[float]]:
+def _steps(node: ProcessNode, draw: Callable[[], Batch], block: float) -> tuple[float, list[float]]:
     """A block of steps: wall-clock seconds of the mean step, and processor seconds of each step."""
     start, marks = time.perf_counter(), [processor_seconds()]
     while time.perf_counter() < start + block or len(marks) < 4:
-        gradient, _ = learner.gradient(node.weights, draw(), node.rank)
-        node.step(gradient)
+        node.step(_now(node.gradient(draw())))
         marks.append(processor_seconds())
     return (time.perf_counter() - start) / (len(marks) - 1), [after - before for before, after in pairwise(marks)]
 
 
-def _block(learner: Learner, node: Node, draw: Callable[[], Batch], block: float) -> dict[str, float]:
-    step, each = _steps(learner, node, draw, block)
-    marks = [processor_seconds()]
+def _block(node: ProcessNode, draw: Callable[[], Batch], block: float) -> dict[str, float]:
+    step, each = _steps(node, draw, block)
+    learner, marks = node.learner, [processor_seconds()]
     for _ in range(max(2, len(each) // 4)):
         gradient = torch.zeros_like(node.parameters)
         learner.collect(gradient)
@@ -112,55 +132,104 @@ def _block(learner: Learner, node: Node, draw: Callable[[], Batch], block: float
     return {"step": step, **parts, "jitter": stdev(map(log, each))}
 
 
-def time_messages(place: ProcessRank, sizes: Sequence[int], repeats: int) -> list[Json]:
-    """Send messages between nodes 0 and 1 and back. For each size in bytes, the result has one value per repeat:
+def time_communication(place: ProcessRank, runtime: Runtime, sizes: Sequence[int], repeats: int) -> Json:
+    """Time messages and all-reduces of some sizes in bytes, between two nodes.
+
+    - ``messages``, ``all_reduce``: for each size, its ``bytes`` and the values of `_message` or `_all_reduce` by repeat
+    - ``asked``: the same for messages of `ASKED` bytes that are received at once, and those that are asked for first
+    - ``small``: the most bytes that travel with a header
+
+    The sizes take turns. Before each message, a node fills its cache with other data, as a gradient would.
+    """
+    node, other_data = _node_of(place, runtime), torch.zeros(CACHE // 4)
+
+    def repeated(*trials: tuple[int, Callable[[ProcessNode, Tensor], Json]]) -> list[Json]:
+        results: list[Json] = [{"bytes": size} for size, _ in trials]
+        for repeat in range(-1, repeats):  # the first is a warm-up
+            for (size, trial), result in zip(trials, results, strict=True):
+                tensor = torch.zeros(max(1, size // 4))
+                other_data.add_(1)
+                dist.barrier()
+                for name, value in trial(node, tensor).items():
+                    result.setdefault(name, []).extend([value] * (repeat >= 0))
+        return results
+
+    return {
+        "messages": repeated(*[(size, _message) for size in sizes]),
+        "all_reduce": repeated(*[(size, _all_reduce) for size in sizes]),
+        "asked": repeated((ASKED, _message), (ASKED, partial(_message, asks=True))) if max(sizes) >= ASKED else [],
+        "small": node.links.wire.small,
+    }
+
+
+def _message(node: ProcessNode, tensor: Tensor, asks: bool = False) -> Json:
+    """Send a tensor from node 0 to node 1 and back. ``asks``: whether they ask for it before they wait for it.
 
     - ``one_way``: half of the seconds there and back
     - ``send``: seconds until the sender can continue
     - ``cpu``: processor seconds of this node, for one message in each direction
     """
-    wire = Wire(place.rank, torch.device("cpu"))
-    results: list[Json] = [{"bytes": size, "one_way": [], "send": [], "cpu": []} for size in sizes]
-    for repeat in range(-2, repeats):
-        for size, result in zip(sizes, results, strict=True):
-            tensor = torch.zeros(max(1, size // 4))
-            if place.rank == 0:
-                time.sleep(PAUSE)
-            used, start = processor_seconds(), time.perf_counter()
-            if place.rank == 0:
-                wire.send(1, Kind.DATA, tensor)
-                sent = time.perf_counter()
-                wire.receive_tensors(wire.receive_header(1))
-            else:
-                wire.receive_tensors(wire.receive_header(0))
-                wire.send(0, Kind.DATA, tensor)
-                sent = start
-            wire.flush()
-            if repeat >= 0:
-                result["one_way"].append((time.perf_counter() - start) / 2)
-                result["send"].append(sent - start)
-                result["cpu"].append(processor_seconds() - used)
-    return results
+    other = 1 - node.rank
+
+    def receive() -> None:
+        if asks:
+            _now(node.ask([other]))
+        _now(node.receive(other))
+
+    time.sleep(PAUSE if node.rank == 0 else PAUSE - 0.001)
+    used, start = processor_seconds(), time.perf_counter()
+    if node.rank == 1:
+        receive()
+    before = time.perf_counter()
+    _now(node.send(other, tensor))
+    send = time.perf_counter() - before
+    if node.rank == 0:
+        receive()
+    node.links.wire.flush()
+    return {"one_way": (time.perf_counter() - start) / 2, "send": send, "cpu": processor_seconds() - used}
 
 
-def time_all_reduce(place: ProcessRank, sizes: Sequence[int], repeats: int) -> list[Json]:
-    """Time the backend's all-reduce. For each size in bytes, the result has one value per repeat:
+def _all_reduce(node: ProcessNode, tensor: Tensor) -> Json:
+    """Average a tensor with the backend's all-reduce.
 
     - ``spans``: when this node started and finished, in seconds on the clock that all processes of a machine share
     - ``cpu``: processor seconds of this node
+    - ``ring``: the same for the two steps of one more, without content; a larger ring has more such steps
+    - ``notice``: the same for a notice as in `Driver.leave_notice`, which follows a message, too
     """
-    results: list[Json] = [{"bytes": size, "spans": [], "cpu": []} for size in sizes]
-    for repeat in range(-2, repeats):
-        for size, result in zip(sizes, results, strict=True):
-            tensor = torch.zeros(max(1, size // 4))
-            dist.barrier()
-            time.sleep(PAUSE)
-            used, start = processor_seconds(), time.perf_counter()
-            dist.all_reduce(tensor)
-            if repeat >= 0:
-                result["spans"].append((start, time.perf_counter()))
-                result["cpu"].append(processor_seconds() - used)
-    return results
+    nothing = torch.zeros(1)
+    time.sleep(PAUSE)
+    marks, start = [processor_seconds()], time.perf_counter()
+    _now(node.all_reduce(tensor))
+    span = start, time.perf_counter()
+    marks.append(processor_seconds())
+    dist.all_reduce(nothing, group=node.links.groups[node.workers])
+    marks.append(processor_seconds())
+    node.links.channel.write(NodeReport(node.account, node.saved_numbers()).to_json(traced=False))
+    marks.append(processor_seconds())
+    cpu, ring, notice = (after - before for before, after in pairwise(marks))
+    return {"spans": span, "cpu": cpu, "ring": ring, "notice": notice}
+
+
+def time_slices(place: ProcessRank, runtime: Runtime, batch: int, repeats: int) -> list[float]:
+    """Seconds until another thread has read the header of a message, if a node asks for it and then computes."""
+    node, waits = _node_of(place, runtime), []
+    wire, draw = node.links.wire, _batches(node, batch)
+    if node.rank == 0:
+        for _ in range(1 + repeats):
+            _now(node.send(1, torch.zeros(ASKED // 4)))
+            wire.flush()
+        return []
+    _now(node.receive(0))  # now it expects large messages
+    for _ in range(repeats):
+        time.sleep(PAUSE)
+        wire.ask(0, time.perf_counter_ns)
+        start, arriving = time.perf_counter_ns(), wire.arriving(0)
+        assert arriving
+        while not arriving.done():
+            _now(node.gradient(draw()))
+        waits.append(max(0, arriving.result()[2].start - start) / 1e9)
+    return waits
 
 
 def time_overlap(
@@ -171,8 +240,8 @@ def time_overlap(
     - ``alone``, ``behind``: seconds of a gradient, without and with all-reduces at the same time
     - ``reduce_alone``, ``reduce_behind``: seconds of an all-reduce, without and with gradients at the same time
     """
-    learner, node = _node_of(place, runtime)
-    draw = _batches(node, batch)
+    node = _node_of(place, runtime)
+    learner, draw = node.learner, _batches(node, batch)
     result: dict[str, list[float]] = {"alone": [], "behind": [], "reduce_alone": [], "reduce_behind": []}
 
     def compute(work: dist.Work | None = None) -> float:
@@ -250,15 +319,15 @@ def fit_device(learner: Learner, nodes: Nodes) -> tuple[Json, list[Json], float]
                 **{name: median(values) for name, values in pooled.items()},
             }
         )
-    a, b = fit_line([point["batch"] for point in points], [point["seconds"] for point in points])
+    optimizer = min(median([point["optimizer"] for point in points]), min(point["seconds"] for point in points) / 2)
+    a, b = fit_line([point["batch"] for point in points], [point["seconds"] - optimizer for point in points])
     for point in points:
-        point["residual"] = (a + b * point["batch"]) / point["seconds"] - 1
-    optimizer = median([point["optimizer"] for point in points])
+        point["residual"] = (optimizer + a + b * point["batch"]) / point["seconds"] - 1
     ratio = median([point["backward"] / point["forward"] for point in points])
     flops = cost_of(learner.task, learner.module).forward_flops
     device = {
         "flops_per_second": (1 + ratio) * flops / b,
-        "overhead_seconds": max(0.0, a - optimizer),
+        "overhead_seconds": a,
         "memory_bytes_per_second": 12 * learner.parameters / optimizer,
         "backward_to_forward": ratio,
         "jitter_spread": median([point["jitter"] for point in points]),
@@ -266,27 +335,38 @@ def fit_device(learner: Learner, nodes: Nodes) -> tuple[Json, list[Json], float]
     return device, points, max(max(abs(point["residual"]), point["half_width"] / point["seconds"]) for point in points)
 
 
-def fit_backend(link: LinkSpeed | None, messages: Nodes, reduces: Nodes) -> tuple[Json, BackendCosts, dict[str, str]]:
-    """Fit the cost of messages and of all-reduce to the results of `time_messages` and `time_all_reduce`.
+def fit_backend(
+    link: LinkSpeed | None, talks: Mapping[float, Sequence[Json]], slices: Sequence[float]
+) -> tuple[Json, BackendCosts, dict[str, str]]:
+    """Fit the cost of messages and of all-reduce to the results of `time_communication` and `time_slices`.
 
-    Returns the measurements for the profile, the backend's numbers, and the network. Without emulated hosts (no
-    ``link``), the network is as fast as the messages were.
+    ``talks``: of both nodes, by the rate of the link (bytes/s). Without emulated hosts (no ``link``), that rate is 0,
+    and the network is as fast as the messages were. Returns the measurements for the profile, the backend's numbers,
+    and the network.
     """
-    sizes = [result["bytes"] for result in messages[0]]
-    one_way = [median(result["one_way"]) for result in messages[0]]
-    alpha, beta = fit_line(sizes, one_way)
-    send = median(messages[0][0]["send"])
-    # Each node sends one message and receives one, so its processor works for both.
-    processor, sharing = fit_line([2 * seconds for seconds in one_way], _processor(messages))
-    receive = max(0.0, processor - send)
-    reduced = [_common(results) for results in zip(*reduces, strict=True)]
+    nodes = talks[link.nominal if link else 0.0]
+    messages = nodes[0]["messages"]
+    sizes = [result["bytes"] for result in messages]
+    alpha, beta = fit_line(sizes, [median(result["one_way"]) for result in messages])
+    message, collective_processor, transfer = _fit_processor(talks)
+    at_once, asked = _processor(nodes, "asked")
+    ring = min(_processor(nodes, "all_reduce", "ring")[0], collective_processor)
+    transfer = replace(
+        transfer,
+        thread_seconds=max(0.0, asked - at_once),
+        collective_seconds=collective_processor - ring,
+        notice_seconds=fmean(_processor(nodes, "all_reduce", "notice")),
+        slice_seconds=fmean(slices),
+    )
+    send = median(messages[0]["send"])
+    receive = max(0.0, message - send)
+    reduced = [_common(results) for results in zip(*(node["all_reduce"] for node in nodes), strict=True)]
     bandwidth, payload, latency = link or (1 / beta, 1 / beta, 0.0)
     step, per_byte = fit_line(sizes, [median(times) / 2 for times in reduced])
-    collective_processor, collective_sharing = fit_line(list(map(median, reduced)), _processor(reduces))
     talking = {
-        "messages": _points(sizes, [result["one_way"] for result in messages[0]]),
+        "messages": _points(sizes, [result["one_way"] for result in messages]),
         "all_reduce": _points(sizes, reduced),
-        "n": len(messages[0][0]["one_way"]),
+        "n": len(messages[0]["one_way"]),
         "alpha": alpha,
         "beta": beta,
         "collective_alpha": step,
@@ -295,16 +375,37 @@ def fit_backend(link: LinkSpeed | None, messages: Nodes, reduces: Nodes) -> tupl
     backend = BackendCosts(
         send_seconds=send,
         receive_seconds=receive,
-        transfer_share=sharing,
+        transfer=transfer,
         latency_seconds=max(0.0, alpha - send - receive - latency),
         collective_seconds=max(0.0, (median(reduced[0]) - collective_processor) / 2 - latency),
-        collective_processor_seconds=collective_processor / 2,
-        collective_share=collective_sharing,
+        collective_processor_seconds=ring / 2,
         efficiency=payload / bandwidth,
         rendezvous=True,
     )
     network = {"bandwidth": format_rate(bandwidth).replace(" ", ""), "latency": f"{max(1, round(latency * 1e9))}ns"}
     return talking, backend, network
+
+
+def _fit_processor(talks: Mapping[float, Sequence[Json]]) -> tuple[float, float, TransferCosts]:
+    """The processor seconds of a message (both ends) and of an all-reduce without content, and what content adds.
+
+    In both trials, each node sends the bytes once and receives them once. Only links of different rates can tell the
+    cost of packets from that of bytes.
+    """
+    rows, seconds = [], []
+    for rate, nodes in talks.items():
+        small = nodes[0]["small"]
+        for kind in ("messages", "all_reduce"):
+            is_message = kind == "messages"
+            for result, used in zip(nodes[0][kind], _processor(nodes, kind), strict=True):
+                size = result["bytes"]
+                parcels = packets(size, rate) if len(talks) > 1 else 0.0
+                rows.append([is_message, not is_message, 2 * (is_message and size > small), 2 * size, 2 * parcels])
+                seconds.append(used)
+    relative = np.array(rows, dtype=float) / np.array(seconds)[:, None]
+    message, reduce, request, byte, packet = nnls(relative, np.ones(len(rows)))[0].tolist()
+    costs = TransferCosts(byte_seconds=byte, packet_seconds=packet, small_bytes=small, request_seconds=request)
+    return message, reduce, costs
 
 
 def _points(sizes: Sequence[int], times: Sequence[Sequence[float]]) -> list[Json]:
@@ -314,9 +415,10 @@ def _points(sizes: Sequence[int], times: Sequence[Sequence[float]]) -> list[Json
     ]
 
 
-def _processor(nodes: Nodes) -> list[float]:
-    """Median processor seconds by size, over all nodes."""
-    return [median([value for result in results for value in result["cpu"]]) for results in zip(*nodes, strict=True)]
+def _processor(nodes: Sequence[Json], kind: str, part: str = "cpu") -> list[float]:
+    """Mean processor seconds of each trial of a kind, over all nodes."""
+    trials = zip(*(node[kind] for node in nodes), strict=True)
+    return [fmean([value for result in results for value in result[part]]) for results in trials]
 
 
 def _common(results: Sequence[Json]) -> list[float]:

@@ -6,6 +6,7 @@ run. Each repeat goes through all configurations, in a different order every tim
 """
 
 import random
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
@@ -24,19 +25,21 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.config.lists import check_combinations
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.predict import probes
 from manyhands.predict.calibrate import as_simulated, check_share
 from manyhands.runs.folder import RunFolder
+from manyhands.strategies import AllReduce
 from manyhands.strategies.base import parse_strategy
-from manyhands.system.cores import available_cores
+from manyhands.system.cores import available_cores, seconds_of_others
 from manyhands.tasks.task import Task
 
 EPOCHS = 2
-"""of a real run; the first one is a warm-up"""
-DRY_EPOCHS, SEEDS = 9, 4
-"""epochs of a dry run, and number of dry runs: jitter and the phases of CPU quotas should average out"""
+"""of a run; the first one is a warm-up, unless the strategy is asynchronous"""
+SEEDS = 12
+"""dry runs of the same run: jitter and the phases of CPU quotas should average out"""
 SLOWER = 0.15
 """how much slower the device of the second prediction is"""
 SECONDS = 2.0
@@ -70,16 +73,19 @@ class Case:
     def nodes(self) -> int:
         return self.workers + parse_strategy(self.strategy).servers
 
-    def specification(self, cluster: Processes | Simulated, epochs: int = EPOCHS) -> Specification:
+    def specification(self, cluster: Processes | Simulated) -> Specification:
+        """The same for the real run and for its prediction, so that both have the same exchanges in the same steps."""
+        strategy = parse_strategy(self.strategy)
         return Specification(
             task=self.task,
-            strategy=parse_strategy(self.strategy),
+            strategy=strategy,
             cluster=cluster,
             workers=self.workers,
             batch_size=self.batch_size,
-            epochs=epochs,
+            epochs=EPOCHS,
             samples=self.workers * self.batch_size * self.steps,
             lr=0.01,
+            evaluate_every=EPOCHS if strategy.evaluates_while_training else 1,  # or that would be on the clock
             evaluate_early=False,
         )
 
@@ -107,6 +113,8 @@ class Measurement:
     """predicted from ``bytes``: with headers and acknowledgements"""
     kernel_bytes: float | None
     """from the kernel's counters; None if they cannot be read"""
+    disturbance: float = 0.0
+    """cores that other programs or virtual machines took during the run"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,7 +157,7 @@ class Design:
         """
         cases = []
         for case, task in self._combinations():
-            seconds = predict_step(case, task, self.options).seconds
+            seconds = predict_step(case, task, self.options, seeds=1).seconds
             steps = min(max(2 * ceil(SECONDS / EPOCHS / seconds / 2), STEPS[0]), STEPS[1])
             if not task.task.acting:
                 steps = min(steps, len(task.task.train) // (2 * case.workers * case.batch_size) * 2)
@@ -263,6 +271,8 @@ def validate(
         ProcessPool(nodes, replace(design.options, hosts=nodes)) as pool,
         TemporaryDirectory(prefix="manyhands-") as folder,
     ):
+        for task in design.tasks:  # a process is slow when it computes a model for the first time
+            _time_step(task, pool, max(design.workers))
         for repeat in range(repeats):
             places = list(range(len(cases)))
             order.shuffle(places)
@@ -274,12 +284,12 @@ def validate(
     return outcomes
 
 
-def predict_step(case: Case, task: ProfiledTask, options: Processes) -> StepPrediction:
+def predict_step(case: Case, task: ProfiledTask, options: Processes, seeds: int = SEEDS) -> StepPrediction:
     """Predict with dry runs, on the profile and on a slower device."""
     profile = DeviceProfile.load(str(task.profile))
     cluster = as_simulated(task.profile, profile, options, case.network, case.stragglers)
-    specification = case.specification(cluster, DRY_EPOCHS)
-    experiments = [lab.outline(replace(specification, seed=seed), task.task) for seed in range(SEEDS)]
+    specification = case.specification(cluster)
+    experiments = [lab.outline(replace(specification, seed=seed), task.task) for seed in range(seeds)]
     model = ModelInfo.of(experiments[0])
     now, slower = (
         [dry_run(experiment, device, model) for experiment in experiments]
@@ -292,7 +302,7 @@ def predict_step(case: Case, task: ProfiledTask, options: Processes) -> StepPred
     return StepPrediction(
         seconds=seconds,
         slope=(more - seconds) / SLOWER,
-        bytes=sum(ledger.bytes_sent for ledger in now[0].ledgers.values()) / (DRY_EPOCHS * case.steps),
+        bytes=sum(ledger.bytes_sent for ledger in now[0].ledgers.values()) / (EPOCHS * case.steps),
     )
 
 
@@ -300,26 +310,35 @@ def measure(case: Case, task: ProfiledTask, pool: ProcessPool, folder: Path) -> 
     """One real run, on the first hosts of the pool."""
     cluster = replace(pool.options, hosts=case.nodes, network=case.network, slow=case.stragglers)
     specification = case.specification(cluster)
-    pair = min(2, case.workers)  # each has a whole core
-    alone = replace(cluster, slow=(), hosts=pair, cpus=1.0)
-    runtime = Runtime(lab.prepare(specification, task.task))
-    blocks = pool.call(probes.time_one_size, runtime, case.batch_size, probes.BLOCK, nodes=pair, options=alone)
+    before = _time_step(task, pool, min(2, case.workers))
+    start, others = time.perf_counter(), seconds_of_others()
     run = RunFolder(lab.train(specification, task=task.task, out=folder, pool=pool))
+    disturbance = max(0.0, seconds_of_others() - others) / (time.perf_counter() - start)
     sent = [node["bytes"] for node in run.read_json("ledger.json")["nodes"]]
     steps = EPOCHS * case.steps
     return Measurement(
         seconds=step_seconds(specification, run.read_history()),
-        drift=fmean(blocks) / task.step_seconds,
+        drift=before / task.step_seconds,
         bytes=sum(node["algorithmic"]["sent"] for node in sent) / steps,
         wire_bytes=sum(node["wire"]["sent"] for node in sent) / steps,
         kernel_bytes=sum(node["measured"]["sent"] for node in sent) / steps
         if all(n["measured"] for n in sent)
         else None,
+        disturbance=disturbance,
     )
 
 
+def _time_step(task: ProfiledTask, pool: ProcessPool, hosts: int) -> float:
+    """Seconds of a step on the first hosts of the pool, each with a whole core, measured as in the calibration."""
+    cluster = replace(pool.options, slow=(), hosts=hosts, cpus=1.0)
+    specification = Specification(task=task.task.name, strategy=AllReduce(), cluster=cluster, workers=hosts)
+    experiment = lab.prepare(replace(specification, batch_size=task.batch_size), task.task)
+    runtime = Runtime(experiment, choose_hardware(experiment, threads=cluster.threads))
+    return fmean(pool.call(probes.time_one_size, runtime, task.batch_size, probes.BLOCK, nodes=hosts, options=cluster))
+
+
 def step_seconds(specification: Specification, rows: Sequence[Mapping[str, Any]]) -> float:
-    """Mean seconds per step on the cluster's clock, without the first epoch, which is a warm-up.
+    """Mean seconds per step on the cluster's clock, without the first epoch if it has a row: it is a warm-up.
 
     ``rows`` come from a history or a dry run. In a step, each worker computes one gradient; if a strategy does not wait
     for all workers, a step is as many gradients as there are workers.

@@ -56,6 +56,22 @@ def processor_seconds() -> float:
     return time.perf_counter() if sys.platform == "win32" else time.process_time()
 
 
+def seconds_of_others() -> float:
+    """A clock for the time that this process's cores spend on other programs, or lose to other virtual machines.
+
+    Processes that this one has started do not count.
+    """
+    import psutil
+
+    cores = psutil.cpu_times(percpu=True)
+    kinds = ("user", "nice", "system", "irq", "softirq", "steal")
+    used = sum(getattr(cores[core], kind, 0.0) for core in own_cores() if core < len(cores) for kind in kinds)
+    for process in (own := psutil.Process(), *own.children(recursive=True)):
+        with suppress(psutil.Error):
+            used -= sum(process.cpu_times()[:4])  # with its children that have ended
+    return float(used)
+
+
 @cache
 def processor_name() -> str:
     """Such as ``AMD EPYC 7B13`` or ``Apple M2``."""

@@ -9,10 +9,14 @@ import pytest
 import torch
 from scripted import Scripted, simulate
 
-from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
+from manyhands import lab
+from manyhands.clusters.simulated.dry_run import dry_run
+from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile, TransferCosts, packets
 from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce
+from manyhands.strategies.base import parse_strategy
 
 NOMINAL = DeviceProfile.load("nominal")
 SEND, RECEIVE, LATENCY, NETWORK = 2e-3, 3e-3, 5e-3, 1e-3
@@ -138,3 +142,72 @@ def test_the_backward_pass_is_slower_only_while_gradients_travel(tmp_path: Path)
         for name, slowdown in (("plain", 1.0), ("slower", 3.0))
     )
     assert slower["seconds"] == plain["seconds"]
+
+
+# ---- the work of threads and of the kernel, which calibrated profiles have
+
+TRANSFER = TransferCosts(byte_seconds=4e-9)
+"""half of a core at 1 Gbit/s"""
+
+
+def steady_step(strategy: str, cpus: float, bandwidth: str = "1Gbit/s", **changes: Any) -> float:
+    """Seconds of a step of two workers with LeNet-5, whose gradient takes about 20 ms of a core."""
+    transfer = changes.pop("transfer", TransferCosts(byte_seconds=1e-30))
+    profile = replace(NOMINAL, backend=BackendCosts(rendezvous=True, transfer=transfer), **changes)
+    options = Simulated(bandwidth=bandwidth, latency="1us", cpus=cpus)
+    specification = Specification(
+        task="mnist-mini/lenet5",
+        strategy=parse_strategy(strategy),
+        cluster=options,
+        workers=2,
+        batch_size=256,
+        samples=512,
+        epochs=40,
+        evaluate_every=40,
+    )
+    return dry_run(lab.outline(specification), profile).seconds / 40
+
+
+WEIGHTS = 4 * 61_706
+"""bytes"""
+
+
+@pytest.mark.parametrize("cpus", [0.3, 1.0])
+def test_hidden_communication_takes_its_processor_time_from_computing(cpus: float) -> None:
+    """Gossip's exchange takes 2 ms, well within the gradient. Each worker sends and receives its weights once."""
+    free, costly = steady_step("gossip", cpus), steady_step("gossip", cpus, transfer=TRANSFER)
+    assert (costly - free) * cpus == pytest.approx(2 * WEIGHTS * 4e-9, rel=0.05)
+
+
+def test_without_quotas_threads_have_cores_of_their_own() -> None:
+    assert steady_step("gossip", 0.0, transfer=TRANSFER) == steady_step("gossip", 0.0)
+
+
+@pytest.mark.parametrize("strategy", ["all-reduce", "gossip:order=adapt-then-combine"])
+def test_on_a_fast_link_the_processor_sets_the_pace(strategy: str) -> None:
+    slow = TransferCosts(byte_seconds=4e-8)
+    free = steady_step(strategy, 0.5, "100Gbit/s")
+    costly = steady_step(strategy, 0.5, "100Gbit/s", transfer=slow)
+    assert (costly - free) * 0.5 == pytest.approx(2 * WEIGHTS * 4e-8, rel=0.05)
+
+
+def test_a_transfer_begins_when_the_computing_thread_has_had_its_slice() -> None:
+    """The wire needs 40 ms, longer than the gradient. First the receiver's thread waits, then the sender's."""
+    at_once = steady_step("gossip", 1.0, "50Mbit/s")
+    later = steady_step("gossip", 1.0, "50Mbit/s", transfer=TransferCosts(slice_seconds=3e-3))
+    assert later - at_once == pytest.approx(2 * 3e-3, rel=0.01)
+
+
+def test_faster_links_have_larger_packets_up_to_the_kernel_s_limit() -> None:
+    """At 100 Mbit/s, a quarter of a millisecond holds two segments."""
+    assert [2**20 / packets(2**20, bits / 8) for bits in (1e6, 1e8, 1e10)] == pytest.approx([1448, 2896, 65_536])
+
+
+@pytest.mark.slow
+def test_gradients_of_native_kernels_leave_only_at_the_end() -> None:
+    specification = Specification(task="mnist-mini/cnn", strategy=AllReduce(), workers=2, samples=128, epochs=1)
+    hidden = [
+        dry_run(lab.outline(specification), replace(NOMINAL, overlaps=overlaps)).ledgers[0].hidden
+        for overlaps in (True, False)
+    ]
+    assert hidden[0] > hidden[1] == 0

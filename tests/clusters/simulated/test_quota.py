@@ -83,3 +83,17 @@ def test_what_is_used_can_be_restored() -> None:
     now = quota.run(0, 7 * UNIT)
     other.used = quota.used
     assert quota.run(now, 50 * UNIT) == other.run(now, 50 * UNIT)
+
+
+def test_a_debt_is_paid_by_the_following_periods() -> None:
+    tenth = PERIOD_NS // 10
+    quota = Quota(0.3)
+    quota.owe(0, 7 * tenth)
+    assert quota.free_at(tenth) == 2 * PERIOD_NS
+    assert quota.run(tenth, 3 * tenth) == 3 * PERIOD_NS + tenth  # two tenths were left of the third period
+    idle = Quota(0.3)
+    idle.owe(0, 7 * tenth)
+    assert idle.run(3 * PERIOD_NS, 3 * tenth) == 3 * PERIOD_NS + 3 * tenth
+    whole = Quota(1.0)
+    whole.owe(8 * tenth, 7 * tenth)
+    assert whole.run(9 * tenth, tenth) == 16 * tenth

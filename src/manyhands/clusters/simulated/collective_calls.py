@@ -148,8 +148,20 @@ class CollectiveCalls:
             shares = self._shares_of(collective, numbers, itemsize, 1)
             for one in arrivals:
                 one.node.account.ledger.note_collective(*shares[self._workers.index(one.node.rank)])
+            if self._costs.backend.transfer:
+                self._queue.push(start, self._charge, arrivals, self._wire_work(shares), *operation.span)
             self._queue.push(self._free, self._end, operation, arrivals)
         return operation
+
+    def _charge(self, arrivals: list[Arrival], work: int, start: int, end: int) -> None:
+        """An operation begins in the background: at its end, each worker owes the ``work`` (ns) of its threads."""
+        computed = {rank: self._devices.computed(rank, start) for rank in map(_rank, arrivals)}
+
+        def charge() -> None:
+            for rank, before in computed.items():
+                self._devices.charge(rank, work, start, end, before)
+
+        self._queue.push(end, charge)
 
     def _end(self, operation: Background, arrivals: list[Arrival]) -> None:
         operation.result, operation.has_ended = self._result(arrivals), True
@@ -164,24 +176,35 @@ class CollectiveCalls:
         times = [self._time(collective, parcel.numbers, itemsize) for parcel in parcels]
         spans = schedule(parcels, times, last, self._costs.backend.collective_slowdown)
         start, end = spans[-1]
-        spans[-1] = start, self._processed(arrivals, collective, last, end)
         shares = self._shares_of(collective, sum(parcel.numbers for parcel in parcels), itemsize, len(parcels))
+        load = self._load(collective, shares, sum(times))
+        spans[-1] = start, self._processed(arrivals, collective, last, end, load)
         for arrival in arrivals:
             share = shares[self._workers.index(arrival.node.rank)]
             self._book(arrival, spans, last)
             arrival.node.account.ledger.note_collective(share.to, share.bytes_received, share.messages)
         return max(spans[-1][1], last)
 
-    def _processed(self, arrivals: list[Arrival], collective: Collective, last: int, end: int) -> int:
-        """When an operation ends (ns) that needs the wire until ``end``.
+    def _load(self, collective: Collective, shares: Sequence[_Share], wire: int) -> float:
+        """The cores that each worker would need to keep up with an operation that uses the wire for so long (ns)."""
+        if not self._costs.backend.transfer:
+            return self._costs.backend.collective_share if isinstance(collective, Native) else 0.0
+        return self._wire_work(shares) / max(1, wire)
+
+    def _wire_work(self, shares: Sequence[_Share]) -> int:
+        """The processor time (ns) of the worker that sends and receives the most."""
+        moved = max([sum(share.to.values()) + share.bytes_received for share in shares])
+        return self._costs.wire_ns(moved, *self._workers)
+
+    def _processed(self, arrivals: list[Arrival], collective: Collective, last: int, end: int, load: float) -> int:
+        """When an operation ends (ns) that needs the wire until ``end``, and a ``load`` of cores meanwhile.
 
         After ``last``, when all are ready, the processors do their part. If one has used up its quota, all wait for it.
         """
         work = self._costs.collective_ns(collective, len(self._workers))
         begun = max([self._devices.occupy([arrival.node.rank], work, arrival.ready) for arrival in arrivals])
-        share = self._costs.backend.collective_share if isinstance(collective, Native) else 0.0
         ranks = [arrival.node.rank for arrival in arrivals]
-        return self._devices.occupy(ranks, max(0, end - last), begun, share)
+        return self._devices.occupy(ranks, max(0, end - last), begun, load)
 
     @staticmethod
     def _book(arrival: Arrival, spans: Sequence[tuple[int, int]], last: int) -> None:

@@ -96,11 +96,17 @@ class Costs:
         """Processor time (ns) of the receiver of a message."""
         return round(self.backend.receive_seconds * 1e9)
 
+    def wire_ns(self, size: float, *hosts: int) -> int:
+        """Processor time (ns) of one end to send or receive some bytes; the slowest link of the hosts sets the pace."""
+        slowest = max([self.links.get(host, 1.0) for host in hosts])
+        return self.backend.transfer.wire_ns(size, self.bandwidth / slowest)
+
     def collective_ns(self, collective: Collective, workers: int) -> int:
         """Processor time (ns) of each worker for a collective operation that is simulated as a whole."""
         if not isinstance(collective, Native):  # the others' processor time counts as latency, see `network_of`
             return 0
-        return round(2 * (workers - 1) * self.backend.collective_processor_seconds * 1e9)
+        call = self.backend.transfer.collective_seconds if workers > 1 else 0.0
+        return round((call + 2 * (workers - 1) * self.backend.collective_processor_seconds) * 1e9)
 
 
 def time_ns(collective: Collective, network: Network, hosts: Sequence[int], numbers: float, itemsize: int = 4) -> int:

@@ -15,8 +15,11 @@ SPELL_NS = 500_000_000
 _BLOCK = 256  # random numbers drawn at once
 
 Use = tuple[int, int, int]
-"""of a quota: the last period with any work, the time used in it (ns), and the last period with computing"""
-Mark = tuple[int, Use | None]
+"""of a quota: the last period with any work, the time used in it (ns), and the last period with computing. What is used
+beyond the quota is a debt, which later periods pay."""
+Busy = tuple[int, int]
+"""of a node with a quota: for how long it computes in all, and when it ends (ns)"""
+Mark = tuple[int, tuple[Use, Busy] | None]
 """the state of a node's device: how many durations it has drawn, and the use of its quota"""
 
 
@@ -52,6 +55,7 @@ class Devices:
         self._blocks: dict[tuple[int, str], tuple[int, NDArray[np.float64]]] = {}  # the last, by rank and purpose
         self._cores = int(profile.hardware.get("cores", nodes)) if cpus else nodes
         self._quotas: list[Quota] = []
+        self._busy: list[Busy] = [(0, 0)] * nodes
         self._steady = not (cpus or jitter or profile.speed_spread)  # no duration is random
         if cpus:
             phases = seeds.stream(seed, "quota").random(nodes).tolist()
@@ -79,13 +83,13 @@ class Devices:
 
     def mark(self, rank: int) -> Mark:
         """The state of a node's device now, for `rewind`."""
-        return self._draws[rank], self._quotas[rank].used if self._quotas else None
+        return self._draws[rank], (self._quotas[rank].used, self._busy[rank]) if self._quotas else None
 
     def rewind(self, rank: int, mark: Mark) -> None:
         """Undo everything that a node's device has done since the mark."""
-        self._draws[rank], used = mark
-        if used is not None:
-            self._quotas[rank].used = used
+        self._draws[rank], use = mark
+        if use is not None:
+            self._quotas[rank].used, self._busy[rank] = use
 
     def duration_ns(self, rank: int, nominal_ns: int, start: int) -> int:
         """How long a node needs, from ``start`` (ns), for work that takes ``nominal_ns`` by the profile.
@@ -98,7 +102,9 @@ class Devices:
             return round(nominal_ns * self.factors[rank])
         chance = self.jitter(rank, draw) * self.speed(rank, start)
         if self._quotas:
-            return self._quotas[rank].run(start, round(nominal_ns * self.profile.quota_slowdown * chance)) - start
+            end = self._quotas[rank].run(start, round(nominal_ns * self.profile.quota_slowdown * chance))
+            self._busy[rank] = self._busy[rank][0] + end - start, end
+            return end - start
         return round(nominal_ns * self.factors[rank] * chance)
 
     def occupy(self, ranks: Sequence[int], work: int, start: int, share: float = 1.0) -> int:
@@ -108,7 +114,39 @@ class Devices:
         """
         if not (self._quotas and share):
             return start + work
+        if share > 1 and self.profile.backend.transfer:  # a node has one core at most
+            work, share = round(work * share), 1.0
         return together([self._quotas[rank] for rank in ranks], start, work, share)
+
+    # ---- threads beside the one that computes; without quotas, they have cores of their own
+
+    def computed(self, rank: int, now: int) -> int:
+        """A clock (ns) that runs only while a node with a quota computes."""
+        total, end = self._busy[rank]
+        return total - max(0, end - now)
+
+    def wakes(self, rank: int, now: int) -> int:
+        """When a thread gets the node's core (ns): after the time slice of the one that computes, and with a quota."""
+        if not self._quotas:
+            return now
+        quota, end = self._quotas[rank], self._busy[rank][1]
+        turn = now + round(self.profile.backend.transfer.slice_seconds * 1e9 / quota.share)
+        return turn if turn < end else quota.free_at(max(now, end))
+
+    def charge(self, rank: int, work: int, start: int, now: int, computed: int) -> int:
+        """Book the work (ns) of a node's threads for a transfer from ``start`` until now; returns when it is done.
+
+        ``computed``: the clock of that name at the start. The work first fills the time in which the node was idle. The
+        rest is a debt, which delays what the node computes next.
+        """
+        if not self._quotas:
+            return now
+        quota, end = self._quotas[rank], self._busy[rank][1]
+        idle = max(0, min(end, now) - start - (self.computed(rank, now) - computed))
+        quota.owe(max(start, end), max(0, work - round(idle * quota.share)))
+        return max(now, start + round(work / quota.share) - PERIOD_NS) if end > now else quota.free_at(now)
+
+    # ---- chance
 
     def jitter(self, rank: int, draw: int) -> float:
         """The factor of a node's draw-th duration, whatever was drawn before."""
@@ -148,13 +186,35 @@ class Quota:
         self._warm_up = min(warm_up, self._quota // 2)
         self.used: Use = (-1, 0, -1)
 
+    @property
+    def share(self) -> float:
+        """Of the core."""
+        return self._quota / PERIOD_NS
+
     def until(self, now: int, share: float) -> int:
         """When work that needs a share of the core must stop (ns): the quota is used up, or the period ends."""
         period, into = divmod(now + self._offset, PERIOD_NS)
         return now + min(floor((self._quota - self._gone(period)) / share), PERIOD_NS - into)
 
     def _gone(self, period: int) -> int:
-        return self.used[1] if self.used[0] == period else 0
+        """How much of a period's quota is used (ns); more than all of it if there is a debt."""
+        last, gone, _ = self.used
+        return max(0, gone - (period - last) * self._quota) if period >= last else 0
+
+    def owe(self, since: int, work: int) -> None:
+        """Add work (ns) that could begin at an earlier time; it comes before all that the node does next."""
+        period, into = divmod(since + self._offset, PERIOD_NS)
+        period = max(period, self.used[0])
+        unusable = max(0, into - (PERIOD_NS - self._quota))  # too little of the period is left
+        self.used = period, max(self._gone(period), unusable) + work, self.used[2]
+
+    def free_at(self, now: int) -> int:
+        """When the node has paid its debt and can use the core (ns)."""
+        period, into = divmod(now + self._offset, PERIOD_NS)
+        gone = self._gone(period)
+        if self._quota == PERIOD_NS:
+            return now + max(0, gone - into)
+        return now if gone < self._quota else now - into + gone // self._quota * PERIOD_NS
 
     def run(self, start: int, work: int, share: float = 1.0) -> int:
         """When work is done (ns) that begins at ``start``, takes ``work`` (ns) and needs a share of the core meanwhile.
@@ -162,8 +222,13 @@ class Quota:
         It stands still while the quota is used up. Work that begins in an earlier period than the last work is not
         limited and uses nothing.
         """
-        if self._quota == PERIOD_NS or (start + self._offset) // PERIOD_NS < self.used[0]:
+        period = (start + self._offset) // PERIOD_NS
+        if period < self.used[0]:
             return start + work
+        if self._quota == PERIOD_NS:
+            return self.free_at(start) + work
+        if self._gone(period) > self._quota:
+            start = self.free_at(start)
         warm_up = self._warm_up if share == 1.0 else 0
         each = min(PERIOD_NS, floor((self._quota - warm_up) / share))  # work done in a whole period
         now, left = start, work

@@ -12,10 +12,12 @@ from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any, get_args
 
-from manyhands.bounds import NotNegative, Positive, check_bounds
+from manyhands.bounds import NotNegative, Positive, Whole, check_bounds
 from manyhands.clusters.simulated.gpus import GPUS, LAUNCH_SECONDS, Gpu, gpu_named
 from manyhands.config.json_files import make, read_json
 from manyhands.errors import UserError
+from manyhands.experiment.cluster import PACKET_SECONDS
+from manyhands.nodes.ledger import ACKNOWLEDGED, SEGMENT
 from manyhands.runs.migrations import migrated
 from manyhands.training.work import Work
 from manyhands.updates.compression import Use, UseKind
@@ -42,6 +44,62 @@ def _gpu_compression(gpu: Gpu) -> dict[str, Any]:
     }
 
 
+def packets(size: float, bandwidth: float) -> float:
+    """In how many packets the kernel handles some bytes. On faster links (bytes/s), a packet has more TCP segments."""
+    return size / min(max(1, bandwidth * PACKET_SECONDS // SEGMENT) * SEGMENT, ACKNOWLEDGED)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TransferCosts:
+    """The processor time that the kernel and the backend's threads need at each end while tensors travel.
+
+    They need it also if the node computes meanwhile: hidden communication is not free.
+    """
+
+    byte_seconds: NotNegative = 0.0
+    """per byte, for copies"""
+    packet_seconds: NotNegative = 0.0
+    """per packet, for timers and for waking a thread; see `packets`"""
+    small_bytes: Whole = 0
+    """the size up to which tensors travel with their header"""
+    request_seconds: NotNegative = 0.0
+    """per larger message, whose receiver reads the header and then requests the tensors"""
+    thread_seconds: NotNegative = 0.0
+    """per larger message, for the thread that receives it if the node has asked for it and gone on"""
+    collective_seconds: NotNegative = 0.0
+    """per all-reduce, besides its steps: the call, and that the first step finds cold caches"""
+    notice_seconds: NotNegative = 0.0
+    """per wait of a worker with asynchronous servers, before which it says how far it is"""
+    slice_seconds: NotNegative = 0.0
+    """how long a node goes on computing before its core turns to a thread that a header or a request has woken"""
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "backend.transfer.")
+
+    def __bool__(self) -> bool:
+        """Whether they were measured."""
+        return self != _FREE
+
+    def wire_ns(self, size: float, bandwidth: float) -> int:
+        """The processor time (ns) to send or to receive some bytes over a link (bytes/s)."""
+        return round((size * self.byte_seconds + packets(size, bandwidth) * self.packet_seconds) * 1e9)
+
+    def scaled(self, factor: float) -> "TransferCosts":
+        """The same with work that takes this many times as long."""
+        return replace(
+            self,
+            byte_seconds=self.byte_seconds * factor,
+            packet_seconds=self.packet_seconds * factor,
+            request_seconds=self.request_seconds * factor,
+            thread_seconds=self.thread_seconds * factor,
+            collective_seconds=self.collective_seconds * factor,
+            notice_seconds=self.notice_seconds * factor,
+        )
+
+
+_FREE = TransferCosts()
+
+
 @dataclass(frozen=True, kw_only=True)
 class BackendCosts:
     """What communication costs besides the time on the wire, in the terms of LogGP (Alexandrov et al. 1995,
@@ -51,8 +109,9 @@ class BackendCosts:
     """o of the sender, per message"""
     receive_seconds: NotNegative = 0.0
     """o of the receiver, per message"""
+    transfer: TransferCosts = _FREE
     transfer_share: NotNegative = 0.0
-    """share of a core that each end needs while a message travels, because its packets wake threads"""
+    """in profiles without ``transfer``: the share of a core that each end needs while it waits for a message"""
     latency_seconds: NotNegative = 0.0
     """delay of a message in addition to the network's own L: threads wake up, and the receiver agrees"""
     collective_seconds: NotNegative = 0.0
@@ -60,7 +119,7 @@ class BackendCosts:
     collective_processor_seconds: NotNegative = 0.0
     """processor time of each worker for such a step, whatever its size"""
     collective_share: NotNegative = 0.0
-    """share of a core that each worker needs during such an all-reduce, because it sends and receives at once"""
+    """in profiles without ``transfer``: the share of a core that each worker needs during such an all-reduce"""
     collective_slowdown: Positive = 1.0
     """λ: the factor by which it is slower while its workers compute and leave it only a part of their cores"""
     wrapper_seconds: NotNegative = 0.0
@@ -86,6 +145,8 @@ class DeviceProfile:
     """how many times as long the backward pass takes as the forward pass"""
     overlap_slowdown: Positive = 1.0
     """κ: the factor by which the backward pass is slower while gradients are sent"""
+    overlaps: bool = True
+    """whether gradients can be sent during the backward pass; the native kernels have them only at its end"""
     backend: BackendCosts = field(default_factory=BackendCosts)
     quota_slowdown: Positive = 1.0
     """the factor by which computing is slower on a share of a core, with its pauses, than on a whole core"""
@@ -156,7 +217,15 @@ class DeviceProfile:
         )
 
     def to_json(self) -> dict[str, Any]:
-        return {key: value for key, value in asdict(self).items() if key != "gpu" or value}
+        """Leaves out what earlier profiles lack and this one does not use, so that their digests stay the same."""
+        content = asdict(self)
+        if not self.gpu:
+            del content["gpu"]
+        if self.overlaps:
+            del content["overlaps"]
+        if not self.backend.transfer:
+            del content["backend"]["transfer"]
+        return content
 
     @property
     def digest(self) -> str:
@@ -179,6 +248,7 @@ class DeviceProfile:
                 backend,
                 send_seconds=backend.send_seconds * link,
                 receive_seconds=backend.receive_seconds * link,
+                transfer=backend.transfer.scaled(link),
                 latency_seconds=backend.latency_seconds * link,
                 collective_seconds=backend.collective_seconds * link,
                 collective_processor_seconds=backend.collective_processor_seconds * link,
