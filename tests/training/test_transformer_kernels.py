@@ -191,6 +191,27 @@ def frozen() -> nn.Module:
     return module
 
 
+def masking() -> nn.Module:
+    module = Written()
+    module.up.weight.register_post_accumulate_grad_hook(lambda weight: weight.grad.zero_())  # type: ignore[no-untyped-call]
+    return module
+
+
+def patched() -> nn.Module:
+    module = Written()
+    module.drop.forward = lambda x: x if module.up.bias.requires_grad else -x  # type: ignore[method-assign,assignment]
+    return module
+
+
+class Annealing(Written):
+    steps = 0
+
+    def forward(self, text: Tensor) -> Tensor:
+        self.steps += 1
+        self.attention["scale"] = 1 + self.steps // 1000
+        return super().forward(text)
+
+
 @pytest.mark.parametrize(
     ("model", "reason"),
     [
@@ -210,6 +231,9 @@ def frozen() -> nn.Module:
         (padded, "only for embeddings without options"),
         (dropping, "there is no kernel for dropout"),
         (frozen, "some weights are fixed or computed"),
+        (masking, "the model has hooks"),
+        (patched, "code with conditions"),
+        (Annealing, "remembers something from each step"),
     ],
 )
 def test_pytorch_computes_what_has_no_kernel(model: Callable[[], nn.Module], reason: str) -> None:

@@ -32,7 +32,7 @@ FEWEST_STEPS = round(MARGIN * SECONDS_PER_OPERATOR / SAVED_PER_OPERATOR)
 """with fewer, it pays for no model"""
 
 _GRAPHS: WeakKeyDictionary[Task, tuple[object, GraphModule]] = WeakKeyDictionary()
-"""the last one of each task, and for which loss and shapes it is; all learners of a run need the same"""
+"""the last one of each task, and what it was traced for; all learners of a run need the same"""
 _COMPILED: dict[object, Callable[..., Results]] = {}
 """by all that a graph consists of"""
 
@@ -46,10 +46,11 @@ class CompiledGradient:
 
     def __init__(self, learner: Learner) -> None:
         self.step = step = PureStep(learner)
-        purpose, graph = _GRAPHS.get(learner.task, (None, None))
-        if graph is None or purpose != (learner.loss, step.shapes):
+        purpose = learner.loss, step.shapes, learner.seed  # a graph has the constants that its model has drawn
+        traced_for, graph = _GRAPHS.get(learner.task, (None, None))
+        if graph is None or traced_for != purpose:
             graph = _trace(step)
-            _GRAPHS[learner.task] = (learner.loss, step.shapes), graph
+            _GRAPHS[learner.task] = purpose, graph
         self._operators: int = sum(node.op == "call_function" for node in graph.graph.nodes)
         given = shapes_of([learner.initial_weights, *step.constants]), step.shapes
         key = graph.code, given, *(checksum(tensor) for tensor in (*graph.buffers(), *graph.parameters()))

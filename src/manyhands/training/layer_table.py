@@ -13,7 +13,7 @@ from manyhands.tasks.models.simple import Dropout, MaxPool2x2
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import Adapter
 from manyhands.training.loss import CrossEntropy
-from manyhands.training.traits import hooks_of, irregularity, may_branch
+from manyhands.training.traits import codes_of, hooks_of, irregularity, may_branch
 
 
 class NoKernel(Exception):
@@ -62,7 +62,7 @@ def check_model(module: nn.Module, task: Task) -> None:
 
 def check_code(module: nn.Module, task: Task) -> None:
     """Raise NoKernel if the model may compute something else in another step."""
-    if may_branch(map(type, module.modules())):
+    if may_branch(codes_of(module)):
         raise NoKernel("the model has code with conditions, which may do something else in another step")
     if reason := irregularity(task):
         raise NoKernel(reason)

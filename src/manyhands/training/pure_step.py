@@ -17,8 +17,8 @@ from manyhands.tasks.task import Task
 from manyhands.training.fallback import Mismatch
 from manyhands.training.learner import Learner
 from manyhands.training.precision import Precision
-from manyhands.training.state import checksum, counts_batches
-from manyhands.training.traits import hooks_of, irregularity, traits_of_layers
+from manyhands.training.state import counts_batches
+from manyhands.training.traits import attributes_of, hooks_of, irregularity, traits_of_layers
 
 Request = tuple[Tensor, Batch, int]
 """for a gradient: the weights, float32 [P], the batch, and the rank of the worker"""
@@ -27,9 +27,6 @@ Results = tuple[Tensor, Tensor, Tensor]
 
 TOLERANCE = 0.02
 """the relative difference from eager PyTorch that needs no explanation: rounding can switch a ReLU"""
-
-_OF_TORCH = {*vars(nn.Module()), "_flat_weights", "_flat_weight_refs"}
-"""attributes in which torch keeps the tensors and hooks of layers"""
 
 
 def impurity(module: nn.Module, task: Task, precision: Precision) -> str:
@@ -122,13 +119,15 @@ class PureStep:
         return weights, [tensor[number:] for tensor in learner.task.example(self.samples + number)]
 
     def check_memoryless(self) -> None:
-        """Raise Mismatch if the model remembers something from each step, such as their number."""
-        remembered = []
-        for number in range(2):  # the first may fill a cache
-            self._eagerly(*self.probe(number))
-            remembered.append(_attributes(self._learner.module))
-        if remembered[0] != remembered[1]:
-            raise Mismatch("the model changes its own attributes, so it may do something else in another step")
+        """Raise Mismatch if the model or the loss remembers something from each step, such as their number."""
+        owners, losses, remembered = [*self._learner.module.modules(), self._learner.task.loss], [], []
+        for number in (0, 1, 0):  # the first may fill a cache
+            losses.append(self._eagerly(*self.probe(number))[1])
+            remembered.append(attributes_of(owners))
+        if remembered[1] != remembered[2]:
+            raise Mismatch("the model or its loss changes its own attributes, so it may do something else later")
+        if not losses[0].allclose(losses[2], rtol=0, atol=0, equal_nan=True):
+            raise Mismatch("the same weights and samples give another loss in a later step")
 
     def check(self, found: Results, weights: Tensor, data: Sequence[Tensor]) -> None:
         """Raise Mismatch unless eager PyTorch has these results."""
@@ -160,19 +159,3 @@ def reason_of(error: Exception) -> str:
     if "data-dependent" in str(error) or ".item()" in str(error):
         return "the code of the model or its loss depends on the values in tensors"
     return in_one_line(error)
-
-
-def _attributes(module: nn.Module) -> list[object]:
-    """Something that changes if a layer counts its calls, or remembers anything else."""
-
-    def summary(value: object) -> object:
-        if isinstance(value, Tensor):
-            return id(value), checksum(value)
-        if isinstance(value, list | tuple):
-            return [summary(one) for one in value]
-        if isinstance(value, dict):
-            return {key: summary(one) for key, one in value.items()}
-        return value if isinstance(value, int | float | str) else id(value)
-
-    own = [{name: one for name, one in vars(layer).items() if name not in _OF_TORCH} for layer in module.modules()]
-    return list(map(summary, own))

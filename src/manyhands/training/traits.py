@@ -10,12 +10,18 @@ from types import CodeType, FunctionType
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from manyhands.tasks.task import Task, Traits
+from manyhands.training.state import checksum
 
 _DRAWING = (nn.modules.dropout._DropoutNd, nn.RReLU, nn.FractionalMaxPool2d, nn.FractionalMaxPool3d)
-_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+_HOOKS = (
+    *("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"),
+    "_post_accumulate_grad_hooks",
+)
+_OF_TORCH = {*vars(nn.Module()), "_flat_weights", "_flat_weight_refs"}
+"""attributes in which torch keeps the tensors and hooks of layers"""
 
 
 def is_known(code: Any) -> bool:
@@ -43,6 +49,22 @@ def codes_of(module: nn.Module) -> list[Any]:
             *(vars(layer)[name] for name in ("forward", "train") if name in vars(layer)),
         ]
     return codes
+
+
+def attributes_of(owners: Iterable[object]) -> list[object]:
+    """Something that changes if one of these layers or losses counts its calls, or remembers anything else."""
+
+    def summary(value: object) -> object:
+        if isinstance(value, Tensor) and value.layout == torch.strided:
+            return id(value), checksum(value)
+        if isinstance(value, list | tuple):
+            return [summary(one) for one in value]
+        if isinstance(value, dict):
+            return {key: summary(one) for key, one in value.items()}
+        return value if isinstance(value, int | float | str) else id(value)
+
+    attributes = [getattr(owner, "__dict__", {}) for owner in owners]
+    return [{name: summary(one) for name, one in own.items() if name not in _OF_TORCH} for own in attributes]
 
 
 def is_ordinary(module: nn.Module) -> bool:

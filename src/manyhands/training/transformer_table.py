@@ -16,6 +16,7 @@ from manyhands.tasks.models.text import next_character
 from manyhands.tasks.task import Task
 from manyhands.training.layer_table import BATCH, NoKernel, check_code, check_model
 from manyhands.training.loss import CrossEntropy, OwnLoss
+from manyhands.training.traits import attributes_of
 
 EMBEDDING, POSITIONS, SUM, NORM, LINEAR, ATTENTION, RELU, GELU, TANH_GELU = range(9)
 TOKENS = 128
@@ -79,7 +80,7 @@ class Function:
 
 
 def describe_transformer(module: nn.Module, task: Task, loss: object) -> tuple[Network, int]:
-    """Describe a model of texts for the kernels, from one forward pass; also returns the numbers in their arena.
+    """Describe a model of texts for the kernels, from its forward pass; also returns the numbers in their arena.
 
     Raises NoKernel if they cannot compute its gradients.
     """
@@ -90,18 +91,26 @@ def describe_transformer(module: nn.Module, task: Task, loss: object) -> tuple[N
     tokens, *extra, targets = task.example(BATCH)
     if extra or tokens.dim() != 2 or targets.shape != tokens.shape or {tokens.dtype, targets.dtype} != {torch.int64}:
         raise NoKernel("there are kernels only for texts of int64 with a target for each token")
+    functions, remembered = _functions(module, tokens), attributes_of(module.modules())
+    if _functions(module, tokens) != functions or attributes_of(module.modules()) != remembered:
+        raise NoKernel("the model remembers something from each step, so it may do something else later")
+    check_code(module, task)
+    context = tokens.shape[1]
+    together = max(1, TOKENS // context)
+    operations, scratch, numbers = _lay_out(functions, context, together * context)
+    table = (Operation * len(operations))(*operations)
+    ignored, smoothing = (-100, loss.label_smoothing) if isinstance(loss, CrossEntropy) else (IGNORED, 0.0)
+    return Network(table, len(table), context, together, scratch, ignored, by_text, smoothing), numbers
+
+
+def _functions(module: nn.Module, tokens: Tensor) -> list[Function]:
+    """What a model computes in one forward pass."""
     trace = Trace(module, tokens := tokens.clone(memory_format=torch.contiguous_format))
     with torch.random.fork_rng(devices=[]), trace:
         outputs = module(tokens)
     if not isinstance(outputs, Tensor) or trace.whole(outputs).function != len(trace.functions) - 1:
         raise NoKernel("the model does not end with one number for each token and class")
-    check_code(module, task)
-    context = tokens.shape[1]
-    together = max(1, TOKENS // context)
-    operations, scratch, numbers = _lay_out(trace.functions, context, together * context)
-    table = (Operation * len(operations))(*operations)
-    ignored, smoothing = (-100, loss.label_smoothing) if isinstance(loss, CrossEntropy) else (IGNORED, 0.0)
-    return Network(table, len(table), context, together, scratch, ignored, by_text, smoothing), numbers
+    return trace.functions
 
 
 class Trace(TorchFunctionMode):
