@@ -12,7 +12,6 @@ from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
-from manyhands.tasks.models.llama import TransformerLayer
 from manyhands.tasks.models.shapes import blocks_of, without_weights
 from manyhands.tasks.models.text import next_character
 from manyhands.tasks.task import Task
@@ -21,7 +20,7 @@ from manyhands.training.loss import CrossEntropy, OwnLoss
 from manyhands.training.mesh import Mesh
 from manyhands.training.precision import FP32, Precision
 from manyhands.training.recomputation import Recomputation
-from manyhands.training.splitting import Splitting, ends_of
+from manyhands.training.splitting import Splitting, divides_positions, ends_of
 from manyhands.training.step import TaskStep
 from manyhands.training.traced_division import TracedDivision, Tracer
 from manyhands.training.trial import skeleton
@@ -133,10 +132,10 @@ class Placement:
     def _splitting(self) -> Splitting:
         model, ways = self.architecture, self.mesh.tensor
         if self.sequence_parallel:
-            body = [block for block in blocks_of(model.meta_module) if list(block.parameters())][1:-1]
-            if not (model.has_vocabulary and all(isinstance(block, TransformerLayer) for block in body)):
+            if not (model.has_vocabulary and divides_positions(blocks_of(model.meta_module))):
                 raise UserError(
-                    f"--sequence-parallel needs the model llama, but {model.task.name} has another: remove it"
+                    f"--sequence-parallel needs the model llama with its own layers and loss, but {model.task.name} "
+                    "has others: remove it"
                 )
             if (length := example_for(model.task).shape[1]) % ways:
                 raise UserError(

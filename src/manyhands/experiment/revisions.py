@@ -147,6 +147,19 @@ def _misread_groups(specification: Specification, task: "Task", model: "nn.Modul
     return False  # the run had other samples, or the file is refused now
 
 
+def _split_changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Shares lacked the hooks of parameters, and all changes to the blocks of ``gpt``."""
+    from manyhands.tasks.models.shapes import blocks_of
+    from manyhands.training.splitting import Shareable, can_split
+    from manyhands.training.traits import hooks_of
+
+    mesh = specification.mesh
+    if not (mesh.tensor > 1 if mesh else specification.strategy.divided_axis == "tensor"):
+        return False
+    blocks = [block for block in blocks_of(model) if isinstance(getattr(block, "inner", block), Shareable)]
+    return not all(map(can_split, blocks)) or any(map(hooks_of, model.parameters()))
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 
@@ -156,6 +169,7 @@ REVISIONS: dict[int, Revision] = {
     3: Revision("treats modes, buffers, random numbers and Datasets as a plain loop does", _differed_from_a_plain_loop),
     IN_BLOCKS: Revision("divides a model with a forward pass of its own at its blocks", _was_one_block),
     5: Revision("reads files of groups as spreadsheets write them", _misread_groups),
+    6: Revision("does not split layers that have hooks or another forward pass", _split_changed_layers),
 }
 
 

@@ -4,11 +4,13 @@ As in Megatron-LM (Shoeybi et al. 2019, https://arxiv.org/abs/1909.08053, sectio
 activation between them, each worker has some columns of the first and the same rows of the second. The sum of all
 workers' outputs is the output of both layers. Attention is split by heads. Your own modules can be split if they have a
 method ``share(place, ways)`` that returns the part of one worker.
+
+Shares do not run the code of the layers that they come from. So a layer with hooks or another forward pass stays whole.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol, TypeGuard, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, TypeGuard, TypeVar, runtime_checkable
 
 from torch import nn
 
@@ -17,7 +19,9 @@ from manyhands.tasks.models.llama import TransformerLayer
 from manyhands.tasks.models.shares import columns, rows
 from manyhands.tasks.models.text import Residual
 from manyhands.tasks.models.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
+from manyhands.training.traits import hooks_of, is_known
 
+M = TypeVar("M", bound=nn.Module)
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
 """element-wise activation functions: only these can be between two dense layers that workers split"""
 
@@ -80,9 +84,39 @@ def blocks_in(chunk: Chunk) -> list[Chunk]:
 
 
 def ends_of(blocks: Sequence[nn.Module]) -> tuple[TokenEmbedding, Head] | None:
-    """The embedding and the head, if these blocks are a language model that has them."""
+    """The embedding and the head, if these blocks are a language model that has them without changes."""
     first, last = next((block for block in blocks if list(block.parameters())), None), blocks[-1]
-    return (first, last) if isinstance(first, TokenEmbedding) and isinstance(last, Head) else None
+    if not (_is_plain(first, TokenEmbedding) and _is_plain(last, Head) and _is_plain(last.dense, nn.Linear)):
+        return None
+    options = first.padding_idx is not None or first.max_norm is not None or first.scale_grad_by_freq or first.sparse
+    return None if options or last.dense.bias is not None else (first, last)
+
+
+def divides_positions(blocks: Sequence[nn.Module]) -> bool:
+    """Whether these blocks are a language model in which nothing but the shares needs all positions of a text."""
+    if not (ends := ends_of(blocks)):
+        return False
+    body = blocks[blocks.index(ends[0]) + 1 : -1]
+    if not all(_is_plain(block, TransformerLayer) and can_split(block) for block in body):
+        return False
+    norms = [ends[1].norm, *(half.norm for block in body for half in block.children())]
+    return all(_is_plain(norm, nn.RMSNorm) or _is_plain(norm, nn.LayerNorm) for norm in norms)
+
+
+def can_split(block: nn.Module) -> bool:
+    """Whether a block has shares that compute what it does."""
+    if _is_plain(block, TransformerLayer):
+        return all(_is_plain(half, Residual) and can_split(half) for half in (block.attention, block.dense))
+    return _has_shares(block.inner if _is_plain(block, Residual) else block)
+
+
+def _has_shares(module: nn.Module) -> bool:
+    if not isinstance(module, Shareable):
+        return False
+    if not is_known(module.share):  # your own method knows your layers
+        return not hooks_of(module)
+    author = next(kind for kind in type(module).__mro__ if "share" in vars(kind))
+    return _is_plain(module, author) and all(_is_plain(layer, nn.Linear) for layer in module.children())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,13 +153,14 @@ class Splitting:
     def _split(self, left: list[nn.Module], place: int, ways: int) -> list[Layer]:
         """Take the next blocks, if workers can split them, and return this worker's part of them."""
         match left[:3]:
-            case [TransformerLayer(attention=attention, dense=dense), *_]:
+            case [block, *_] if _is_plain(block, TransformerLayer) and can_split(block):
                 del left[0]
+                attention, dense = block.attention, block.dense
                 return [_residual(attention, place, ways), _residual(dense, place, ways)._replace(follows=True)]
-            case [Residual(inner=Shareable()) as residual, *_]:
+            case [block, *_] if _is_plain(block, Residual) and can_split(block):
                 del left[0]
-                return [_residual(residual, place, ways)]
-            case [Shareable() as block, *_]:
+                return [_residual(block, place, ways)]
+            case [Shareable() as block, *_] if can_split(block):
                 del left[0]
                 return [Layer(None, block.share(place, ways))]
             case [TokenEmbedding(weight=weight), *_] if self.vocabulary:
@@ -134,7 +169,9 @@ class Splitting:
             case [Head(norm=norm, dense=dense)] if self.vocabulary:
                 del left[0]
                 return [Layer(norm, HeadShare(dense.weight, place, ways), kind="head")]
-            case [one, between, other] if _is_plain(one) and isinstance(between, BETWEEN) and _is_plain(other):
+            case [one, between, other] if (
+                _is_plain(one, nn.Linear) and isinstance(between, BETWEEN) and _is_plain(other, nn.Linear)
+            ):
                 del left[:3]
                 return [Layer(None, nn.Sequential(columns(one, place, ways), between, rows(other, place, ways)))]
         return []
@@ -145,6 +182,10 @@ def _residual(block: Residual, place: int, ways: int) -> Layer:
     return Layer(block.norm, block.inner.share(place, ways), adds=True)
 
 
-def _is_plain(layer: nn.Module) -> TypeGuard[nn.Linear]:
-    """Whether it is a dense layer without changes such as weight norm or hooks, which a part of it would not have."""
-    return type(layer) is nn.Linear and not (layer._forward_hooks or layer._forward_pre_hooks or layer._backward_hooks)
+def _is_plain(layer: nn.Module | None, kind: type[M]) -> TypeGuard[M]:
+    """Whether it is a layer of this kind without changes, such as hooks or weight norm, which a share would lack."""
+    if not isinstance(layer, kind) or getattr(layer.forward, "__func__", None) is not kind.forward:
+        return False
+    if type(layer) is not kind and hasattr(layer, "weight"):  # a subclass may compute it
+        return False
+    return not any(map(hooks_of, [layer, *layer.parameters(recurse=False)]))

@@ -37,12 +37,16 @@ class _Rows(nn.Module):
         if len(weight) < ways:
             raise UserError(f"a vocabulary of {len(weight)} tokens cannot be divided among {ways} workers")
         own = shard(len(weight), place, ways)
-        self.place, self.ways, self.first = place, ways, own.start
+        self.place, self.ways, self.first, self.vocabulary = place, ways, own.start, len(weight)
         self.weight = nn.Parameter(weight.detach()[own].clone(), requires_grad=weight.requires_grad)
 
     def find(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
-        """For each token [b, t], its row here or any other one, and whether it is here."""
-        rows = tokens - self.first
+        """For each token [b, t], its row here or any other one, and whether it is here.
+
+        As a whole embedding does, it raises IndexError for a token that no worker has.
+        """
+        every = torch.arange(self.vocabulary, device=tokens.device) - self.first
+        rows = F.embedding(tokens, every[:, None])[..., 0]
         nearest = rows.clamp(0, len(self.weight) - 1)
         return nearest, nearest == rows
 
@@ -64,7 +68,9 @@ class HeadShare(_Rows):
 
     def forward(self, vectors: Tensor, targets: Tensor | None = None) -> Tensor:
         logits = F.linear(vectors, self.weight).float()
-        rows, here = self.find(logits.new_zeros(logits.shape[:2], dtype=torch.int64) if targets is None else targets)
+        if targets is None:
+            targets = logits.new_zeros(logits.shape[:2], dtype=torch.int64)
+        rows, here = self.find(targets.masked_fill(targets == IGNORED, 0))
         normaliser = F.pad(logits.logsumexp(2, keepdim=True), (self.place, self.ways - 1 - self.place))
         return torch.cat([normaliser, logits.gather(2, rows[..., None]) * here[..., None]], dim=2)
 
