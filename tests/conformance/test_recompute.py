@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +22,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.tasks.models import build
 from manyhands.tasks.models.simple import Dropout
 from manyhands.training.mesh import Mesh
-from manyhands.training.recomputation import blocks_to_recompute
+from manyhands.training.recomputation import BlockCost, Recomputation, blocks_to_recompute
 
 
 class Block(nn.Module):
@@ -152,6 +153,30 @@ def test_which_blocks_are_recomputed() -> None:
 def test_a_model_without_blocks_says_so() -> None:
     (note,) = lab.prepare(setting("all-reduce", recompute="full"), toy(Plain)).task.notes
     assert note.startswith("--recompute full saves nothing")
+
+
+class Warming(nn.Module):
+    """Its outputs depend on how often it was called."""
+
+    steps = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = nn.Linear(6, 6)
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.steps += 1
+        changed: Tensor = (self.layer(x) * self.steps).tanh()
+        return changed
+
+
+def test_the_second_pass_sees_the_attributes_of_the_first_and_changes_none() -> None:
+    usual = nn.Sequential(block := Warming())
+    again = Recomputation(blocks={"0": BlockCost()}, share=1, kept=0, draws=False).apply(deepcopy(usual))
+    for model in (usual, again, usual, again):
+        model(torch.ones(2, 6)).sum().backward()
+    assert again[0].steps == block.steps == 2
+    torch.testing.assert_close(again.get_parameter("0.layer.weight").grad, block.layer.weight.grad, rtol=0, atol=0)
 
 
 class Doubling(nn.Module):

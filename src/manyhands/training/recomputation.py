@@ -1,7 +1,7 @@
 """Lets the blocks of a model keep only their inputs, and compute their forward pass again during the backward pass.
 
 This is torch's activation checkpointing (Chen et al. 2016, https://arxiv.org/abs/1604.06174). The second pass sees the
-random numbers and the statistics of the first, and changes nothing. So the gradient has the same bits as without it.
+random numbers, statistics and attributes of the first, and changes nothing. So the gradient keeps its bits.
 """
 
 import random
@@ -19,7 +19,6 @@ from manyhands import seeds
 from manyhands.errors import RunError
 from manyhands.system.tensors import statistics_of
 from manyhands.tasks.models.shapes import blocks_of
-from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.models.text import Embedding
 from manyhands.tasks.models.vocabulary import Head
 from manyhands.tasks.task import Task
@@ -204,6 +203,11 @@ def _without_cache(value: Any) -> Any:
     return None if hasattr(value, "get_seq_length") else value
 
 
+def _without_graph(value: Any) -> Any:
+    """A tensor that a layer has kept from an earlier step would hold on to that step, and so to all before it."""
+    return value.detach().requires_grad_() if isinstance(value, Tensor) and value.grad_fn else value
+
+
 class _Moment:
     """All that a pass through a block depends on besides its weights and the random numbers of torch, before it."""
 
@@ -214,7 +218,10 @@ class _Moment:
         counters = [(layer, _COUNTER) for layer in block.modules() if layer._buffers.get(_COUNTER) is not None]
         places = dict.fromkeys([*((layer, name) for layer, name, _ in statistics_of(block)), *counters])
         self._statistics = {(layer, name): getattr(layer, name).detach().clone() for layer, name in places}
-        self._seeds = {layer: layer.seed for layer in block.modules() if isinstance(layer, Dropout)}
+        self._attributes = {
+            layer: {name: _without_graph(one) for name, one in vars(layer).items()} for layer in block.modules()
+        }
+        """such as the seed of a dropout, a count of steps, or a cache"""
         self._generators = (random.getstate(), np.random.get_state()) if draws else None
 
     @contextmanager
@@ -226,14 +233,14 @@ class _Moment:
                 "remove inplace=True or +=, or use --recompute none"
             )
         with ExitStack() as stack:
+            for layer, attributes in self._attributes.items():
+                stack.callback(setattr, layer, "__dict__", vars(layer))
+                layer.__dict__ = dict(attributes)
             for (layer, name), values in self._statistics.items():
                 now = getattr(layer, name)
                 stack.callback(setattr, layer, name, now)
                 earlier = values.clone()
                 setattr(layer, name, nn.Parameter(earlier, False) if isinstance(now, nn.Parameter) else earlier)
-            for dropout, seed in self._seeds.items():
-                stack.callback(setattr, dropout, "seed", dropout.seed)
-                dropout.seed = seed
             if self._generators:
                 stack.callback(random.setstate, random.getstate())
                 stack.callback(np.random.set_state, np.random.get_state())
