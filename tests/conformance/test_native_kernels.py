@@ -8,10 +8,13 @@ from pathlib import Path
 import pytest
 from pool import ProcessPool
 from table import Interrupt, Run, distance, specify, train
+from torch import nn
+from toys import toy
 
 from manyhands import lab
 from manyhands.experiment.cluster import Simulated
 from manyhands.tasks.registry import load_task
+from manyhands.training import kernels
 from manyhands.training.kernels import NoKernel, library
 
 GetPool = Callable[[int], ProcessPool]
@@ -63,3 +66,14 @@ def test_a_transformer_gets_the_same_bits_on_more_cores_and_after_an_interruptio
     real = pool(specification.nodes).train(specification, task, tmp_path / "real")
     assert 0 < distance(plain.weights, whole.weights) < 1e-4
     assert distance(real.weights, whole.weights) < 1e-4
+
+
+def test_a_run_that_goes_on_without_them_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    task = replace(toy(samples=16), model=lambda: nn.Linear(6, 3))
+    with pytest.raises(KeyboardInterrupt):
+        train(specify("single", 1), task, tmp_path, observer=Interrupt(1))
+    monkeypatch.setattr(kernels, "MOST_THREADS", 0)
+    lab.resume(tmp_path, task=task)
+    assert "goes on without its native kernels, and rounds differently (auto: each process" in capsys.readouterr().err

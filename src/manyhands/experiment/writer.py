@@ -19,6 +19,7 @@ from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.saved_model import save_model
+from manyhands.system import terminal
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.fallback import Fallbacks
 from manyhands.training.kernels import Kernels
@@ -118,8 +119,11 @@ class RunWriter:
             run.folder.update_run(**hardware)
         elif record.get("device", {}).get("chosen") != hardware["device"]["chosen"]:
             run.folder.update_run(device=hardware["device"])
-        if run.resume and record.get("kernels", {}).get("chosen", "torch") != hardware["kernels"]["chosen"]:
-            run.folder.update_run(kernels=hardware["kernels"])
+        before, now = record.get("kernels", {}).get("chosen", "torch"), self._runtime.hardware.kernels
+        if run.resume and before != now.name:
+            run.folder.update_run(kernels=now.to_json())
+            if before == "native":  # compiled steps have said so already
+                terminal.warn([f"the run goes on without its native kernels, and rounds differently ({now.why})"])
 
     def _note_fallbacks(self) -> None:
         """Correct ``run.json`` if the run has given up a faster way to compute."""
