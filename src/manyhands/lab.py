@@ -16,7 +16,7 @@ from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.sites.checks import check_specification
-from manyhands.clusters.sites.experiments import SitesExperiment, in_order_of, of_client, without_data
+from manyhands.clusters.sites.experiments import SitesExperiment, in_order_of, of_client, with_names, without_data
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.privacy import is_private
 from manyhands.clusters.sites.site import Site
@@ -245,7 +245,8 @@ def take_part(
         if specification.augment and isinstance(task, str):
             used = replace(own, augmentation=load_task(task, data_dir, augment=True).augmentation)
         kind: Callable[..., Experiment] = Experiment if options.part else partial(SitesExperiment, rank=rank)
-        return _prepare(kind, specification, used, data_dir, trains=False)
+        experiment = _prepare(kind, specification, used, data_dir, trains=False)
+        return replace(experiment, task=with_names(experiment.task, own))
 
     return Site(name, prepare_site, options.state or Path(f"{name}.site"), options).run(connect)
 

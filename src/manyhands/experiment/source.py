@@ -51,7 +51,7 @@ _OF_DATACLASSES = ("<string>", dataclasses.__file__, reprlib.__file__)
 
 def source_of(specification: Specification, task: "Task", model: "nn.Module") -> dict[str, Any]:
     """The entry ``source`` of ``run.json``; ``model`` is one that the task has made, on any device."""
-    parts = list(dict.fromkeys(type(part) for part in _parts(specification.resolved())))
+    parts = list(dict.fromkeys(type(part) for part in parts_of(specification.resolved())))
     used = [*parts, *([type(task.augmentation)] if task.augmentation else [])]
     used += [type(part) for part in model.modules()]
     codes: list[Code] = [kind for part in dict.fromkeys(used) if part is not Specification for kind in part.__mro__]
@@ -153,14 +153,14 @@ def new_behaviour(record: Json, now: Json) -> str:
     return change
 
 
-def _parts(value: Any) -> Iterator[Any]:
+def parts_of(value: Any) -> Iterator[Any]:
     """All dataclass instances in a value."""
     if isinstance(value, tuple | list):
         for one in value:
-            yield from _parts(one)
+            yield from parts_of(one)
     elif is_dataclass(value) and not isinstance(value, type):
         yield value
-        yield from _parts([getattr(value, field.name) for field in fields(value)])
+        yield from parts_of([getattr(value, field.name) for field in fields(value)])
 
 
 def _digest(*texts: str) -> str:

@@ -36,6 +36,12 @@ def untested(run: RunView) -> str:
     return some if 0 < tested < len(sites) else ""
 
 
+def _differences(site: Json) -> str:
+    """How the task of a site is not that of the server; empty if it is."""
+    parts = site.get("differences")
+    return f"differs from the server in its {' and '.join(parts)}" if parts else ""
+
+
 def _states(run: RunView, record: Json, key: str) -> Table:
     sites = record["sites"]
     measures = [measure for measure in map(Measure.from_json, run.record.get("metrics", [])) if measure != LOSS]
@@ -58,7 +64,7 @@ def _row(site: Json, measures: list[Measure]) -> list[str]:
         *(numbers.measured(measure, test["metrics"].get(measure.name)) for measure in measures),
         numbers.plain(test["loss"]),
         *map(numbers.exact, (site["answered"], site["missed"])),
-        site["why"],
+        "; ".join(filter(None, [site["why"], _differences(site)])),
     ]
 
 

@@ -231,6 +231,7 @@ class OrderRow(TypedDict):
 
 
 SiteState = Literal["invited", "connected", "away", "refused", "finished"]
+TaskPart = Literal["model", "loss", "optimizer", "metrics", "normalisation", "strategy"]
 
 
 class SiteTestRecord(TypedDict):
@@ -254,6 +255,8 @@ class SiteRecord(TypedDict):
     missed: Whole
     connections: Whole
     test: NotRequired[SiteTestRecord]
+    differences: NotRequired[list[TaskPart]]
+    """what is not as at the server"""
 
 
 class SiteEventRecord(TypedDict):

@@ -272,6 +272,9 @@ class Task:
     def _guess(self, chosen: tuple[str, ...], listed: tuple[str, ...]) -> None:
         """Fill in the classes and metrics, as far as the data show them."""
         classes = chosen or Guess(listed or (() if isinstance(self.train, Samples) else self.classes))
+        if set(listed) <= set(chosen) and listed != chosen[: len(listed)]:
+            numbered = f"the Dataset numbers its classes as {', '.join(listed):.100}"
+            self._set(notes=(*self.notes, f"{numbered}, and classes= only renames the numbers: change its targets"))
         tensors = {name: part for name, part in self._parts.items() if isinstance(part, Samples)}
         if "train" in tensors and self.loss is None and self.step is None:
             classes = self._classes_in(tensors, classes)

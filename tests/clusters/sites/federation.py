@@ -248,6 +248,7 @@ def without_samples(task: Task) -> Task:
         optimizer=task.optimizer,
         scheduler=task.scheduler,
         scheduler_interval=task.scheduler_interval,
+        loss=task.loss,
         **metrics,
     )
 

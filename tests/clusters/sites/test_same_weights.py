@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from federation import NAMES, TEST, TRAIN, Federation, everything, network, own, specified, weights
+from federation import NAMES, TEST, TRAIN, Federation, everything, network, own, specified, states, weights
 from torch import Tensor, nn
 
 from manyhands import Metric, Task, lab
@@ -44,6 +44,7 @@ MEASURED = ("samples", "epoch", "train_loss", "test_loss", "test_accuracy", "con
 
 def assert_same_run(real: Path, simulated: Path) -> None:
     assert weights(real) == weights(simulated)
+    assert not any(site["differences"] for site in states(real).values())
     for row, other in zip(RunFolder(real).read_history(), RunFolder(simulated).read_history(), strict=True):
         found, expected = ({key: one[key] for key in MEASURED if one.get(key) is not None} for one in (row, other))
         assert found == pytest.approx(expected, 1e-5)

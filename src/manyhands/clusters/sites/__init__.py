@@ -3,7 +3,7 @@
 The server gives orders, and a site answers each exactly once. An order says from which state the site must go on, so
 either side can be restarted at any time.
 
-- both sides: `messages`, `checks`, `experiments`, `scores`
+- both sides: `messages`, `checks`, `comparison`, `experiments`, `scores`
 - the server: `backend`, `server` (the strategy), `hub` (the connections), `replies`
 - a site: `site` (the connection and the job), `site_worker` (the orders), `site_node`, `site_folder`, `options`
 - what carries the messages: `transport`; the built-in one is `websocket`, with `invitations`

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from manyhands import seeds
 from manyhands.clusters.backend import Backend
-from manyhands.clusters.sites import checks
-from manyhands.clusters.sites.experiments import SitesExperiment, as_tried, frozen_digest, shapes_of
+from manyhands.clusters.sites import checks, comparison
+from manyhands.clusters.sites.experiments import SitesExperiment, as_tried
 from manyhands.clusters.sites.hub import Hub, Member, new_record, now_in_words
 from manyhands.clusters.sites.messages import BadMessageError, Job, Ready
 from manyhands.clusters.sites.privacy import check_privacy
@@ -128,8 +128,7 @@ class SitesBackend(Backend):
             "run": self._run,
             "rank": 0,
             "specification": checks.job_of(specification),
-            "parameters": shapes_of(module),
-            "frozen": frozen_digest(module),
+            "task": comparison.describe(self._experiment, module),
         }
 
     def _welcome(self, member: Member, ready: Ready) -> None:
@@ -146,6 +145,9 @@ class SitesBackend(Backend):
             raise BadMessageError(f"it has {ready['samples']:,} samples, but it has joined with {record['samples']:,}")
         is_late = not member.has_joined
         record["samples"], record["test_samples"] = ready["samples"], ready["test_samples"]
+        known, record["differences"] = record.get("differences"), list(dict.fromkeys(ready["differences"]))
+        if record["differences"] not in ([], known):
+            self._hub.note(member.name, f"{member.name} {comparison.in_words(record['differences'])}", always=True)
         if is_late and self._server:
             self._server.count_samples()
             self._write_sizes()

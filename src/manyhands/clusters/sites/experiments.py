@@ -6,14 +6,14 @@ from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
-from torch import nn
 
+from manyhands.clusters.sites.comparison import has_names
 from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.split import DataSplit
 from manyhands.measures import ACCURACY, LOSS
 from manyhands.runs.format import SitesModelRecord
-from manyhands.tasks.sources import NO_DATA, digest_of
+from manyhands.tasks.sources import NO_DATA
 from manyhands.tasks.task import Guess, Task, Traits
 from manyhands.training.learner import Learner
 from manyhands.training.rehearsal import mark, marks_of
@@ -96,6 +96,16 @@ def of_client(task: Task, name: str) -> Task:
     return replace(task, **own, clients=(), groups=None, test_groups=None, validation_groups=None)
 
 
+def with_names(tried: Task, given: Task) -> Task:
+    """The task with the names of the classes in a site's data, also if the model has more, so that they are compared.
+
+    Otherwise, two sites that each lack another class would silently give the same number to different classes.
+    """
+    if not has_names(given) or len(tried.classes) <= len(given.classes):
+        return tried
+    return replace(tried, classes=Guess([*given.classes, *tried.classes[len(given.classes) :]]))
+
+
 def in_order_of(task: Task, names: Sequence[str]) -> Task:
     """The task with its clients in the order of these sites, if they have the same names."""
     clients = [client.lower() for client in task.clients]
@@ -104,16 +114,6 @@ def in_order_of(task: Task, names: Sequence[str]) -> Task:
     ranks = np.array([names.index(client) for client in clients])
     groups = {name: getattr(task, name) for name in ("groups", "test_groups", "validation_groups")}
     return replace(task, clients=tuple(names), **{key: ranks[own] for key, own in groups.items() if own is not None})
-
-
-def shapes_of(module: nn.Module) -> dict[str, list[int]]:
-    """Those of the trainable tensors, by name."""
-    return {name: list(one.shape) for name, one in module.named_parameters() if one.requires_grad}
-
-
-def frozen_digest(module: nn.Module) -> str:
-    """Of the parameters that are not trained."""
-    return digest_of([one for one in module.parameters() if not one.requires_grad])
 
 
 def found_by_trial(learner: Learner, kernels: Any) -> SitesModelRecord:

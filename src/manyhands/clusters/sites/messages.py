@@ -19,13 +19,14 @@ from torch import Tensor
 
 from manyhands import __version__
 from manyhands.bounds import Bounds, Whole, WithinOne
+from manyhands.clusters.sites.comparison import Description
 from manyhands.clusters.sites.transport import PART, Connection
 from manyhands.config.json_files import Json, check_type, parse_json
 from manyhands.config.units import format_size
 from manyhands.config.values import field_types
 from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
-from manyhands.runs.format import SitesModelRecord
+from manyhands.runs.format import SitesModelRecord, TaskPart
 from manyhands.runs.tensor_file import TYPES, content_of
 
 VERSION = f"{__version__} (protocol 1)"
@@ -58,10 +59,7 @@ class Job(TypedDict):
     """tells this run from all others"""
     rank: Whole
     specification: dict[str, Any]
-    parameters: dict[str, list[int]]
-    """the shape of each trainable tensor, by name"""
-    frozen: str
-    """a digest of the other parameters, which never travel"""
+    task: Description
 
 
 class Ready(TypedDict):
@@ -69,6 +67,8 @@ class Ready(TypedDict):
     test_samples: Number
     """0 if the site shares no metrics"""
     model: SitesModelRecord
+    differences: list[TaskPart]
+    """see `comparison.differences`"""
     start: str
     """a digest of its initial weights"""
 

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from manyhands.clusters.sites import checks, messages
-from manyhands.clusters.sites.experiments import SitesExperiment, found_by_trial, frozen_digest, shapes_of
+from manyhands.clusters.sites import checks, comparison, messages
+from manyhands.clusters.sites.experiments import SitesExperiment, found_by_trial
 from manyhands.clusters.sites.messages import (
     DIVERGED,
     VERSION,
@@ -34,8 +34,10 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
-from manyhands.measures import LOSS
+from manyhands.measures import ACCURACY, LOSS
 from manyhands.runs.folder import RunFolder
+from manyhands.runs.format import TaskPart
+from manyhands.strategies.federated import Federated
 from manyhands.system import terminal
 from manyhands.system.device import repeatable
 from manyhands.tasks.partition import Groups, Iid
@@ -61,6 +63,7 @@ class _Accepted:
     runtime: Runtime
     learner: Learner
     folder: SiteFolder
+    differences: list[TaskPart]
     sizes: list[int] | None = None
     worker: SiteWorker | None = None
     last: Packet | None = None
@@ -164,14 +167,24 @@ class Site:
         experiment = self._prepare(replace(specification, device=self._options.device), job["rank"])
         runtime = Runtime(experiment, choose_hardware(experiment, threads=self._options.threads))
         learner = runtime.make_learner()
-        _check_model(job, learner)
+        differences = self._compare(job, experiment, learner)
         terminal.warn(experiment.task.notes)
-        self._show_what_leaves(experiment, job["rank"])
+        self._show_what_leaves(experiment, learner, job["rank"])
         if self._options.show:
             return None
         folder = SiteFolder(self._folder, job["run"])
         _tell(f"{folder.path / SENT} lists every message")
-        return _Accepted(job=job, runtime=runtime, learner=learner, folder=folder)
+        return _Accepted(job=job, runtime=runtime, learner=learner, folder=folder, differences=differences)
+
+    def _compare(self, job: Job, experiment: Experiment, learner: Learner) -> list[TaskPart]:
+        """Refuse another model, and warn of what else is not as at the server."""
+        own = comparison.describe(experiment, learner.module)
+        if why := comparison.objection(own, job["task"], learner.module):
+            raise _Objection(why)
+        if differences := comparison.differences(own, job["task"], learner.module):
+            warning = f"{self._name} {comparison.in_words(differences)}, so a simulation may give other results"
+            terminal.warn([warning], always=True)
+        return differences
 
     def _check_division(self, specification: Specification) -> None:
         """Options that cut one dataset would mean something else at each site than in a simulation."""
@@ -198,19 +211,24 @@ class Site:
         _tell(f"the server asks {self._name} for {length} of {strategy} with {specification.size} sites")
         _tell(f"options: {', '.join(options)}")
 
-    def _show_what_leaves(self, experiment: Experiment, rank: int) -> None:
-        task, layout, shared = experiment.task, experiment.layout, self._options.metrics
+    def _show_what_leaves(self, experiment: Experiment, learner: Learner, rank: int) -> None:
+        task, layout, split, shared = experiment.task, experiment.layout, experiment.split, self._options.metrics
+        strategy, classifies = experiment.specification.strategy, learner.traits.classifies
+        statistics = strategy.shared_statistics(layout) if isinstance(strategy, Federated) else layout.buffers
         parts = [
-            f"updates of a model with {layout.parameters + layout.buffers:,} weights",
-            f"the number of samples ({len(experiment.split.train[rank]):,})",
-            *(["the names of the classes"] if task.classes else []),
+            f"updates of a model with {layout.parameters:,} parameters",
+            *[f"{statistics:,} statistics that it collects from the data, as batch norm does"] * bool(statistics),
+            f"the number of samples ({len(split.train[rank]):,})",
+            *["the names of the classes"] * classifies,
             "computing times",
         ]
         if shared != "none":
-            names = [metric.name for metric in task.metrics if metric != LOSS]
-            names += ["confusion matrix"] * (shared == "confusion" and bool(task.classes))
-            parts += ["the training loss"]
-            parts += [f"{' and '.join(['loss', *names])} on {len(experiment.split.test[rank]):,} test samples"]
+            metrics = [LOSS, *[ACCURACY] * classifies, *task.metrics]
+            validated = 0 if task.validation is None else len(split.validation[rank])
+            samples = f"{len(split.test[rank]):,} test{f' and {validated:,} validation' * bool(validated)} samples"
+            parts += ["the training loss and logged values"]
+            parts += [f"{' and '.join(dict.fromkeys(metric.name for metric in metrics))} on {samples}"]
+            parts += ["the confusion matrix"] * (shared == "confusion" and classifies)
         _tell(f"what leaves this site: {'; '.join(parts)}")
 
     def _ready(self, accepted: _Accepted) -> Packet:
@@ -219,6 +237,7 @@ class Site:
             "samples": len(split.train[rank]),
             "test_samples": 0 if self._options.metrics == "none" else len(split.test[rank]),
             "model": found_by_trial(accepted.learner, accepted.runtime.hardware.kernels.name),
+            "differences": accepted.differences,
             "start": digest_of(accepted.learner.initial_weights),
         }
         return Packet(Ready, ready)
@@ -256,18 +275,6 @@ class Site:
         unit = accepted.runtime.experiment.specification.strategy.unit
         _tell(f"{unit} {order.head['completed']}: {format_size(self._bytes_sent)} sent{_in_words(evaluation)}")
         return answer
-
-
-def _check_model(job: Job, learner: Learner) -> None:
-    own, theirs = shapes_of(learner.module), job["parameters"]
-    for name in own | theirs:
-        if own.get(name) != theirs.get(name):
-            here, there = (shapes.get(name, "missing") for shapes in (own, theirs))
-            raise _Objection(f"the models differ: '{name:.60}' is {here} at the site, and {there!s:.60} at the server")
-    if list(own) != list(theirs):
-        raise _Objection("the models differ: they have their layers in another order")
-    if frozen_digest(learner.module) != job["frozen"]:
-        raise _Objection("the models differ in their frozen weights, which never travel: load the same on both sides")
 
 
 def _in_words(evaluation: Evaluation | None) -> str:
