@@ -16,7 +16,14 @@ from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.sites.checks import check_specification
-from manyhands.clusters.sites.experiments import SitesExperiment, in_order_of, of_client, with_names, without_data
+from manyhands.clusters.sites.experiments import (
+    SitesExperiment,
+    in_order_of,
+    of_client,
+    with_names,
+    with_stand_ins,
+    without_data,
+)
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.privacy import is_private
 from manyhands.clusters.sites.site import Site
@@ -194,6 +201,7 @@ def _with_data_of_sites(
     advice = "name a --task with one dataset for each site, as in train={'north': …, 'south': …}"
     if not task.has_data:
         raise UserError(f"a replay needs the data of all sites, but {task.name} has none: {advice}")
+    task = with_stand_ins(task, [site["name"] for site in sites if site["samples"] is None])
     experiment = prepare(specification, in_order_of(task, [site["name"] for site in sites]), data_dir)
     for site, samples in zip(sites, experiment.split.sizes, strict=False):
         if site["samples"] not in (None, samples):

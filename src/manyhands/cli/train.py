@@ -198,7 +198,7 @@ def _told(change: Mapping[str, Any]) -> str:
 
 def _untested(run: RunFolder, row: Mapping[str, Any]) -> list[str]:
     """The sites that were away at the evaluation of a row, or do not share their metrics."""
-    sites = read_json(run.path / SITES, SitesRecord)["sites"]
+    sites = [site for site in read_json(run.path / SITES, SitesRecord)["sites"] if site["state"] != "open"]
     return [site["name"] for site in sites if site.get("test", {}).get("completed") != row["completed"]]
 
 

@@ -212,7 +212,8 @@ class Sites(Cluster):
     port: Port = 0
     """port on which it listens; 0: the one in the invitations"""
     quorum: Whole = 0
-    """sites that must have joined before the run starts; the others can join later. 0: all"""
+    """sites that must have joined before the run starts; the others can join later. With more --workers than invited
+    sites, you can also invite sites later. 0: all"""
     timeout: Annotated[float, Bounds(above=0, most=7 * 86_400)] = 600.0
     """seconds that a site has for each reply"""
     grace: Annotated[float, Bounds(least=0, most=7 * 86_400)] = 60.0

@@ -29,7 +29,7 @@ def site_tables(run: RunView, key: str = "") -> list[Table]:
 
 def untested(run: RunView) -> str:
     """A sentence if the run's last result lacks the test data of some sites."""
-    sites = run.sites["sites"] if run.sites else []
+    sites = [site for site in run.sites["sites"] if site["state"] != "open"] if run.sites else []
     completed = [site["test"]["completed"] for site in sites if "test" in site]
     tested = completed.count(max(completed, default=0))
     some = f"The last test of {run.name} has the data of only {tested:,} of {numbers.count(len(sites), 'site')}."

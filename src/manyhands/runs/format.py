@@ -230,7 +230,8 @@ class OrderRow(TypedDict):
     nodes: dict[int, list[int]]
 
 
-SiteState = Literal["invited", "connected", "away", "refused", "finished"]
+SiteState = Literal["open", "invited", "connected", "away", "refused", "finished"]
+"""``open``: a place for a site that is invited later"""
 TaskPart = Literal["model", "loss", "optimizer", "metrics", "normalisation", "strategy"]
 
 

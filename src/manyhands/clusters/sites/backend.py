@@ -94,8 +94,10 @@ class SitesBackend(Backend):
 
     def _new_record(self, transport: Transport) -> SitesRecord:
         names, workers = list(transport.names()), self._experiment.specification.size
-        if len(names) != workers:
-            raise UserError(f"--workers is {workers}, but {len(names)} sites are invited: remove --workers")
+        quorum = self._experiment.specification.cluster.require(Sites).quorum
+        if len(names) > workers or (len(names) < workers and not quorum):
+            later = ", or add --cluster.quorum to keep places for sites that you invite later" * (len(names) < workers)
+            raise UserError(f"--workers is {workers}, but {len(names)} sites are invited: remove --workers{later}")
         for name in names:
             if objection := transport.objection(name):
                 raise UserError(f"{name} cannot take part, because {objection}: invite it again, or revoke it")
@@ -103,7 +105,7 @@ class SitesBackend(Backend):
             names = clients  # they have the same ranks as in a simulation of the task
         return {
             "run": f"{datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(4)}",
-            "sites": [new_record(rank, name) for rank, name in enumerate(names)],
+            "sites": [new_record(rank, name) for rank, name in enumerate([*names, *[""] * (workers - len(names))])],
             "events": [],
             "model": None,
         }

@@ -106,6 +106,20 @@ def with_names(tried: Task, given: Task) -> Task:
     return replace(tried, classes=Guess([*given.classes, *tried.classes[len(given.classes) :]]))
 
 
+def with_stand_ins(task: Task, absent: Sequence[str]) -> Task:
+    """The task with a client for each site that has never joined, so that a replay does not need its data.
+
+    They get the training samples of the first client, and never use them.
+    """
+    missing = [name for name in absent if name not in map(str.lower, task.clients)]
+    if not (task.clients and missing):
+        return task
+    first, count = np.flatnonzero(task.groups == 0), len(task.clients)
+    train = task.train.select(np.concatenate([np.arange(len(task.train)), np.tile(first, len(missing))]))
+    groups = np.concatenate([task.groups, np.repeat(np.arange(count, count + len(missing)), len(first))])
+    return replace(task, train=train, groups=groups, clients=(*task.clients, *missing))
+
+
 def in_order_of(task: Task, names: Sequence[str]) -> Task:
     """The task with its clients in the order of these sites, if they have the same names."""
     clients = [client.lower() for client in task.clients]

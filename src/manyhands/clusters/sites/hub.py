@@ -131,11 +131,11 @@ class Member:
 
 
 def new_record(rank: int, name: str) -> SiteRecord:
-    """That of a site which has not joined."""
+    """That of a site which has not joined; without a name, of an open place."""
     return SiteRecord(
         rank=rank,
-        name=name,
-        state="invited",
+        name=name or f"place {rank + 1}",
+        state="invited" if name else "open",
         why="",
         since=now_in_words(),
         samples=None,
@@ -177,7 +177,7 @@ class Hub:
         """gives the message that a connection gets before its first order"""
         self.changed: Callable[[], None] = lambda: None
         """called when the state of a site has changed"""
-        self._named = {member.name: member for member in self.members}
+        self._seating = threading.Lock()
         self._happened: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._links: set[_Link] = set()
         self._answers, self._reviewed, self._is_closed = 0, -inf, False
@@ -254,9 +254,10 @@ class Hub:
         self._happened.put(partial(self._note_rarely, "", line, always=True))
 
     def _attend(self, name: str, connection: Connection) -> None:
-        if not (member := self._named.get(name)):
-            self._refuse_stranger(f"{name} was refused: it was invited after this run began")
-            connection.close("it was invited after this run began", refused=True)
+        if not (member := self._place_of(name)):
+            why = "it was invited after this run began, and no place is open (--workers with --cluster.quorum)"
+            self._refuse_stranger(f"{name} was refused: {why}")
+            connection.close(why, refused=True)
             return
         if self._comes_too_often(member):
             why = f"it connects too often: the limit is {limits.SITE_CONNECTIONS}"
@@ -279,6 +280,16 @@ class Hub:
             link.close("").join()
         finally:
             self._links.discard(link)
+
+    def _place_of(self, name: str) -> Member | None:
+        """A site that was invited after the start takes the first open place, and keeps it."""
+        with self._seating:
+            for member in self.members:  # the open places are the last ones
+                if member.record["state"] == "open":
+                    member.record.update({"name": name, "state": "invited"})
+                if member.name == name:
+                    return member
+        return None
 
     def _comes_too_often(self, member: Member) -> bool:
         now = time.monotonic()
