@@ -6,8 +6,8 @@ value. On the command line, ``FILE.py:NAME`` is a member of your own.
 """
 
 import contextlib
-from collections.abc import Callable, Iterable
-from dataclasses import MISSING, dataclass, fields
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import MISSING, dataclass, fields, is_dataclass
 from difflib import get_close_matches
 from functools import cache
 from types import NoneType, UnionType
@@ -195,6 +195,16 @@ class Unnamed(Family[T]):
         except UserError as error:
             hint = "" if str(error).endswith(self._usage) else f"; write {self._usage}"
             raise UserError(f"{self.title} '{text}': {error}{hint}") from None
+
+
+def parts_of(value: Any) -> Iterator[Any]:
+    """All dataclass instances in a value."""
+    if isinstance(value, tuple | list):
+        for one in value:
+            yield from parts_of(one)
+    elif is_dataclass(value) and not isinstance(value, type):
+        yield value
+        yield from parts_of([getattr(value, field.name) for field in fields(value)])
 
 
 def family_of(member: type[Value]) -> Family[Any]:

@@ -18,7 +18,7 @@ import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -28,6 +28,7 @@ from manyhands import __version__
 from manyhands.config.json_files import Json
 from manyhands.config.own_code import is_installed
 from manyhands.config.text_files import read_bytes
+from manyhands.config.values import parts_of
 from manyhands.errors import UserError
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification
@@ -151,16 +152,6 @@ def new_behaviour(record: Json, now: Json) -> str:
     if not change and is_own and "source" not in record:
         return "an earlier version of manyhands did not record its code"
     return change
-
-
-def parts_of(value: Any) -> Iterator[Any]:
-    """All dataclass instances in a value."""
-    if isinstance(value, tuple | list):
-        for one in value:
-            yield from parts_of(one)
-    elif is_dataclass(value) and not isinstance(value, type):
-        yield value
-        yield from parts_of([getattr(value, field.name) for field in fields(value)])
 
 
 def _digest(*texts: str) -> str:

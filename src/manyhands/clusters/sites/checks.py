@@ -1,14 +1,14 @@
 """Which runs sites can do. The server checks this before it starts, and each site again, because it trusts nobody."""
 
 import re
-from collections.abc import Iterator
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 from manyhands import limits
 from manyhands.clusters.sites.transport import PART
 from manyhands.config.json_files import Json, flatten
 from manyhands.config.own_code import is_of_package
+from manyhands.config.values import parts_of
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Sites
 from manyhands.experiment.specification import Specification, read_strategy
@@ -65,18 +65,8 @@ def check_strategy(strategy: Strategy) -> None:
 
 
 def _check_no_files(value: Any) -> None:
-    if named := next(_files_in(value), None):
+    if named := next(filter(None, (getattr(part, "file", None) for part in parts_of(value))), None):
         raise UserError(f"the run names the file {named!r:.60}, but sites open no file for a server: remove it")
-
-
-def _files_in(value: Any) -> Iterator[str]:
-    if isinstance(value, tuple):
-        for part in value:
-            yield from _files_in(part)
-    elif is_dataclass(value):
-        for field in fields(value):
-            part = getattr(value, field.name)
-            yield from [part] if field.name == "file" and part else _files_in(part)
 
 
 def are_independent(strategy: Strategy) -> bool:

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.config.own_code import is_installed
+from manyhands.config.values import parts_of
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.source import parts_of
 from manyhands.measures import ACCURACY, LOSS
 from manyhands.optim.optimizers import FromTask
 from manyhands.runs.format import TaskPart
