@@ -8,11 +8,13 @@ and 15.02 for DiLoCo.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from manyhands import RunView, Specification
+from manyhands import RunView, Specification, Task, load_task
 from manyhands.optim.optimizers import AdamW
 from manyhands.optim.schedule import Cosine
 from manyhands.strategies import AllReduce, DiLoCo, Single, Strategy
+from manyhands.studies.grid import Tuning
 from manyhands.studies.reproduction import Published
 
 NAME = "DiLoCo: loss with eight workers"
@@ -21,13 +23,13 @@ PUBLISHED = Published(
     url="https://arxiv.org/abs/2311.08105",
     numbers={"perplexity, relative to all-reduce": 98.2, "perplexity, relative to one worker": 92.5},
     unit="%",
-    takes="4 min",
+    takes="3 min",
     note="We keep the paper's outer momentum of 0.9, which is too high for so few outer steps. Our cosine schedule "
     "ends at 0 instead of a tenth, which costs about 0.026 of loss.",
     other_scale="Our model has 30,000 parameters, and batches of 256 characters per worker, where the paper has half a "
     "million tokens. We also have 30 outer steps instead of 128, a period of 50 instead of 500, and no pretraining. In "
     "a plain loop with one seed, more outer steps do not close the gap, but four times as many inner steps do.",
-    chosen="All methods share a rate of 0.01, which we set without validation data.",
+    chosen="Each method takes the best of three rates on validation text.",
 )
 CASES: list[tuple[Strategy, int | None, int]] = [
     (AllReduce(), None, 3),
@@ -36,19 +38,19 @@ CASES: list[tuple[Strategy, int | None, int]] = [
 ]
 """strategy, samples, and passes over them"""
 SEEDS = (0, 1, 2)
+TASK = "shakespeare/gpt:layers=2,width=32,heads=2,context=32"
 
 
 def specifications() -> list[Specification]:
     return [
         Specification(
-            task="shakespeare/gpt:layers=2,width=32,heads=2,context=32",
+            task=TASK,
             strategy=strategy,
             samples=samples,
             batch_size=8,
             epochs=epochs,
             evaluate_every=epochs,
             optimizer=AdamW(beta2=0.99, weight_decay=0.1, clip_norm=1.0),
-            lr=0.01,
             schedule=Cosine(),
             warm_up=0.05 * epochs,
             seed=seed,
@@ -56,6 +58,20 @@ def specifications() -> list[Specification]:
         for seed in SEEDS
         for strategy, samples, epochs in CASES
     ]
+
+
+def validation() -> Task:
+    """The last tenth of the training text replaces the test set."""
+    task = load_task(TASK)
+    kept = len(task.train) * 9 // 10
+    return replace(task, train=task.train.first(kept), test=task.train.each(lambda tensor: tensor[kept:]), groups=None)
+
+
+def rates(run: Specification) -> list[Specification]:
+    return [replace(run, lr=lr) for lr in (0.01, 0.02, 0.04)]
+
+
+TUNING = Tuning(stages=(rates,), task=f"{__file__}:validation")
 
 
 def measure(runs: Sequence[RunView]) -> Mapping[str, Sequence[float]]:

@@ -17,11 +17,10 @@ per round. B = ∞ means that a client uses all its samples in one step. The pap
 
 Compare how the rounds depend on C, B and skew, not the numbers themselves. These details differ or are unknown:
 
-- Learning rate: the paper tunes it for each cell but does not report it. We use one rate for each B. With C = 0.1, IID
-  and B = 10, rates of 0.05, 0.1, 0.2 and 0.46 take 96, 57, 40 and 48 rounds, but 0.2 is too high for C = 0 and Non-IID.
-  With B = ∞, 0.46 takes 640 rounds, and 1.0 has not reached the target after 600.
+- Learning rate: the paper tunes it for each cell but does not report it. For each B, we use one rate for C = 0 and one
+  for larger cohorts, which ``mcmahan_rates.py`` chooses on validation images.
 - Initial weights and pixels: the paper does not describe them. We use torch's default initialisation and pixels between
-  0 and 1. Normalised pixels take 31 rounds instead of 57.
+  0 and 1.
 - Reading the curves: the paper makes them monotonic and interpolates between rounds. We evaluate after every round and
   count the first evaluation that reaches the target.
 - Number of rounds: a cell stops when it reaches the target, or after as many rounds as in the paper.
@@ -40,8 +39,8 @@ TARGET = 0.97
 CLIENTS = 100
 SAMPLES = 600
 """per client"""
-RATES = {10: 0.1, SAMPLES: 0.5}
-"""learning rate for each batch size"""
+RATES = {10: (0.05, 0.2), SAMPLES: (0.25, 0.5)}
+"""for each batch size, the learning rates with one client per round and with more"""
 
 
 @dataclass(frozen=True)
@@ -52,6 +51,11 @@ class Cell:
     batch_size: int
     iid: int
     skewed: int
+
+    @property
+    def lr(self) -> float:
+        alone, together = RATES[self.batch_size]
+        return together if self.share else alone
 
     def name(self, partition: str) -> str:
         return f"{partition}, B = {'∞' if self.batch_size == SAMPLES else self.batch_size}, C = {self.share:g}"
@@ -72,12 +76,13 @@ PUBLISHED = Published(
     url="https://arxiv.org/abs/1602.05629",
     numbers={cell.name("IID"): cell.iid for cell in CELLS} | {cell.name("non-IID"): cell.skewed for cell in CELLS},
     unit="rounds",
-    takes="1 h",
-    unknown_settings="The paper reports neither its tuned rates nor the initial weights nor the scaling of pixels. For "
-    "IID, B = 10 and C = 0.1, we need 96 rounds with a rate of 0.05, 58 with 0.1, 40 with 0.2, and 31 with normalised "
-    "pixels.",
-    chosen="We chose one rate for each B by test accuracy, from trials with C = 0.1 and C = 0. The paper also tunes "
-    "and stops on the test set.",
+    takes="20 min",
+    unknown_settings="The paper reports neither its tuned rates nor the initial weights nor the scaling of pixels. The "
+    "rate alone changes the result by a factor of two: for non-IID, B = 10 and C = 0.1, we reach 97 % validation "
+    "accuracy after 620 rounds with a rate of 0.05, and after 300 with 0.2.",
+    chosen="For each B, we took the best of three rates on validation images, once for C = 0 and once for larger "
+    "cohorts (`studies/mcmahan_rates.py`). The published quantity is the first round with 97 % test accuracy, so runs "
+    "stop there.",
 )
 
 
@@ -93,7 +98,7 @@ def specifications() -> list[Specification]:
             rounds=published,
             until=TARGET,
             batch_size=cell.batch_size,
-            lr=RATES[cell.batch_size],
+            lr=cell.lr,
             partition=partition,
         )
         for partition, cell, published in iid + skewed
