@@ -1,12 +1,13 @@
 """An evaluation of an asynchronous server does not wait for slow workers; only the end of the training does."""
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 from pool import ProcessPool
 from table import specify, train
-from toys import Dawdling, toy
+from toys import Stuck, toy
 
 from manyhands.experiment.cluster import Simulated
 
@@ -29,9 +30,10 @@ def test_in_the_simulation(variant: str, tmp_path: Path) -> None:
 @pytest.mark.fast_cases("fedbuff")
 @pytest.mark.parametrize("variant", NOBODY_WAITS)
 def test_on_processes(variant: str, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
-    """Worker 1 needs a fifth of a second for each batch. If the others waited for it, all would do as much."""
+    """Worker 1 starts only after five of the six evaluations. If the others waited for it, these would never come."""
     specification = specify(variant, workers=3, epochs=6, batch_size=40)
-    run = pool(specification.nodes).train(specification, toy(Dawdling), tmp_path / "run")
+    task = toy(partial(Stuck, tmp_path / "run" / "history.jsonl"))
+    run = pool(specification.nodes).train(specification, task, tmp_path / "run")
     assert [row["completed"] for row in run.history] == list(range(7))
     first, slow, third = (node["messages_sent"] for node in run.ledger["nodes"][:3])
-    assert 6 * slow <= first + third
+    assert slow < first + third

@@ -5,12 +5,14 @@ import time
 from collections.abc import Container
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands.tasks.task import Task
+from waiting import until
 
 FEATURES, CLASSES = 6, 3
 
@@ -117,6 +119,19 @@ class AllDawdling(Dawdling):
     """Slow in the first three processes."""
 
     ranks = range(3)
+
+
+class Stuck(Plain):
+    """In the process of rank 1, it stands still from the first row of a history until the sixth."""
+
+    def __init__(self, history: Path) -> None:
+        super().__init__()
+        self.history = history
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training and dist.is_initialized() and dist.get_rank() == 1:
+            assert until(lambda: not self.history.exists() or self.history.read_text().count("\n") >= 6)
+        return super().forward(inputs)
 
 
 HALT = "MANYHANDS_TEST_HALT"

@@ -89,7 +89,8 @@ class Recomputation:
         for name, cost in self.blocks.items():
             block = model.get_submodule(name)
             if _FLOPS not in vars(block):
-                block.__class__ = _recomputing(type(block), self.draws)
+                kind: type = type(block)
+                block.__class__ = _recomputing(kind, self.draws)
                 setattr(block, _FLOPS, cost.flops)
         return model
 
