@@ -55,7 +55,7 @@ class Count:
 
     def add_call(self, flops: int, tensors: Collection[Tensor], attention: float) -> None:
         """A function has read or written these tensors. ``attention``: the share of it that a fused kernel computes."""
-        sizes = {id(tensor): (isinstance(tensor, nn.Parameter), tensor.numel()) for tensor in tensors}.values()
+        sizes = {id(tensor): (_is_weight(tensor), tensor.numel()) for tensor in tensors}.values()
         self.work += Work(
             products=0 if attention else flops,
             attention=attention * flops,
@@ -63,6 +63,11 @@ class Count:
             weights=sum(size for is_weight, size in sizes if is_weight),
             calls=1,
         )
+
+
+def _is_weight(tensor: Tensor) -> bool:
+    """Also a view of one, such as its transpose."""
+    return isinstance(tensor, nn.Parameter) or isinstance(tensor._base, nn.Parameter)
 
 
 @contextmanager

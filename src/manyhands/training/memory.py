@@ -66,8 +66,23 @@ class _FusedAttention(TorchFunctionMode):
         self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         options = options or {}
-        plain = options.keys() <= {"is_causal", "enable_gqa"}
-        if function is F.scaled_dot_product_attention and arguments[0].is_meta and plain:
-            fused = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
-            return fused(*arguments[:3], 0.0, options.get("is_causal", False))[0]
+        if function is F.scaled_dot_product_attention and (fused := _fused(*arguments, **options)) is not None:
+            return fused
         return function(*arguments, **options)
+
+
+def _fused(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attn_mask: Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    **_: Any,
+) -> Tensor | None:
+    """The result of attention without values; None if a processor would take it apart too."""
+    learns_mask = attn_mask is not None and attn_mask.requires_grad
+    if not query.is_meta or query.dim() != 4 or query.shape[-1] != value.shape[-1] or dropout_p or learns_mask:
+        return None
+    result: Tensor = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(query, key, value, 0.0, is_causal)[0]
+    return result

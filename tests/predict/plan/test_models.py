@@ -5,11 +5,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from manyhands.errors import UserError
 from manyhands.predict.plan.catalogue import find_model
 from manyhands.predict.plan.transformer import GATED, PLAIN, from_config, llama
 from manyhands.tasks.models.shapes import without_weights
+from manyhands.training.memory import counting
 
 SIZES = {
     "llama-3.2-1b": 1_235_814_400,
@@ -52,6 +54,13 @@ def test_configurations_mean_what_transformers_builds(tmp_path: Path) -> None:
     transformers.BertConfig().save_pretrained(tmp_path)
     bert = find_model(str(tmp_path), None)
     assert (bert.parameters, bert.tokens) == (109_514_298, 512)
+    with pytest.raises(UserError, match=r"\(bert\): it has 512 positions"):
+        find_model(str(tmp_path), 2048)
+    transformers.MixtralConfig(num_hidden_layers=2).save_pretrained(tmp_path)
+    experts, dense = find_model(str(tmp_path), 4096).blocks[1], llama(2, 4096, 32, 8, 2 * 14_336, 32_000)
+    same = dense.model("as wide as two experts", 4096).blocks[1]
+    assert experts.parameters == experts.work.weights == pytest.approx(46.4e9 / 32, rel=0.005)
+    assert (experts.flops, experts.work.attention) == pytest.approx((same.flops, same.work.attention), rel=0.001)
 
 
 @pytest.mark.parametrize(
@@ -68,3 +77,14 @@ def test_a_wrong_configuration(change: dict[str, Any], message: str, tmp_path: P
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "llama", **SMALL, **change}))
     with pytest.raises(UserError, match=message):
         find_model(str(tmp_path / "config.json"), None)
+
+
+def test_attention_keeps_no_pairs_of_tokens_however_it_is_called() -> None:
+    def kept(*more: Any, **options: Any) -> int:
+        heads = torch.zeros(1, 2, 512, 8, device="meta", requires_grad=True)
+        with counting(torch.nn.Identity()) as found:
+            torch.nn.functional.scaled_dot_product_attention(heads, heads, heads, *more, **options)
+        return sum(found.values())
+
+    mask = torch.ones(512, 512, dtype=torch.bool, device="meta")
+    assert kept(attn_mask=None, dropout_p=0.0, scale=0.1) == kept(mask) == kept(is_causal=True) < 512 * 512

@@ -1,6 +1,7 @@
 """Finds the model that ``--model`` names."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,9 +11,9 @@ import torch
 from manyhands.config.json_files import read_json
 from manyhands.config.own_code import file_of, in_one_line
 from manyhands.errors import UserError
-from manyhands.predict.plan.model import Model
+from manyhands.predict.plan.model import Block, Model
 from manyhands.predict.plan.tracing import model_of_task, trace
-from manyhands.predict.plan.transformer import SAME_SHAPES, SHAPES, USUAL_CONTEXT, from_config
+from manyhands.predict.plan.transformer import SAME_SHAPES, SHAPES, USUAL_CONTEXT, causal_pairs, from_config
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.tasks.models import pretrained
 from manyhands.tasks.models.shapes import on_meta
@@ -75,9 +76,8 @@ def _from_config(config: dict[str, Any], source: str, context: int | None) -> Mo
     if shape := from_config(config, source):
         return _with_valid_task(shape.model(source, context))
     kind = config.get("model_type")
-    unknown = (
-        f"{source} has an unknown architecture, {kind!r}: use a model like llama or gpt2, or a task (FILE.py:NAME)"
-    )
+    has = "no model_type" if kind is None else f"an unknown architecture, {kind!r}"
+    unknown = f"{source} has {has}: use a model like llama or gpt2, or a task (FILE.py:NAME)"
     try:
         transformers = pretrained.library()
     except UserError:
@@ -87,6 +87,8 @@ def _from_config(config: dict[str, Any], source: str, context: int | None) -> Mo
     try:
         with pretrained.quietly():
             return _built(transformers, transformers.AutoConfig.for_model(**config), source, context)
+    except UserError as error:
+        raise UserError(f"cannot plan {source} ({kind}): {error}") from None
     except Exception as error:  # the library raises many kinds, and some of its models need values
         raise UserError(f"cannot plan {source} ({kind}) from its shapes alone: {in_one_line(error)}") from None
 
@@ -98,9 +100,12 @@ def _built(transformers: Any, config: Any, source: str, context: int | None) -> 
         raise UserError("it is no language model with one stack of layers; use a task, such as DATA/hf:MODEL")
     config.use_cache = False
     kind = transformers.AutoModelForMaskedLM if is_masked else transformers.AutoModelForCausalLM
-    if (module := on_meta(lambda: kind.from_config(config))) is None:
+    if (module := on_meta(lambda: kind.from_config(config, dtype=torch.bfloat16))) is None:
         raise UserError("transformers cannot build it")
-    tokens = context or min(USUAL_CONTEXT, getattr(config, "max_position_embeddings", USUAL_CONTEXT))
+    longest = getattr(config, "max_position_embeddings", None)
+    tokens = context or min(USUAL_CONTEXT, longest or USUAL_CONTEXT)
+    if is_masked and longest and tokens > longest:
+        raise UserError(f"it has {longest:,} positions, so --context {tokens:,} is too long")
 
     def check(tensor: int, pipeline: int) -> None:
         if tensor > 1:
@@ -109,4 +114,16 @@ def _built(transformers: Any, config: Any, source: str, context: int | None) -> 
     text = torch.zeros(1, tokens, dtype=torch.int64, device="meta")
     mask = torch.ones(1, 1, tokens, tokens, dtype=torch.bool, device="meta")  # making one would need values
     model = trace(source, module, lambda: module(text, attention_mask=mask), 1, check)
-    return replace(model, tokens=tokens)
+    blocks = model.blocks if is_masked else _causal(model.blocks, config.get_text_config(), tokens)
+    return replace(model, blocks=blocks, tokens=tokens)
+
+
+def _causal(blocks: Sequence[Block], config: Any, tokens: int) -> list[Block]:
+    """Blocks that were traced with a full mask, without the attention that their own masks hide."""
+    window = getattr(config, "sliding_window", None) or tokens
+    kinds, found = iter(getattr(config, "layer_types", None) or ()), []
+    for block in blocks:
+        slides = bool(block.work.attention) and next(kinds, "sliding_attention") == "sliding_attention"
+        share = causal_pairs(tokens, window if slides else tokens) / tokens**2
+        found.append(replace(block, work=replace(block.work, attention=share * block.work.attention)))
+    return found

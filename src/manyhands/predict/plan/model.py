@@ -72,6 +72,9 @@ class Model:
     why_whole: str = ""
     """why ``manyhands train`` needs all of it at each worker; empty if it does not"""
 
+    traced: bool = True
+    """whether its blocks are from a pass through its code; only those from a shape were compared with published runs"""
+
     def divides_sequence(self, ways: int) -> bool:
         return self.sequence_parallel and (self.tokens or 1) % ways == 0
 

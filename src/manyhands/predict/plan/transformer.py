@@ -46,6 +46,7 @@ class Transformer:
             task=self._task(tokens),
             check=self._check,
             tied=self.vocabulary * self.width * self.tied,
+            traced=False,
         )
 
     def _check(self, tensor: int, pipeline: int) -> None:
@@ -83,7 +84,7 @@ class Transformer:
         }
         work = Work(
             products=2 * tokens * matrices,
-            attention=4 * queries * seen * (tokens - seen / 2),
+            attention=4 * queries * causal_pairs(tokens, seen),
             activations=tokens * sum(traffic.values()),
             weights=matrices,
             calls=14 if self.gated else 10,
@@ -110,6 +111,12 @@ class Transformer:
             exchanged=vectors,
             exchanges=1,
         )
+
+
+def causal_pairs(tokens: int, window: int) -> float:
+    """How many pairs of tokens attention computes, if each sees at most ``window`` earlier ones."""
+    seen = min(tokens, window)
+    return seen * (tokens - seen / 2)
 
 
 def llama(layers: int, width: int, heads: int, kv_heads: int, hidden: int, vocabulary: int) -> Transformer:
