@@ -12,6 +12,7 @@ from manyhands.predict.configurations import parse_network
 from manyhands.predict.plan.commands import train_options
 from manyhands.predict.plan.layout import Layout
 from manyhands.predict.plan.search import Plan
+from manyhands.predict.plan.stages import stages_of
 from manyhands.predict.plan.step import Step, _simulate, pipeline_ends
 from manyhands.predict.plan.tracing import model_of_task
 from manyhands.predict.plan.transformer import gpt
@@ -99,3 +100,21 @@ def test_a_step_takes_as_long_as_in_a_dry_run_of_the_advised_command() -> None:
         outline = lab.outline(replace(run, samples=64, epochs=1, cluster=job.machines.simulated(1)), task)
         simulated = dry_run(outline.divided_as(outline.specification), job.machines.profile)
         assert Plan.of(job, layout).seconds == pytest.approx(simulated.seconds, rel=0.05), layout
+
+
+@pytest.mark.parametrize(
+    ("layout", "hosts", "messages"),
+    [(Layout(pipeline=8), 4, 2), (Layout(pipeline=4, chunks=2), 2, 3), (Layout(data=2, pipeline=3), 3, 2)],
+    ids=["a host in the middle", "interleaved", "a host with parts of two copies"],
+)
+def test_activations_and_gradients_share_the_link_of_a_host(layout: Layout, hosts: int, messages: int) -> None:
+    model = replace(gpt(16, 2048, 16, vocabulary=1000), tied=False).model("gpt", 2048)
+    time = Step(job_of(model, hosts, 2, "100Mbit/s", batch=240 * layout.data), layout).time()
+    assert time.pipeline == pytest.approx(240 * messages * 2 * 2048 * 2048 / (0.95 * 1e8 / 8), rel=0.02)
+
+
+def test_a_bucket_of_ddp_can_end_within_a_block() -> None:
+    """Blocks of 3.1 million parameters: two of them are just short of a bucket, but need not wait for the first."""
+    ((chunk,),) = stages_of(gpt(3, 512, 8, vocabulary=100, positions=16).model("gpt", 16), Layout(data=2))
+    assert sum(chunk.buckets) == pytest.approx(chunk.parameters)
+    assert chunk.buckets[0] < chunk.blocks[1].parameters

@@ -4,7 +4,7 @@ A group is a ring, as in NCCL. It leaves each host once, so the workers of one g
 their host, but those of different groups do.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import ceil, log2
 from typing import NamedTuple
@@ -53,11 +53,22 @@ class Fabric:
 
     def between(self, first: int, second: int, senders: int) -> Way:
         """From one rank to another, while so many consecutive workers send as far."""
-        tiers = [tier for tier in self.tiers if first // tier.workers != second // tier.workers]
+        tiers = [tier for tier, _ in self.exits(first, second)]
         return Way(
-            1 / max(self._wire(tier, senders) + self._software(tier, 1) for tier in tiers),
+            1 / max(self.wire(tier, senders) + self._software(tier, 1) for tier in tiers),
             max(tier.latency for tier in tiers),
         )
+
+    def exits(self, sender: int, receiver: int) -> Iterator[tuple[Tier, int]]:
+        """The units that a message leaves, each as its tier and its number."""
+        for tier in self.tiers:
+            if sender // tier.workers != receiver // tier.workers:
+                yield tier, sender // tier.workers
+
+    def wire(self, tier: Tier, streams: int) -> float:
+        """Seconds for a byte of each of so many streams from consecutive workers."""
+        payload = PAYLOAD if self.profile.gpu else self.profile.backend.efficiency
+        return min(streams, tier.workers) / (payload * tier.bandwidth)
 
     def _phase(self, members: int, stride: int, size: float, steps: int) -> float:
         if members == 1:
@@ -66,16 +77,11 @@ class Fabric:
         tiers = [tier for tier in self.tiers if tier.workers < self.workers and tier.workers % span]
         levels = {tier: max(1.0, log2(min(members, span / tier.workers))) for tier in tiers}  # of a tree of its units
         sent = (members - 1) / members  # the software also copies a worker's own part
-        wire = size * max(sent * self._wire(tier, stride) + self._software(tier, levels[tier]) for tier in tiers)
+        wire = size * max(sent * self.wire(tier, stride) + self._software(tier, levels[tier]) for tier in tiers)
         if not self.profile.gpu:  # Gloo pays the latency in every step
             return wire + steps * (max(tier.latency for tier in tiers) + self.profile.backend.collective_seconds)
         hop = self.profile.gpu.efficiency.hop_seconds if any(tier.latency for tier in tiers) else HOP_SECONDS
         return wire + steps * hop + max(levels[tier] * tier.latency for tier in tiers)
-
-    def _wire(self, tier: Tier, streams: int) -> float:
-        """Seconds for a byte of each of so many streams from consecutive workers."""
-        payload = PAYLOAD if self.profile.gpu else self.profile.backend.efficiency
-        return min(streams, tier.workers) / (payload * tier.bandwidth)
 
     def _software(self, tier: Tier, levels: float) -> float:
         """Seconds that a byte takes besides that."""

@@ -13,6 +13,9 @@ from manyhands.training.cost import buckets
 from manyhands.training.division import divide
 from manyhands.training.work import Work
 
+MATRICES = 4
+"""of the same size that a block is taken to have, so that a bucket of DDP can end within it"""
+
 
 @dataclass(frozen=True, eq=False)
 class Chunk:
@@ -34,9 +37,11 @@ class Chunk:
     @cached_property
     def buckets(self) -> list[float]:
         """For each block, the gradients that DDP sends when its backward pass ends: small ones wait for others."""
-        ready = tuple((round(block.parameters), place) for place, block in enumerate(self.blocks))
-        sizes = {place: size / 4 for size, place in buckets(ready[::-1])}
-        return [sizes.get(place, 0.0) for place in range(len(self.blocks))]
+        ready = [(round(block.parameters / MATRICES), place) for place, block in enumerate(self.blocks)]
+        sizes = [0.0] * len(self.blocks)
+        for size, place in buckets(tuple(matrix for matrix in reversed(ready) for _ in range(MATRICES))):
+            sizes[round(place)] += size / 4
+        return sizes
 
     @cached_property
     def body(self) -> "Chunk":

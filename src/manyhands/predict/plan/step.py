@@ -5,15 +5,17 @@ consecutive blocks is one event. Passes take their time from the device's profil
 any dry run, and a pipeline follows its schedule's own code. The tests compare it with dry runs of the whole strategies.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import NamedTuple
 
-from manyhands.clusters.simulated.fabric import Way
+from manyhands.clusters.simulated.fabric import Tier, Way
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.stages import Chunk, Stage, stages_of, tied_share
 from manyhands.strategies.pipeline_schedules import Move, PipelineSchedule
 
@@ -176,6 +178,8 @@ class Step:
             alone = self._parts * (forward + backward) + updates[0]
             return alone, max(alone, self._without_pipeline(forward, backward) + updates[0])
         ends = pipeline_ends(self.layout.schedule, self._parts, durations, self._links())
+        queued = max(0.0, self._busiest_link - max(ends))
+        ends = [end + queued for end in ends]
         alone = max(end + update for end, update in zip(ends, updates, strict=True))
         if tied := self._tied(0) * self.layout.itemsize:
             link = self._link(0, len(ends) - 1)
@@ -220,6 +224,25 @@ class Step:
         stride = self.layout.pipeline_stride
         return self.job.machines.fabric.between(stage * stride, other * stride, stride)
 
+    @cached_property
+    def _busiest_link(self) -> float:
+        """The least seconds of a pipeline whose hosts send activations onwards and gradients back over one link.
+
+        The first micro-batch must reach that link, and the gradient of the last one must come back from it.
+        """
+        layout, machines = self.layout, self.job.machines
+        sample = layout.micro_batch * layout.itemsize
+        sizes = [sum(one.blocks[-1].outputs for one in stage if not one.has_loss) * sample for stage in self._stages]
+        mesh = Layout(data=layout.data, tensor=layout.tensor, pipeline=layout.pipeline, outer=layout.outer)
+        forward = [own[0].forward + links[0][0] for own, links in zip(self._passes, self._links(), strict=True)]
+        backward = [own[0].backward + links[0][0] for own, links in zip(self._passes, self._links(), strict=True)]
+        bounds = [0.0]
+        for load in _loads(machines, mesh):
+            seconds = {stage: each * sizes[stage] for stage, each in load if sizes[stage]}
+            first = min(seconds, default=0)
+            bounds.append(sum(forward[:first]) + self._parts * sum(seconds.values()) + sum(backward[:first]))
+        return max(bounds)
+
     def _links(self) -> list[list[tuple[float, float]]]:
         """By stage and chunk: how long its outputs occupy the link to the next stage, and the latency."""
         layout, found = self.layout, []
@@ -228,6 +251,20 @@ class Step:
             sizes = [chunk.blocks[-1].outputs * layout.micro_batch * layout.itemsize for chunk in stage]
             found.append([(size / link.bandwidth, link.latency) for size in sizes])
         return found
+
+
+@lru_cache(maxsize=64)
+def _loads(machines: Machines, mesh: Layout) -> set[tuple[tuple[int, float], ...]]:
+    """For the link of each GPU, host and site, by stage: its seconds for each byte between that stage and the next."""
+    fabric, stride = machines.fabric, mesh.pipeline_stride
+    loads = defaultdict[tuple[Tier, int], dict[int, float]](dict)
+    for rank in range(machines.size):
+        stage = rank // stride % mesh.pipeline
+        following = rank + ((stage + 1) % mesh.pipeline - stage) * stride
+        for tier, unit in (*fabric.exits(rank, following), *fabric.exits(following, rank)):
+            load = loads[tier, unit]
+            load[stage] = load.get(stage, 0.0) + fabric.wire(tier, 1)
+    return {tuple(sorted(load.items())) for load in loads.values()}
 
 
 def _overlapped(computing: Sequence[float], before: Sequence[float], after: Sequence[float]) -> float:
