@@ -53,6 +53,7 @@ def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> N
     assert main(["layouts", "--task", task, "--workers", "4", "--per-host", "2", "--network", "1Gbit/s", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)["layouts"]
     assert [row["step_seconds"] for row in rows] == [row["seconds"] for row in plans["plans"] if row["train"]]
+    assert plans["plans"][0]["high"] == pytest.approx(1.4 * plans["plans"][0]["seconds"])  # no such task was measured
 
 
 @pytest.mark.slow
@@ -108,6 +109,7 @@ def test_train_accepts_what_plan_advises(
         ("--layout dp=8", "--layout cannot read 'dp=8'"),
         ("--model gpt2 --layout tensor=8", "12 heads cannot be divided among 8 GPUs"),
         ("--model llama-2-13b --gpu t4 --per-host 4", "Use --hosts 4 or --gpu a100"),
+        ("--memory 1GB", "or a larger --memory"),
         ("--hosts 3 --sites 2 --uplink 1G", "--hosts 3 cannot be divided equally among --sites 2"),
         ("--slow 8:2", "--slow names GPU 8, but the GPUs are 0 to 7"),
         ("--price 2", "--price needs the length of the training"),

@@ -95,7 +95,8 @@ def _job(content: Json) -> str:
 def _trust(content: Json) -> str:
     cluster = content["cluster"]
     if cluster["checked"]:
-        return f"Predicted, not measured. {cluster['title']} was checked against {cluster['checked']}."
+        other = ", but not with such a model: the range is a guess" * content["model"]["traced"]
+        return f"Predicted, not measured. {cluster['title']} was checked against {cluster['checked']}{other}."
     return f"Predicted, not measured. {cluster['title']} was not checked against measurements: the range is a guess."
 
 
@@ -111,10 +112,10 @@ def _commands(content: Json) -> Iterator[tuple[str, str]]:
         heading = "manyhands" if runnable is best else f"manyhands, which can run {other}"
         yield f"{heading}, with {data}--cluster processes under torchrun:", runnable["train"]
     if best["accelerate"]:
-        recomputes = " and gradient checkpointing" * (best["recompute"] == "full" and best["zero"] < 2)
-        yield f"Accelerate, with a batch size of {best['micro_batch']}{recomputes} in your script:", best["accelerate"]
+        yield f"Accelerate. In your script, {'; '.join(best['remarks']['accelerate'])}:", best["accelerate"]
     elif best["torchtitan"]:
-        yield "torchtitan:", best["torchtitan"]
+        differences = "; ".join(best["remarks"]["torchtitan"])
+        yield f"torchtitan 0.2{f', which can be slower ({differences})' * bool(differences)}:", best["torchtitan"]
 
 
 def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:

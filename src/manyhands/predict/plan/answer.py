@@ -48,7 +48,13 @@ class Answer:
     def to_json(self) -> Json:
         model = self.job.model
         return {
-            "model": {"name": model.name, "parameters": model.parameters, "context": model.tokens, "task": model.task},
+            "model": {
+                "name": model.name,
+                "parameters": model.parameters,
+                "context": model.tokens,
+                "task": model.task,
+                "traced": model.traced,
+            },
             "cluster": _cluster(self.job.machines),
             "batch": self.job.batch,
             "tokens": self.tokens,
@@ -62,12 +68,16 @@ class Answer:
 
     def _plan(self, plan: Plan) -> Json:
         job, layout = self.job, plan.layout
+        others = {
+            "accelerate": commands.accelerate_settings(job, layout),
+            "torchtitan": commands.torchtitan_settings(job, layout),
+        }
         return self._figures(plan) | {
             "bytes_sent": round(Step(job, layout).bytes_sent),
             "train": commands.train_command(job, layout),
             "why_not_train": commands.why_not_train(job, layout) or None,
-            "accelerate": commands.accelerate_command(job, layout),
-            "torchtitan": commands.torchtitan_options(job, layout),
+            **{name: settings.words if settings else None for name, settings in others.items()},
+            "remarks": {name: settings.remarks for name, settings in others.items() if settings},
         }
 
     def _method(self, method: Method) -> Json:
@@ -79,7 +89,8 @@ class Answer:
 
     def _figures(self, plan: Plan) -> Json:
         job, layout, seconds, gpu = self.job, plan.layout, plan.seconds, self.job.machines.profile.gpu
-        error, samples = gpu.error if gpu else UNCHECKED, job.batch / seconds
+        compared = not job.model.traced and layout.precision == "mixed"
+        error, samples = gpu.error if gpu and compared else UNCHECKED, job.batch / seconds
         rest = seconds - plan.time.compute  # published runs say less about communication
         days = self.tokens / (job.model.tokens or 1) / samples / 86_400 if self.tokens else None
         losses = {kind: getattr(plan.time, kind) for kind in LIMITS}

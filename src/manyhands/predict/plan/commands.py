@@ -1,9 +1,13 @@
 """How to run a layout: with ``manyhands train``, Accelerate or torchtitan."""
 
+from math import ceil
+from typing import NamedTuple
+
 from manyhands.config.options import options_of
 from manyhands.optim.optimizers import Optimizer
 from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.stages import memory_of
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.zero import Zero
@@ -22,6 +26,11 @@ def why_not_train(job: Job, layout: Layout) -> str:
         return job.model.why_whole
     if job.optimizer.layerwise and (layout.sharded or layout.tensor > 1):
         return f"{job.optimizer.name} needs whole layers"
+    if layout.sharded in (1, 2) and layout.precision == "mixed":
+        memory = memory_of(job, layout)
+        more = 2 * memory["weights"] * (1 - 1 / layout.data)
+        if 0 <= job.machines.memory - sum(memory.values()) < more:
+            return "it keeps all weights in float32 too, and would not fit"
     return ""
 
 
@@ -75,33 +84,62 @@ def _flags(axis: str, value: Strategy | Optimizer) -> list[str]:
     return words
 
 
-def accelerate_command(job: Job, layout: Layout) -> str | None:
-    """For a script with the layout's micro-batch at each GPU. None for a divided model."""
+class Settings(NamedTuple):
+    """For another program."""
+
+    words: str
+    remarks: list[str]
+    """what else the user must do to get the plan, and where the program differs from it"""
+
+
+def accelerate_settings(job: Job, layout: Layout) -> Settings | None:
+    """The command that starts a script. None for a divided model."""
     if layout.tensor * layout.pipeline > 1:
         return None
-    machines, gpu = job.machines, job.machines.profile.gpu
+    machines, gpu, zero, parts = job.machines, job.machines.profile.gpu, layout.sharded, layout.accumulate(job.batch)
     precision = "no" if layout.precision == "fp32" else "fp16" if gpu and not gpu.bfloat16 else "bf16"
-    fsdp = "--use_fsdp --fsdp_version 2 --fsdp_auto_wrap_policy TRANSFORMER_BASED_WRAP --fsdp_reshard_after_forward"
-    kind = ("--multi_gpu" * (layout.data > 1), "--use_deepspeed --zero_stage 1", f"{fsdp} false", f"{fsdp} true")
-    words = [
-        f"accelerate launch --num_machines {machines.hosts} --num_processes {machines.size}",
-        f"--mixed_precision {precision} --gradient_accumulation_steps {layout.accumulate(job.batch)}",
-        kind[layout.sharded],
-        "--fsdp_activation_checkpointing true" * (layout.recompute == "full" and layout.sharded > 1),
-    ]
-    return " ".join(filter(None, words))
+    words = [f"accelerate launch --num_machines {machines.hosts} --num_processes {machines.size}"]
+    remarks = [f"use a batch size of {layout.micro_batch}"]
+    if machines.hosts > 1:
+        words.append("--machine_rank RANK --main_process_ip FIRST_HOST --main_process_port 29500")
+    words.append(f"--mixed_precision {precision} --gradient_accumulation_steps {parts}")
+    if zero == 3:
+        words.append("--use_fsdp --fsdp_version 2 --fsdp_auto_wrap_policy TRANSFORMER_BASED_WRAP")
+        words.append("--fsdp_reshard_after_forward true")
+        if parts > 1:
+            remarks.append("set sync_each_batch=True, or each GPU keeps all gradients")
+    elif zero:
+        words.append(f"--use_deepspeed --zero_stage {zero}")
+        if machines.hosts > 1:
+            words.append("--deepspeed_multinode_launcher standard")
+    elif layout.data > 1:
+        words.append("--multi_gpu")
+        if layout.precision == "mixed":
+            remarks.append(f"set comm_hook=DDPCommunicationHookType.{precision.upper()}, or it sends twice the bytes")
+    if layout.recompute == "full" and zero == 3:
+        words.append("--fsdp_activation_checkpointing true")
+    elif layout.recompute == "full":
+        remarks.append("turn on gradient checkpointing")
+    return Settings(" ".join([*words, "SCRIPT.py"]), remarks)
 
 
-def torchtitan_options(job: Job, layout: Layout) -> str | None:
-    """None unless the model is a language model. ZeRO 1 and 2 are FSDP that keeps the gathered weights."""
-    if not job.model.tokens:
+def torchtitan_settings(job: Job, layout: Layout) -> Settings | None:
+    """The options of its version 0.2. None unless it is a language model whose context can be divided.
+
+    ZeRO 1 and 2 are FSDP that keeps the gathered weights. So is DDP with a divided model, which torchtitan refuses.
+    """
+    if not job.model.tokens or job.model.tokens % layout.tensor:
         return None
+    whole = not layout.sharded and layout.tensor * layout.pipeline == 1
     parallelism: dict[str, object] = {
-        "data_parallel_replicate_degree": 1 if layout.sharded else layout.data,
-        "data_parallel_shard_degree": layout.data if layout.sharded else 1,
+        "data_parallel_replicate_degree": layout.data if whole else 1,
+        "data_parallel_shard_degree": 1 if whole else layout.data,
     }
-    if layout.sharded in (1, 2):
+    remarks = ["it sends gradients in float32"] * (layout.data > 1 and layout.precision == "mixed")
+    if layout.data > 1 and not whole and layout.sharded < 3:
         parallelism["fsdp_reshard_after_forward"] = "never"
+        if layout.pipeline == 1 and layout.accumulate(job.batch) > 1:
+            remarks.append("it exchanges weights and gradients for every micro-batch")
     if layout.tensor > 1:
         parallelism["tensor_parallel_degree"] = layout.tensor
     if layout.pipeline > 1:
@@ -110,10 +148,14 @@ def torchtitan_options(job: Job, layout: Layout) -> str | None:
             "pipeline_parallel_microbatch_size": layout.micro_batch,
             "pipeline_parallel_schedule": "Interleaved1F1B" if layout.chunks > 1 else "1F1B",
         }
-    if layout.chunks > 2:
-        parallelism["pipeline_parallel_layers_per_stage"] = -(
-            -len(job.model.blocks) // (layout.pipeline * layout.chunks)
-        )
+        if layout.outer == "data" and min(layout.data, job.machines.hosts) > 1:
+            remarks.append("its stages are farthest apart, as with outer=pipeline")
+    if layout.chunks > 2:  # it takes the layers of a chunk, and has two chunks by default
+        blocks, chunks = len(job.model.blocks), layout.pipeline * layout.chunks
+        if ceil(blocks / (layers := ceil(blocks / chunks))) == chunks:
+            parallelism["pipeline_parallel_layers_per_stage"] = layers
+        else:
+            remarks.append(f"it has 2 chunks for each stage, not {layout.chunks}")
     training: dict[str, object] = {
         "seq_len": job.model.tokens,
         "global_batch_size": job.batch,
@@ -123,4 +165,5 @@ def torchtitan_options(job: Job, layout: Layout) -> str | None:
         training["mixed_precision_param"] = "float32"
     checkpoints: dict[str, object] = {"mode": layout.recompute}
     sections = {"parallelism": parallelism, "training": training, "activation_checkpoint": checkpoints}
-    return " ".join(f"--{name}.{key} {value}" for name, own in sections.items() for key, value in own.items())
+    words = [f"--{name}.{key} {value}" for name, own in sections.items() for key, value in own.items()]
+    return Settings(" ".join(words), remarks)

@@ -16,6 +16,7 @@ from manyhands.errors import UserError
 from manyhands.predict.plan.commands import why_not_train
 from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.machines import memory_for_tensors
 from manyhands.predict.plan.stages import memory_of
 from manyhands.predict.plan.step import Step, StepTime
 
@@ -169,8 +170,10 @@ def what_would_fit(job: Job, plans: Sequence[Plan]) -> str:
         if any(sum(memory_of(larger, layout).values()) <= machines.memory for layout in frugal):
             ways.append(f"--hosts {hosts}")
             break
-    roomy = [name for name, gpu in GPUS.items() if USABLE * gpu.memory >= least.needs]
-    ways += [f"--gpu {min(roomy, key=lambda name: GPUS[name].memory)}"] if roomy else []
+    if machines.memory != memory_for_tensors(machines.profile, ""):
+        ways.append("a larger --memory")
+    elif roomy := [name for name, gpu in GPUS.items() if USABLE * gpu.memory >= least.needs]:
+        ways.append(f"--gpu {min(roomy, key=lambda name: GPUS[name].memory)}")
     if job.model.tokens and least.needs - least.memory["activations"] < machines.memory:
         ways.append("a shorter --context")
     return (

@@ -1,0 +1,52 @@
+"""The settings for other programs, against the rules of those programs, and what ``manyhands train`` cannot hold."""
+
+from dataclasses import replace
+
+import pytest
+from tests.predict.plan.jobs import job_of
+
+from manyhands.predict.plan.commands import accelerate_settings, torchtitan_settings, why_not_train
+from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.search import Plan
+from manyhands.predict.plan.transformer import SHAPES
+
+
+@pytest.mark.parametrize(
+    ("zero", "words", "remark"),
+    [
+        (0, "--multi_gpu", "comm_hook=DDPCommunicationHookType.BF16"),
+        (2, "--zero_stage 2 --deepspeed_multinode_launcher standard", "gradient checkpointing"),
+        (3, "--fsdp_activation_checkpointing true", "sync_each_batch=True"),
+    ],
+)
+def test_accelerate_on_several_hosts(zero: int, words: str, remark: str) -> None:
+    settings = accelerate_settings(job_of(), Layout(data=8, zero=zero, recompute="full"))
+    assert settings
+    assert "--machine_rank RANK --main_process_ip FIRST_HOST" in settings.words
+    assert words in settings.words
+    assert remark in "; ".join(settings.remarks)
+
+
+def test_torchtitan_has_ddp_only_for_whole_models() -> None:
+    whole, divided = (torchtitan_settings(job_of(), one) for one in (Layout(data=8), Layout(data=2, tensor=4)))
+    assert whole
+    assert divided
+    assert "replicate_degree 8" in whole.words
+    assert "replicate_degree 1 --parallelism.data_parallel_shard_degree 2" in divided.words
+    assert "it sends gradients in float32" in divided.remarks
+
+
+@pytest.mark.parametrize(("chunks", "given"), [(3, True), (4, False)])
+def test_torchtitan_gets_only_chunks_that_it_can_form(chunks: int, given: bool) -> None:
+    """It cuts 18 blocks into 6 chunks of 3, but no number of layers gives 8."""
+    settings = torchtitan_settings(job_of(hosts=1, per_host=2), Layout(pipeline=2, chunks=chunks))
+    assert settings
+    assert ("layers_per_stage 3" in settings.words) == given != bool(settings.remarks)
+
+
+def test_train_needs_room_for_whole_weights_in_float32() -> None:
+    job = job_of(SHAPES["llama-3.1-8b"].model("llama", 8192), hosts=4, per_host=8, batch=32)
+    layout = Layout(data=32, zero=2)
+    assert Plan.of(job, layout).fits
+    assert "would not fit" in why_not_train(job, layout)
+    assert not why_not_train(job, replace(layout, recompute="full"))
