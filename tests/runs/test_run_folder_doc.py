@@ -17,7 +17,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "run-folder.md").read_text()
 OF_SOME_RUNS = {
     *("order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"),
-    *("config.json", "adapter_config.json"),
+    *("config.json", "adapter_config.json", "sites.json", "releases.json"),
 }
 """of which the runs below have none"""
 

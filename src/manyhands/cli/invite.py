@@ -42,6 +42,8 @@ class Invite:
     out: Path = Path()
     """folder for the invitations"""
     json: AsJson = False
+    quiet: bool = False
+    """print only errors and where the invitations are"""
 
 
 def run(argv: Sequence[str]) -> int:
@@ -59,8 +61,10 @@ def run(argv: Sequence[str]) -> int:
     if options.json:
         sites = [{"name": name, "expires": keys.expires(name).isoformat()} for name in keys.names()]
         print(json.dumps({"keys": str(keys.path), "address": keys.address(), "sites": sites}))
-    else:
+    elif not (options.quiet and names):
         print("\n".join(lines))
+    elif not options.revoke:
+        print("\n".join(str(_file(name, options)) for name in names))
     return 0
 
 
@@ -73,11 +77,15 @@ def _invite(keys: "Keys", names: Sequence[str], options: Invite) -> list[str]:
     address: Address = {"host": options.host or last["host"], "port": options.port or last["port"]}
     before, lines = keys.names(), []
     for name in names:
-        file = options.out / f"{name}.invite"
+        file = _file(name, options)
         keys.invite(name, address, timedelta(options.days), file)
         replaced = "; the earlier one is not valid any more" * (name in before)
         lines.append(f"{file}: for port {address['port']} of {address['host']}, {options.days:g} days{replaced}")
     return [*lines, "Give each site its file, and nobody else."]
+
+
+def _file(name: str, options: Invite) -> Path:
+    return options.out / f"{name}.invite"
 
 
 def _revoke(keys: "Keys", names: Sequence[str]) -> list[str]:
