@@ -76,7 +76,7 @@ PUBLISHED = Published(
     url="https://arxiv.org/abs/1602.05629",
     numbers={cell.name("IID"): cell.iid for cell in CELLS} | {cell.name("non-IID"): cell.skewed for cell in CELLS},
     unit="rounds",
-    takes="20 min",
+    takes="25 min",
     unknown_settings="The paper reports neither its tuned rates nor the initial weights nor the scaling of pixels. The "
     "rate alone changes the result by a factor of two: for non-IID, B = 10 and C = 0.1, we reach 97 % validation "
     "accuracy after 620 rounds with a rate of 0.05, and after 300 with 0.2.",
