@@ -20,7 +20,7 @@ def test_a_result_is_shown_and_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(reproduction, "RESULTS", tmp_path / "results.json")
-    assert main(["reproduce", "pipeline-bubbles", "--save"]) == 0
+    assert main(["reproduce", "pipeline-bubbles", "--save", "--out", str(tmp_path / "mine")]) == 0
     assert "18.75" in capsys.readouterr().out
     assert main(["reproduce", "--json"]) == 0
     facts = {one["name"]: one for one in json.loads(capsys.readouterr().out)["reproductions"]}

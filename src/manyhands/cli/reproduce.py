@@ -69,7 +69,9 @@ def run(argv: Sequence[str]) -> int:
     today = date.today().isoformat()
     result = Reproduced(numbers=numbers, date=today, command=command, machine=machine, shorter=shorter)
     if options.save:
-        save_result(chosen.name, result)
+        seeds = ["--seed", *map(str, options.seed)] if options.seed else []
+        anywhere = shlex.join(["manyhands", "reproduce", chosen.name, *seeds])  # without this machine's folders
+        save_result(chosen.name, replace(result, command=anywhere))
     if output.json:
         print(json.dumps({"name": chosen.name, "report": str(study.report) if study else None, **asdict(result)}))
         return 0
