@@ -182,7 +182,7 @@ def _residual(block: Residual, place: int, ways: int) -> Layer:
     return Layer(block.norm, block.inner.share(place, ways), adds=True)
 
 
-def _is_plain(layer: nn.Module | None, kind: type[M]) -> TypeGuard[M]:
+def _is_plain(layer: object, kind: type[M]) -> TypeGuard[M]:
     """Whether it is a layer of this kind without changes, such as hooks or weight norm, which a share would lack."""
     if not isinstance(layer, kind) or getattr(layer.forward, "__func__", None) is not kind.forward:
         return False
