@@ -12,7 +12,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands.tasks.task import Task
-from waiting import until
 
 FEATURES, CLASSES = 6, 3
 
@@ -130,7 +129,8 @@ class Stuck(Plain):
 
     def forward(self, inputs: Tensor) -> Tensor:
         if self.training and dist.is_initialized() and dist.get_rank() == 1:
-            assert until(lambda: not self.history.exists() or self.history.read_text().count("\n") >= 6)
+            while self.history.exists() and self.history.read_text().count("\n") < 6:
+                time.sleep(0.02)
         return super().forward(inputs)
 
 

@@ -99,7 +99,8 @@ class RunWriter:
     all nodes, by rank. ``cluster`` is what else the cluster needs to resume, for JSON.
     """
 
-    def __init__(self, runtime: Runtime, run: Run, tester: Learner) -> None:
+    def __init__(self, runtime: Runtime, run: Run, tester: Learner, *, trains: bool = True) -> None:
+        """``trains``: whether the kernels of this runtime compute the gradients, and not those of other programs."""
         self.experiment = experiment = runtime.experiment
         self._runtime, self._tester, self._strategy = runtime, tester, experiment.specification.strategy
         self.evaluator = Evaluator(runtime)
@@ -111,6 +112,8 @@ class RunWriter:
         """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
         self._noted = Fallbacks()
         self._note_hardware(run)
+        if run.resume and trains:
+            self._note_kernels(run)
 
     def _note_hardware(self, run: Run) -> None:
         """Add it to ``run.json`` if the cluster did not know it before, or if the run goes on with other hardware."""
@@ -119,8 +122,11 @@ class RunWriter:
             run.folder.update_run(**hardware)
         elif record.get("device", {}).get("chosen") != hardware["device"]["chosen"]:
             run.folder.update_run(device=hardware["device"])
-        before, now = record.get("kernels", {}).get("chosen", "torch"), self._runtime.hardware.kernels
-        if run.resume and before != now.name:
+
+    def _note_kernels(self, run: Run) -> None:
+        """Correct ``run.json`` if the run goes on with other kernels."""
+        before, now = run.folder.read_run().get("kernels", {}).get("chosen", "torch"), self._runtime.hardware.kernels
+        if before != now.name:
             run.folder.update_run(kernels=now.to_json())
             if before == "native":  # compiled steps have said so already
                 terminal.warn([f"the run goes on without its native kernels, and rounds differently ({now.why})"])

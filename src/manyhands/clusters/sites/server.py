@@ -130,7 +130,7 @@ class Server:
         self._learner = runtime.make_learner()
         self._learner.state.release()  # it only saves the model, with the weights that it is given then
         self._start = digest_of(self._learner.initial_weights)
-        self._writer = RunWriter(runtime, run, self._learner)
+        self._writer = RunWriter(runtime, run, self._learner, trains=False)
         self._writer.evaluator = _SitesEvaluator(runtime, test=lambda weights: self._test(self._completed, weights)[0])
         self._traces = [Trace(limit_for(self._specification.nodes)) for _ in range(self._specification.nodes)]
         self._progress, self._final = 0.0, self._learner.initial_weights
