@@ -7,7 +7,6 @@ folders in ``runs/``. `manyhands.report` makes the page and the charts from ``re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, asdict, dataclass, field, replace
-from datetime import UTC, datetime
 from math import isfinite
 from pathlib import Path
 from statistics import quantiles
@@ -17,6 +16,7 @@ from manyhands.config.csv_text import csv_text
 from manyhands.errors import UserError
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, disk_errors
+from manyhands.runs.format import timestamp
 from manyhands.runs.statistics import estimate
 
 RESULT = "result.json"
@@ -187,7 +187,7 @@ def bench_folder(path: Path, result: Result, command: str) -> Iterator[BenchFold
     head = {
         "status": "running",
         "error": None,
-        "created": datetime.now(UTC).isoformat(timespec="seconds"),
+        "created": timestamp(),
         "command": command,
         "versions": versions(),
         "hardware": hardware(),

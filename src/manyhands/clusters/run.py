@@ -6,7 +6,6 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +24,7 @@ from manyhands.experiment.writer import Run
 from manyhands.nodes.layout import Layout
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, Stage, new_run_path
+from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.system import terminal
 from manyhands.system.device import read_device, repeatable
@@ -138,7 +138,7 @@ def _description(runtime: Runtime, of_backend: Json, path: Path) -> Json:
         "status": "running",
         "error": None,
         "reached": None,
-        "created": datetime.now(UTC).isoformat(timespec="seconds"),
+        "created": timestamp(),
         "host": socket.gethostname(),
         "command": None,
         "specification": specification.to_json(),

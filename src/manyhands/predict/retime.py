@@ -7,7 +7,6 @@ as it is, and a dry run of the same specification gives the new times.
 import shutil
 from collections.abc import Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 
 from manyhands import lab
@@ -22,7 +21,7 @@ from manyhands.experiment.specification import Specification, read_specification
 from manyhands.predict.configurations import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
-from manyhands.runs.format import EarlyRow
+from manyhands.runs.format import EarlyRow, timestamp
 from manyhands.runs.saved_model import copy_pretrained
 from manyhands.system import terminal
 from manyhands.tasks.partition import Iid, Partition
@@ -81,7 +80,7 @@ def retime(
     path = out or new_run_path(Path("runs"), f"{specification.strategy.name}-retimed")
     changes = {
         "name": path.name,
-        "created": datetime.now(UTC).isoformat(timespec="seconds"),
+        "created": timestamp(),
         "command": command,
         "specification": there.to_json(),
         "versions": versions(),

@@ -6,6 +6,7 @@
 import hashlib
 import json
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.bounds import Count, Finite, NotNegative, Whole, WithinOne
@@ -462,3 +463,8 @@ def identity(specification: Mapping[str, Any] | None, source: Mapping[str, Any] 
         return ""
     parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
     return hashlib.sha256(json.dumps([specification, parts], sort_keys=True).encode()).hexdigest()[:16]
+
+
+def timestamp() -> str:
+    """The present time, as stored files have it."""
+    return datetime.now(UTC).isoformat(timespec="seconds")

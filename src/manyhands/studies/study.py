@@ -4,7 +4,6 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,7 +14,7 @@ from manyhands.experiment.recorder import Observer
 from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
-from manyhands.runs.format import StudyRecord, identity, without_memory
+from manyhands.runs.format import StudyRecord, identity, timestamp, without_memory
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
@@ -94,7 +93,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
     """Write ``study.json``. If that fails, no new folder is left behind."""
     record: dict[str, Any] = {
         "name": study.name,
-        "created": datetime.now(UTC).isoformat(timespec="seconds"),
+        "created": timestamp(),
         "command": command,
         "factors": factors(study.specifications),
         "target": study.target,

@@ -11,7 +11,7 @@ from manyhands import seeds
 from manyhands.clusters.backend import Backend
 from manyhands.clusters.sites import checks, comparison
 from manyhands.clusters.sites.experiments import SitesExperiment, as_tried
-from manyhands.clusters.sites.hub import Hub, Member, new_record, now_in_words
+from manyhands.clusters.sites.hub import Hub, Member, new_record
 from manyhands.clusters.sites.messages import BadMessageError, Job, Ready
 from manyhands.clusters.sites.privacy import check_privacy
 from manyhands.clusters.sites.server import Server
@@ -25,7 +25,7 @@ from manyhands.experiment.records import ALL_SAMPLES
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.writer import Run
 from manyhands.runs.folder import SITES, RunFolder
-from manyhands.runs.format import SitesModelRecord, SitesRecord
+from manyhands.runs.format import SitesModelRecord, SitesRecord, timestamp
 from manyhands.runs.migrations import stamped
 from manyhands.system import terminal
 
@@ -209,7 +209,7 @@ class SitesBackend(Backend):
 
     def _write_record(self) -> None:
         if (self._folder.path / "run.json").exists():  # a run that could not start has been deleted
-            self._folder.write_json(SITES, stamped({"updated": now_in_words(), **self._record()}))
+            self._folder.write_json(SITES, stamped({"updated": timestamp(), **self._record()}))
 
     def _write_sizes(self) -> None:
         nodes: Sequence[Json] = self._folder.read_run()["nodes"]

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
@@ -24,7 +23,7 @@ from manyhands.clusters.sites.transport import Connection, LostError, RefusedErr
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError
 from manyhands.experiment.cluster import Sites
-from manyhands.runs.format import SiteEventRecord, SiteRecord, SiteState
+from manyhands.runs.format import SiteEventRecord, SiteRecord, SiteState, timestamp
 from manyhands.system import terminal
 
 TICK = 0.2
@@ -137,17 +136,13 @@ def new_record(rank: int, name: str) -> SiteRecord:
         name=name or f"place {rank + 1}",
         state="invited" if name else "open",
         why="",
-        since=now_in_words(),
+        since=timestamp(),
         samples=None,
         test_samples=None,
         answered=0,
         missed=0,
         connections=0,
     )
-
-
-def now_in_words() -> str:
-    return datetime.now(UTC).isoformat(timespec="seconds")
 
 
 class Hub:
@@ -195,7 +190,7 @@ class Hub:
                 for closing in [link.close("the server has stopped") for link in list(self._links)]:
                     closing.join()
                 for member in self.connected:
-                    member.record.update({"state": "away", "why": "the server has stopped", "since": now_in_words()})
+                    member.record.update({"state": "away", "why": "the server has stopped", "since": timestamp()})
                 self.changed()
 
     @property
@@ -245,7 +240,7 @@ class Hub:
         """Show a line, and keep it for ``sites.json``."""
         line = terminal.one_line(line)
         terminal.tell(line, always=always)
-        self.events.append({"time": now_in_words(), "site": site, "text": line})
+        self.events.append({"time": timestamp(), "site": site, "text": line})
         self.changed()
 
     # ---- in the thread of a connection
@@ -333,7 +328,7 @@ class Hub:
             self.await_all()
         member.link, member.start, member.due = link, ready["start"], None
         member.record["connections"] += 1
-        member.record.update({"state": "connected", "why": "", "since": now_in_words()})
+        member.record.update({"state": "connected", "why": "", "since": timestamp()})
         self.note(member.name, f"{member.name} {verb}")
         self._send(member)
 
@@ -366,7 +361,7 @@ class Hub:
             self._part(member, state, why, f"{name} {verb}: {why}")
         elif not link.has_ended and state == "refused":  # it has not come as far as joining
             if not member.link:
-                member.record.update({"state": state, "why": why, "since": now_in_words()})
+                member.record.update({"state": state, "why": why, "since": timestamp()})
             self.note(name, f"{name} {verb}: {why}", always=True)
         link.has_ended = True
 
@@ -376,7 +371,7 @@ class Hub:
             member.link.close(why, refused)
         member.link, member.due = None, None
         member.awaited_until = time.monotonic() + self._options.grace if state == "away" else -inf
-        member.record.update({"state": state, "why": why, "since": now_in_words()})
+        member.record.update({"state": state, "why": why, "since": timestamp()})
         if line:
             self.note(member.name, line, always=state == "refused")
 

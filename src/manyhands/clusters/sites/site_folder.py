@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Collection, Mapping
-from datetime import UTC, datetime
 from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
@@ -11,6 +10,7 @@ from torch import Tensor
 from manyhands.clusters.sites.messages import BadMessageError, Packet
 from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder, disk_errors
+from manyhands.runs.format import timestamp
 from manyhands.runs.tensor_file import TensorFile, pieces
 from manyhands.system.files import when_closed
 
@@ -35,7 +35,7 @@ class SiteFolder:
 
     def note_sent(self, packet: Packet) -> None:
         """Record a message before it leaves, with all but the values of its tensors."""
-        self.folder.append_row(SENT, {"time": datetime.now(UTC).isoformat(timespec="seconds"), **packet.envelope()})
+        self.folder.append_row(SENT, {"time": timestamp(), **packet.envelope()})
 
     def save(self, number: int, tensors: Mapping[str, Tensor]) -> None:
         self.folder.write_bytes(f"state-{number}.safetensors", pieces(tensors))
