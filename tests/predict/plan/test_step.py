@@ -8,12 +8,14 @@ from tests.predict.plan.jobs import LLAMA, job_of
 from manyhands import Specification, lab
 from manyhands.cli.flags import parse
 from manyhands.clusters.simulated.dry_run import dry_run
+from manyhands.clusters.simulated.network import Network
 from manyhands.predict.configurations import parse_network
 from manyhands.predict.plan.commands import train_options
 from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.pipeline import Load, Pipeline
 from manyhands.predict.plan.search import Plan
 from manyhands.predict.plan.stages import stages_of
-from manyhands.predict.plan.step import Step, _simulate, pipeline_ends
+from manyhands.predict.plan.step import Step
 from manyhands.predict.plan.tracing import model_of_task
 from manyhands.predict.plan.transformer import gpt
 from manyhands.strategies.pipeline_schedules import Interleaved, OneForwardOneBackward
@@ -24,15 +26,19 @@ from manyhands.tasks.registry import outline_task
 def test_the_bubble_of_a_pipeline(chunks: int) -> None:
     """Narayanan et al. 2021, section 2.2: (p - 1) / v micro-batches."""
     schedule = Interleaved(chunks) if chunks > 1 else OneForwardOneBackward()
-    ends = pipeline_ends(schedule, 64, [[(1 / chunks, 2 / chunks)] * chunks] * 4, [[(0.0, 0.0)] * chunks] * 4)
-    assert max(ends) == pytest.approx(3 * (64 + 3 / chunks))
+    pipeline = Pipeline(schedule, ((Load(1 / chunks, 2 / chunks, 0),) * chunks,) * 4, Network.star(4, 1.0))
+    assert max(pipeline.ends(64)) == pytest.approx(3 * (64 + 3 / chunks))
 
 
-@pytest.mark.parametrize("link", [(0.0, 0.0), (0.5, 1.0), (6.0, 0.1)])
-def test_two_short_steps_give_a_long_one(link: tuple[float, float]) -> None:
-    passes, links = [[(1.0, 2.0)], [(1.2, 2.4)], [(0.8, 1.7)]], [[link]] * 3
-    whole = _simulate(OneForwardOneBackward(), 100, passes, links)
-    assert pipeline_ends(OneForwardOneBackward(), 100, passes, links) == pytest.approx(whole, rel=0.01)
+@pytest.mark.parametrize("chunks", [1, 2])
+@pytest.mark.parametrize(("size", "latency"), [(0.0, 0), (0.5, 10**9), (6.0, 10**8)])
+def test_a_short_step_gives_a_long_one_and_the_bound_is_lower(chunks: int, size: float, latency: int) -> None:
+    schedule = Interleaved(chunks) if chunks > 1 else OneForwardOneBackward()
+    loads = tuple((Load(forward, 2 * forward, size),) * chunks for forward in (1.0, 1.2, 0.8))
+    pipeline = Pipeline(schedule, loads, Network.star(3, 1.0, latency))
+    whole = pipeline.simulate(120).ends
+    assert pipeline.ends(120) == pytest.approx(whole, rel=0.02)
+    assert 0.6 * whole[0] < pipeline.least(120) <= whole[0] + 1e-6
 
 
 def test_the_table_of_zero() -> None:
@@ -79,27 +85,32 @@ def test_all_wait_for_a_straggler(layout: Layout) -> None:
     assert Plan.of(slow, layout).seconds / Plan.of(fast, layout).seconds == pytest.approx(2, rel=0.03)
 
 
-TASK = "shakespeare/llama:layers=8,width=2048,heads=16,vocabulary=16384,context=2048,tied=true"
-LAYOUTS = [
-    Layout(data=8, micro_batch=4, recompute="full"),
-    Layout(data=8, zero=1, micro_batch=4),
-    Layout(data=8, zero=2, micro_batch=4),
-    Layout(data=8, zero=3, micro_batch=8),
-    Layout(data=2, tensor=4, micro_batch=32),
-    Layout(pipeline=8, micro_batch=4),
-    Layout(data=4, pipeline=2, micro_batch=4),
+TASK = "shakespeare/llama:layers=6,width=2048,heads=16,vocabulary=16384,context=2048,tied=true"
+CASES = [
+    (2, "50Gbit/s", Layout(data=8, micro_batch=2, recompute="full")),
+    (2, "50Gbit/s", Layout(data=8, zero=1, micro_batch=2)),
+    (2, "50Gbit/s", Layout(data=8, zero=2, micro_batch=2)),
+    (2, "50Gbit/s", Layout(data=8, zero=3, micro_batch=4)),
+    (2, "50Gbit/s", Layout(data=2, tensor=4, micro_batch=16)),
+    (2, "50Gbit/s,10ms", Layout(data=4, pipeline=2, micro_batch=2)),
+    (2, "50Gbit/s,10ms", Layout(data=2, tensor=4, zero=1, micro_batch=16)),
+    (1, "50Gbit/s", Layout(data=2, tensor=4, micro_batch=2)),  # the processor sets the pace
+    (2, "1Gbit/s", Layout(tensor=4, pipeline=2, micro_batch=8)),
+    (4, "2Gbit/s", Layout(pipeline=8)),
+    (4, "2Gbit/s", Layout(data=2, pipeline=4)),
 ]
 
 
 @pytest.mark.slow
 def test_a_step_takes_as_long_as_in_a_dry_run_of_the_advised_command() -> None:
     task = outline_task(TASK)
-    job = job_of(model_of_task(task), network="50Gbit/s", batch=64)
-    for layout in LAYOUTS:
+    model = model_of_task(task)
+    for hosts, network, layout in CASES:
+        job = job_of(model, hosts, 8 // hosts, network, batch=32)
         run = parse(Specification, ["--workers", "8", *train_options(job, layout)], "train", "")
-        outline = lab.outline(replace(run, samples=64, epochs=1, cluster=job.machines.simulated(1)), task)
-        simulated = dry_run(outline.divided_as(outline.specification), job.machines.profile)
-        assert Plan.of(job, layout).seconds == pytest.approx(simulated.seconds, rel=0.05), layout
+        outline = lab.outline(replace(run, samples=32, epochs=1, cluster=job.machines.simulated(1)), task)
+        simulated = dry_run(replace(outline, counts_activations=False), job.machines.profile)
+        assert Plan.of(job, layout).seconds == pytest.approx(simulated.seconds, rel=0.04), layout
 
 
 @pytest.mark.parametrize(
@@ -116,5 +127,5 @@ def test_activations_and_gradients_share_the_link_of_a_host(layout: Layout, host
 def test_a_bucket_of_ddp_can_end_within_a_block() -> None:
     """Blocks of 3.1 million parameters: two of them are just short of a bucket, but need not wait for the first."""
     ((chunk,),) = stages_of(gpt(3, 512, 8, vocabulary=100, positions=16).model("gpt", 16), Layout(data=2))
-    assert sum(chunk.buckets) == pytest.approx(chunk.parameters)
-    assert chunk.buckets[0] < chunk.blocks[1].parameters
+    assert sum(map(sum, chunk.buckets)) == pytest.approx(chunk.parameters)
+    assert sum(chunk.buckets[0]) < chunk.blocks[1].parameters

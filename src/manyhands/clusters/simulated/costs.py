@@ -16,7 +16,7 @@ from torch import Tensor
 
 from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
 from manyhands.clusters.simulated.fabric import HOP_SECONDS, Fabric, Tier
-from manyhands.clusters.simulated.network import Flows, Network, round_ns
+from manyhands.clusters.simulated.network import Channels, Flows, Network, round_ns
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.experiment.cluster import Simulated
@@ -39,11 +39,14 @@ class Costs:
     """the rack of each host; empty if all are on one switch"""
     uplink: float
     """bandwidth of each rack's uplink, in each direction, headers included (bytes/s)"""
+    gpus: bool = False
+    """whether the nodes are GPUs. Then a rack is a machine, and only messages that leave it have the latency"""
 
     @classmethod
-    def of(cls, options: Simulated, backend: BackendCosts, workers: int, nodes: int, seed: int) -> "Costs":
+    def of(cls, options: Simulated, profile: DeviceProfile, workers: int, nodes: int, seed: int) -> "Costs":
         return cls(
-            backend=backend,
+            backend=profile.backend,
+            gpus=bool(profile.gpu),
             bandwidth=bytes_per_second(options.bandwidth),
             latency=nanoseconds(options.latency),
             links=options.link_factors(workers, seed),
@@ -57,17 +60,18 @@ class Costs:
 
     def network_of(self, collective: Collective, workers: int) -> Network:
         """The network for the steps of a collective operation that is simulated as a whole."""
-        backend = self.backend
-        if isinstance(collective, Native):
-            return self._network(workers, backend.collective_seconds)
-        return self._network(workers, backend.latency_seconds + backend.send_seconds + backend.receive_seconds)
+        backend, native = self.backend, isinstance(collective, Native)
+        return self._network(workers, backend.collective_seconds if native else backend.message_seconds)
 
     def _network(self, hosts: int, delay: float) -> Network:
         """The first hosts of the network, with ``delay`` seconds more latency."""
         bandwidth = self.bandwidth * self.backend.efficiency
         own = {host: bandwidth / factor for host, factor in self.links.items() if host < hosts}
-        network = Network.star(hosts, bandwidth, self.latency + round(delay * 1e9), own)
-        return network.in_racks(self.racks[:hosts], self.uplink * self.backend.efficiency) if self.racks else network
+        outside = self.latency if self.gpus and self.racks else 0
+        network = Network.star(hosts, bandwidth, self.latency - outside + round(delay * 1e9), own)
+        if not self.racks:
+            return network
+        return network.in_racks(self.racks[:hosts], self.uplink * self.backend.efficiency, outside)
 
     def time_of(self, collective: Collective, profile: DeviceProfile, ranks: Ranks, numbers: int, itemsize: int) -> int:
         """The time (ns) of a collective operation of some workers. GPUs on even links use NCCL's own."""
@@ -193,17 +197,11 @@ class _Peer:
 
 
 class _Run:
-    """Workers and the network between them.
-
-    Messages between the same two workers keep their order, as in the simulated cluster: each starts when the one before
-    has arrived.
-    """
+    """Workers and the network between them."""
 
     def __init__(self, network: Network, hosts: Sequence[int], itemsize: int) -> None:
         self.clock, self.queue = Clock(), EventQueue()
-        self._flows = Flows(network, self.clock, self.queue)
-        self._hosts, self.itemsize = hosts, itemsize
-        self._channels: defaultdict[tuple[int, int], deque[Tensor]] = defaultdict(deque)
+        self._channels, self.itemsize = Channels(Flows(network, self.clock, self.queue), hosts), itemsize
         self.peers = [_Peer(self, rank, range(len(hosts))) for rank in range(len(hosts))]
 
     def run(self, collective: Collective, numbers: int) -> None:
@@ -217,20 +215,10 @@ class _Run:
         assert all(peer.finished for peer in self.peers), f"{collective} waits for messages that nobody sends"
 
     def post(self, source: int, to: int, tensor: Tensor) -> None:
-        channel = self._channels[source, to]
-        channel.append(tensor)
-        if len(channel) == 1:
-            self._start(source, to)
+        self._channels.send(source, to, tensor.numel() * self.itemsize, self._deliver, source, self.peers[to], tensor)
 
-    def _start(self, source: int, to: int) -> None:
-        size = self._channels[source, to][0].numel() * self.itemsize
-        self._flows.start(self._hosts[source], self._hosts[to], size, self._deliver, source, to)
-
-    def _deliver(self, source: int, to: int) -> None:
-        peer, channel = self.peers[to], self._channels[source, to]
-        tensor = channel.popleft()
-        if channel:
-            self._start(source, to)
+    @staticmethod
+    def _deliver(source: int, peer: _Peer, tensor: Tensor) -> None:
         peer.received += tensor.numel()
         peer.inbox[source].append(tensor)
         peer.resume()

@@ -1,20 +1,20 @@
-"""How long collective operations take between workers in hosts and sites, if all groups communicate at once.
+"""What a group of workers gets of the links of hosts and sites, if all groups communicate at once.
 
-A group is a ring, as in NCCL. It leaves each host once, so the workers of one group do not compete for the link of
-their host, but those of different groups do.
+In a collective operation, a group is a ring, as in NCCL. It leaves each host once, so the workers of one group do not
+compete for the link of their host, but those of different groups do.
 """
 
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, log2
 from typing import NamedTuple
 
+from manyhands.clusters.simulated.network import Network
 from manyhands.clusters.simulated.profile import DeviceProfile
 
 HOP_SECONDS = 1e-6
 """of each step of a collective operation within a host"""
-PAYLOAD = 0.95
-"""share of the bytes on a link that are not headers"""
 
 
 class Tier(NamedTuple):
@@ -25,13 +25,6 @@ class Tier(NamedTuple):
     """in each direction (bytes/s)"""
     latency: float
     """seconds; 0 for the links within a host"""
-
-
-class Way(NamedTuple):
-    """What a message gets of the links between two workers."""
-
-    bandwidth: float
-    latency: float
 
 
 @dataclass(frozen=True)
@@ -51,24 +44,27 @@ class Fabric:
         """A reduce-scatter and an all-gather. NCCL changes to a tree where the steps of a ring would matter."""
         return 2 * self._phase(members, stride, size, ceil(log2(members)) if self.profile.gpu else members - 1)
 
-    def between(self, first: int, second: int, senders: int) -> Way:
-        """From one rank to another, while so many consecutive workers send as far."""
-        tiers = [tier for tier, _ in self.exits(first, second)]
-        return Way(
-            1 / max(self.wire(tier, senders) + self._software(tier, 1) for tier in tiers),
-            max(tier.latency for tier in tiers),
-        )
+    def networks(self, members: int, stride: int) -> list[Network]:
+        """For messages within such groups: a network of the members for each way in which a group lies in the units.
 
-    def exits(self, sender: int, receiver: int) -> Iterator[tuple[Tier, int]]:
-        """The units that a message leaves, each as its tier and its number."""
-        for tier in self.tiers:
-            if sender // tier.workers != receiver // tier.workers:
-                yield tier, sender // tier.workers
+        All groups that leave a unit get equal shares of its link.
+        """
+        firsts = [rank for rank in range(self.workers) if rank // stride % members == 0]
+        groups = [range(first, first + members * stride, stride) for first in firsts]
+        (own, *above), backend, networks = self.tiers, self.profile.backend, []
+        for places in dict.fromkeys(zip(*[_places(groups, tier) for tier in self.tiers], strict=True)):
+            latency = round((own.latency + backend.message_seconds) * 1e9)
+            network = Network.star(members, own.bandwidth * backend.efficiency, latency)
+            for tier, (units, sharing) in zip(above, places[1:], strict=True):
+                if sharing:
+                    bandwidth = tier.bandwidth * backend.efficiency / sharing
+                    network = network.in_racks(units, bandwidth, round(tier.latency * 1e9))
+            networks.append(network)
+        return networks
 
-    def wire(self, tier: Tier, streams: int) -> float:
+    def _wire(self, tier: Tier, streams: int) -> float:
         """Seconds for a byte of each of so many streams from consecutive workers."""
-        payload = PAYLOAD if self.profile.gpu else self.profile.backend.efficiency
-        return min(streams, tier.workers) / (payload * tier.bandwidth)
+        return min(streams, tier.workers) / (self.profile.backend.efficiency * tier.bandwidth)
 
     def _phase(self, members: int, stride: int, size: float, steps: int) -> float:
         if members == 1:
@@ -77,7 +73,7 @@ class Fabric:
         tiers = [tier for tier in self.tiers if tier.workers < self.workers and tier.workers % span]
         levels = {tier: max(1.0, log2(min(members, span / tier.workers))) for tier in tiers}  # of a tree of its units
         sent = (members - 1) / members  # the software also copies a worker's own part
-        wire = size * max(sent * self.wire(tier, stride) + self._software(tier, levels[tier]) for tier in tiers)
+        wire = size * max(sent * self._wire(tier, stride) + self._software(tier, levels[tier]) for tier in tiers)
         if not self.profile.gpu:  # Gloo pays the latency in every step
             return wire + steps * (max(tier.latency for tier in tiers) + self.profile.backend.collective_seconds)
         hop = self.profile.gpu.efficiency.hop_seconds if any(tier.latency for tier in tiers) else HOP_SECONDS
@@ -89,3 +85,14 @@ class Fabric:
             return 0.0
         efficiency = self.profile.gpu.efficiency
         return levels / efficiency.network_rate if tier.latency else 1 / efficiency.copy_rate
+
+
+def _places(groups: Sequence[range], tier: Tier) -> list[tuple[tuple[int, ...], int]]:
+    """For each group: the unit of each member, counted from 0, and how many groups share its busiest link, if any."""
+    units = [[rank // tier.workers for rank in group] for group in groups]
+    leaving = Counter(unit for own in units if own[0] != own[-1] for unit in set(own))
+    places = []
+    for own in units:
+        numbers = {unit: number for number, unit in enumerate(dict.fromkeys(own))}
+        places.append((tuple(map(numbers.__getitem__, own)), max(map(leaving.__getitem__, own)) * (len(numbers) > 1)))
+    return places

@@ -51,6 +51,8 @@ THROTTLED = replace(AMPERE, products=0.5, attention=0.2)
 
 LAUNCH_SECONDS = 30e-6
 """processor time of eager PyTorch for a function that starts kernels; an assumption"""
+PAYLOAD = 0.95
+"""share of the bytes on a link that are not headers"""
 USABLE = 0.96
 """share of a GPU's memory for tensors; the rest is for CUDA, NCCL and gaps between tensors"""
 UNCHECKED = 1.4

@@ -2,6 +2,7 @@
 
 import heapq
 import math
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -50,12 +51,13 @@ class Network:
         down = [Link(bandwidth=own) for own in bandwidths.values()]
         return cls(hosts=hosts, links=(*up, *down), route=lambda source, destination: (source, hosts + destination))
 
-    def in_racks(self, racks: Sequence[int], uplink: float) -> "Network":
+    def in_racks(self, racks: Sequence[int], uplink: float, latency: int = 0) -> "Network":
         """The same hosts in racks: flows from one rack to another also cross the uplinks of both.
 
         racks: the rack of each host, from 0.
         uplink: bandwidth between a rack and the non-blocking core switch, in each direction (bytes/s). It is
         oversubscribed if it is less than the sum of the rack's hosts.
+        latency: what the way from one rack to another adds (ns).
         """
         assert len(racks) == self.hosts, (racks, self.hosts)
         route, out = self.route, len(self.links)
@@ -66,8 +68,8 @@ class Network:
             links = route(source, destination)
             return links if here == there else (*links, out + here, into + there)
 
-        uplinks = (Link(bandwidth=uplink),) * (2 * (max(racks) + 1))
-        return replace(self, links=self.links + uplinks, route=through_core)
+        up, down = [Link(bandwidth=uplink, latency=latency)] * (into - out), [Link(bandwidth=uplink)] * (into - out)
+        return replace(self, links=(*self.links, *up, *down), route=through_core)
 
 
 @dataclass(slots=True, eq=False)
@@ -304,6 +306,35 @@ class Flows:
             flow.remaining, flow.rate, flow.since = max(0.0, mark - pool.given), 0.0, pool.since
             for link in flow.route:
                 self._pools.pop(link, None)
+
+
+class Channels:
+    """Messages between two nodes keep their order, as in TCP: each flow starts when the one before has arrived.
+
+    hosts: the host of each node.
+    """
+
+    def __init__(self, flows: Flows, hosts: Sequence[int]) -> None:
+        self._flows, self._hosts = flows, hosts
+        self._queues: dict[tuple[int, int], deque[tuple[float, Callable[..., None], tuple[Any, ...]]]] = {}
+        """by source and destination, while in use"""
+
+    def send(self, source: int, to: int, size_bytes: float, on_delivered: Callable[..., None], *arguments: Any) -> None:
+        """As `Flows.start`, but from node to node."""
+        if queue := self._queues.get((source, to)):
+            queue.append((size_bytes, on_delivered, arguments))
+        else:
+            self._queues[source, to] = deque([(size_bytes, on_delivered, arguments)])
+            self._flows.start(self._hosts[source], self._hosts[to], size_bytes, self._deliver, source, to)
+
+    def _deliver(self, source: int, to: int) -> None:
+        queue = self._queues[source, to]
+        _, on_delivered, arguments = queue.popleft()
+        if queue:
+            self._flows.start(self._hosts[source], self._hosts[to], queue[0][0], self._deliver, source, to)
+        else:
+            del self._queues[source, to]
+        on_delivered(*arguments)
 
 
 def max_min_rates(

@@ -110,7 +110,10 @@ class Outline(Experiment):
         return self._share(other, "architecture", "placement", "split", "stages", "activations", "optimizer")
 
     def divided_as(self, specification: Specification) -> "Outline":
-        """The outline of a run that divides the same model in another way, in which one worker stands for many."""
+        """The outline of a run that divides the same model in another way, in which one worker stands for many.
+
+        It shows memory and what is possible. Its times are too short where the missing workers would share links.
+        """
         return self._share(replace(self, specification=specification, alike=True), "architecture")
 
     def _share(self, other: "Outline", *cached: str) -> "Outline":

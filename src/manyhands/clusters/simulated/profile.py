@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, get_args
 
 from manyhands.bounds import NotNegative, Positive, Whole, check_bounds
-from manyhands.clusters.simulated.gpus import GPUS, LAUNCH_SECONDS, Gpu, gpu_named
+from manyhands.clusters.simulated.gpus import GPUS, LAUNCH_SECONDS, PAYLOAD, Gpu, gpu_named
 from manyhands.config.json_files import make, read_json
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import PACKET_SECONDS
@@ -132,6 +132,11 @@ class BackendCosts:
     def __post_init__(self) -> None:
         check_bounds(self, "backend.")
 
+    @property
+    def message_seconds(self) -> float:
+        """What a message takes besides the network, if both nodes do nothing else."""
+        return self.latency_seconds + self.send_seconds + self.receive_seconds
+
 
 @dataclass(frozen=True, kw_only=True)
 class DeviceProfile:
@@ -210,6 +215,7 @@ class DeviceProfile:
             flops_per_second=gpu.peak * gpu.efficiency.products,
             overhead_seconds=0.0,
             memory_bytes_per_second=gpu.bandwidth * gpu.efficiency.memory,
+            backend=BackendCosts(efficiency=PAYLOAD),
             compression=_gpu_compression(gpu),
             gpu=gpu,
             description=f"NVIDIA {gpu.title}, in mixed precision",

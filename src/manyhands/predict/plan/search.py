@@ -1,13 +1,13 @@
 """Finds the fastest layouts of a job.
 
 Each mesh and stage of ZeRO gets one plan: the fastest of its micro-batches, recomputation, precision, schedules and
-orders of ranks that fits. A layout is skipped only if a lower bound shows that it is slower than that.
+orders of ranks that fits. A layout is skipped only if a lower bound shows that it is slower than that, or `HOPELESS`.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
-from math import isqrt
+from math import inf, isqrt
 from typing import Any, NamedTuple
 
 from manyhands.clusters.simulated.gpus import GPUS, USABLE
@@ -25,6 +25,8 @@ LONGEST = 64
 CHUNKS = (1, 2, 4)
 WORTH = 0.97
 """a layout that ``manyhands train`` cannot run is kept only if it takes less than this share of its twin's time"""
+HOPELESS = 2.0
+"""if a mesh takes at least so many times as long as the best plan, only its most promising layout is simulated"""
 Fields = Mapping[str, Any]
 """some fields of a `Layout`"""
 
@@ -67,10 +69,11 @@ def search(job: Job, given: Fields, show: Callable[[float], object] = lambda sha
         near = " or ".join(f"{count * size:,}" for count in (job.batch // size, job.batch // size + 1) if count)
         raise UserError(f"--batch {job.batch:,} cannot be divided among {size:,} GPUs: use {near}")
     plans: list[Plan] = []
-    for number, mesh in enumerate(meshes):
+    for number, mesh in enumerate(sorted(meshes, key=lambda mesh: mesh.pipeline)):  # long pipelines take longest
         show(number / len(meshes))
+        hopeless = HOPELESS * min((plan.seconds for plan in plans if plan.fits), default=inf)
         for zero in _stages_of_zero(mesh):
-            plans += _plans(job, _fields(mesh) | {"zero": zero} | dict(given))
+            plans += _plans(job, _fields(mesh) | {"zero": zero} | dict(given), hopeless)
     return Ranking(sorted(plans, key=lambda plan: (not plan.fits, plan.seconds)), refused)
 
 
@@ -85,26 +88,27 @@ def plain_ddp(job: Job, given: Fields) -> Plan | None:
     return None if job.batch % size else best_with(job, _fields(Layout(data=size)) | {"zero": 0} | dict(given))
 
 
-def _plans(job: Job, fields: Fields) -> list[Plan]:
+def _plans(job: Job, fields: Fields, hopeless: float = inf) -> list[Plan]:
     """The best layout with these fields that ``manyhands train`` can run, and last any that is clearly better."""
     layouts = list(_variants(job, fields))
-    own = _best(job, [layout for layout in layouts if not why_not_train(job, layout)])
-    other = _best(job, [layout for layout in layouts if why_not_train(job, layout)])
+    own = _best(job, [layout for layout in layouts if not why_not_train(job, layout)], hopeless)
+    other = _best(job, [layout for layout in layouts if why_not_train(job, layout)], hopeless)
     if own and other and not (other.fits and (not own.fits or other.seconds < WORTH * own.seconds)):
         return [own]
     return [plan for plan in (own, other) if plan]
 
 
-def _best(job: Job, layouts: Sequence[Layout]) -> Plan | None:
+def _best(job: Job, layouts: Sequence[Layout], hopeless: float) -> Plan | None:
     needs = {layout: sum(memory_of(job, layout).values()) for layout in layouts}
     fitting = [layout for layout in layouts if needs[layout] <= job.machines.memory]
     if not fitting:
         return Plan.of(job, min(layouts, key=lambda one: (one.precision != "mixed", needs[one]))) if layouts else None
     mixed = [layout for layout in fitting if layout.precision == "mixed"]  # float32 is never faster
-    bounds = {layout: Step(job, layout).least_seconds for layout in mixed or fitting}
+    needless = {replace(layout, recompute="full") for layout in fitting if layout.recompute == "none"}
+    bounds = {layout: Step(job, layout).least_seconds for layout in mixed or fitting if layout not in needless}
     best: Plan | None = None
     for layout in sorted(bounds, key=bounds.__getitem__):
-        if best and bounds[layout] >= best.seconds:
+        if best and bounds[layout] >= min(best.seconds, hopeless):
             break
         plan = Plan.of(job, layout)
         best = plan if best is None or plan.seconds < best.seconds else best

@@ -35,12 +35,12 @@ class Chunk:
         return sum(block.parameters for block in self.blocks)
 
     @cached_property
-    def buckets(self) -> list[float]:
-        """For each block, the gradients that DDP sends when its backward pass ends: small ones wait for others."""
+    def buckets(self) -> list[list[float]]:
+        """For each block, the numbers of the buckets that DDP sends in its backward pass: small gradients wait."""
         ready = [(round(block.parameters / MATRICES), place) for place, block in enumerate(self.blocks)]
-        sizes = [0.0] * len(self.blocks)
+        sizes: list[list[float]] = [[] for _ in self.blocks]
         for size, place in buckets(tuple(matrix for matrix in reversed(ready) for _ in range(MATRICES))):
-            sizes[round(place)] += size / 4
+            sizes[round(place)].append(size / 4)
         return sizes
 
     @cached_property

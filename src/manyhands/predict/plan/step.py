@@ -1,23 +1,23 @@
 """The time of one step of a layout.
 
 This is the simulation of a step, made short by symmetry. One GPU stands for all that do the same, and a pass through
-consecutive blocks is one event. Passes take their time from the device's profile and messages from the `Fabric`, as in
-any dry run, and a pipeline follows its schedule's own code. The tests compare it with dry runs of the whole strategies.
+consecutive blocks is one event. Passes, collective operations and messages take their time from the same profile,
+`Fabric` and flows as in any dry run. The tests compare it with dry runs of the whole strategies.
 """
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import chain, repeat
 from typing import NamedTuple
 
-from manyhands.clusters.simulated.fabric import Tier, Way
+from manyhands.clusters.simulated.network import Network
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
 from manyhands.predict.plan.machines import Machines
+from manyhands.predict.plan.pipeline import Load, Pipeline
 from manyhands.predict.plan.stages import Chunk, Stage, stages_of, tied_share
-from manyhands.strategies.pipeline_schedules import Move, PipelineSchedule
 
 
 class StepTime(NamedTuple):
@@ -82,12 +82,11 @@ class Step:
 
     @property
     def least_seconds(self) -> float:
-        """A lower bound that needs no simulation: the busiest stage cannot start before the others have passed."""
-        ahead, bounds = 0.0, []
-        for own in self._passes:
-            bounds.append(ahead + self._parts * sum(one.forward + one.backward for one in own))
-            ahead += own[0].forward + own[0].backward
-        return max(bounds)
+        """A lower bound that needs no simulation."""
+        if self.layout.pipeline == 1:
+            return self._parts * sum(one.forward + one.backward for one in self._passes[0])
+        pipelines = self._pipelines((1.0,) * self.layout.pipeline)
+        return max(pipeline.least(self._parts) for pipeline in pipelines) + self._averaging(self._stages[0])
 
     @property
     def bytes_sent(self) -> float:
@@ -122,11 +121,14 @@ class Step:
         """By stage and chunk."""
         return [[self._passes_of(chunk) for chunk in stage] for stage in self._stages]
 
-    def _passes_of(self, chunk: Chunk) -> Passes:
-        """The processor starts kernels while the GPU computes earlier ones, so the slower of the two sets the pace."""
+    def _passes_of(self, chunk: Chunk, slower: float = 1.0) -> Passes:
+        """The processor starts kernels while the GPU computes earlier ones, so the slower of the two sets the pace.
+
+        ``slower``: how many times as long both compute.
+        """
         longer = self._profile.backward_to_forward * self.job.model.backward
-        compute, tensor, launch, calls = self._forward(chunk)
-        again = self._forward(chunk.body) if self.layout.recompute == "full" else (0.0, 0.0, 0.0, 0.0)
+        compute, tensor, launch, calls = self._forward(chunk, slower)
+        again = self._forward(chunk.body, slower) if self.layout.recompute == "full" else (0.0, 0.0, 0.0, 0.0)
         back_compute, back_tensor = longer * compute + again[0], tensor + again[1]
         return Passes(
             forward=max(compute + tensor, launch + calls),
@@ -135,7 +137,7 @@ class Step:
             tensor=tensor + back_tensor,
         )
 
-    def _forward(self, chunk: Chunk) -> tuple[float, float, float, float]:
+    def _forward(self, chunk: Chunk, slower: float) -> tuple[float, float, float, float]:
         """Seconds of the GPU to compute and to communicate, and of the processor to start each of the two."""
         layout, profile, fabric = self.layout, self._profile, self.job.machines.fabric
         sample, work = layout.micro_batch * layout.itemsize, chunk.work
@@ -144,9 +146,12 @@ class Step:
             flops = sum(block.flops / (layout.tensor if block.exchanges else 1) for block in chunk.blocks)
             overhead = profile.overhead_seconds * len(chunk.blocks) / len(self.job.model.blocks)
             compute = flops * layout.micro_batch / profile.flops_per_second + overhead * (1 - profile.backward_share)
-            return compute, tensor, 0.0, 0.0
+            return slower * compute, tensor, 0.0, 0.0
         calls = sum(chunk.exchanges.values()) * profile.gpu.efficiency.call_seconds
-        return profile.kernel_seconds(work, layout.micro_batch), tensor, profile.launch_seconds(work), calls
+        if not self.job.model.divides_sequence(layout.tensor):  # one all-reduce in place of two exchanges
+            calls /= 2
+        compute, launch = profile.kernel_seconds(work, layout.micro_batch), profile.launch_seconds(work)
+        return slower * compute, tensor, slower * launch, slower * calls
 
     def _update(self, stage: Stage) -> float:
         """Seconds of the optimizer, which reads the gradient, and reads and writes the weights and its state."""
@@ -168,40 +173,52 @@ class Step:
 
     def _ends(self, factors: Sequence[float]) -> tuple[float, float]:
         """When a copy whose stages are so many times slower would end the step: alone, and with the other copies."""
-        durations = [
-            [(factor * one.forward, factor * one.backward) for one in own]
-            for own, factor in zip(self._passes, factors, strict=True)
-        ]
         updates = [factor * self._update(stage) for stage, factor in zip(self._stages, factors, strict=True)]
-        if len(durations) == 1:
-            ((forward, backward),) = durations[0]
+        if self.layout.pipeline == 1:
+            forward, backward, *_ = self._passes_of(self._stages[0][0], factors[0])
             alone = self._parts * (forward + backward) + updates[0]
             return alone, max(alone, self._without_pipeline(forward, backward) + updates[0])
-        ends = pipeline_ends(self.layout.schedule, self._parts, durations, self._links())
-        queued = max(0.0, self._busiest_link - max(ends))
-        ends = [end + queued for end in ends]
-        alone = max(end + update for end, update in zip(ends, updates, strict=True))
-        if tied := self._tied(0) * self.layout.itemsize:
-            link = self._link(0, len(ends) - 1)
-            ends[0] = ends[-1] = max(ends[0], ends[-1]) + link.latency + tied / link.bandwidth
-        averages = [sum(sum(self._averages(chunk)) for chunk in stage) for stage in self._stages]
-        return alone, max(map(sum, zip(ends, averages, updates, strict=True)))
+        each = [_ends_of(pipeline, self._parts) for pipeline in self._pipelines(factors)]
+        ends = [max(own) + update for own, update in zip(zip(*each, strict=True), updates, strict=True)]
+        return max(ends), max(end + self._averaging(stage) for end, stage in zip(ends, self._stages, strict=True))
+
+    def _pipelines(self, factors: Sequence[float]) -> list[Pipeline]:
+        """One for each way in which a copy lies in the hosts."""
+        layout, sample = self.layout, self.layout.micro_batch * self.layout.itemsize
+
+        def load(chunk: Chunk, passes: Passes, factor: float) -> Load:
+            forward, backward, *_ = passes if factor == 1 else self._passes_of(chunk, factor)
+            return Load(forward, backward, chunk.blocks[-1].outputs * sample)
+
+        stages = zip(self._stages, self._passes, factors, strict=True)
+        loads = tuple(tuple(map(load, stage, own, repeat(factor))) for stage, own, factor in stages)
+        networks = _networks(self.job.machines, layout.pipeline, layout.pipeline_stride)
+        return [Pipeline(layout.schedule, loads, network, self._tied(0) * layout.itemsize) for network in networks]
+
+    def _averaging(self, stage: Stage) -> float:
+        """Seconds to average the gradients of a stage after its last pass. Those of a divided model form one vector."""
+        if self.layout.tensor * self.layout.pipeline == 1:
+            return sum(self._averages(stage[0]))
+        return self._average(sum(chunk.parameters for chunk in stage))
 
     def _averages(self, chunk: Chunk) -> list[float]:
-        """For each block, the seconds of an all-reduce among the copies, or of a reduce-scatter and an all-gather."""
+        """For each block, the seconds to average it with ZeRO, or else the buckets that end in it."""
+        parts = [[block.parameters] for block in chunk.blocks] if self.layout.sharded else chunk.buckets
+        times = {numbers: self._average(numbers) for numbers in set(chain(*parts))}
+        return [sum(map(times.__getitem__, own)) for own in parts]
+
+    def _average(self, numbers: float) -> float:
+        """Seconds of an all-reduce among the copies, or of a reduce-scatter and an all-gather."""
         layout, fabric = self.layout, self.job.machines.fabric
         seconds, phases = (fabric.gather_seconds, 2) if layout.sharded else (fabric.all_reduce_seconds, 1)
-        numbers = [block.parameters for block in chunk.blocks] if layout.sharded else chunk.buckets
-        sizes = [each * layout.itemsize for each in numbers]
-        times = {size: phases * seconds(layout.data, layout.data_stride, size) for size in set(sizes) if size}
-        return [times.get(size, 0.0) for size in sizes]
+        return phases * seconds(layout.data, layout.data_stride, numbers * layout.itemsize) if numbers else 0.0
 
     def _without_pipeline(self, forward: float, backward: float) -> float:
         """Seconds until the gradients are averaged, from those of a micro-batch's two passes."""
         ((chunk,),), parts, zero = self._stages, self._parts, self.layout.sharded
+        if zero == 1 or (zero == 0 and self.layout.tensor > 1):
+            return parts * (forward + backward) + self._averaging([chunk])
         averages = self._averages(chunk)
-        if zero == 1 or (zero == 0 and self.layout.tensor > 1):  # after the last backward pass
-            return parts * (forward + backward) + sum(averages)
         gathers = [seconds / 2 for seconds in averages]
         total = sum(block.flops for block in chunk.blocks)
         shares = [block.flops / total if total else 1 / len(gathers) for block in chunk.blocks]
@@ -220,51 +237,14 @@ class Step:
         stages = self.layout.pipeline
         return tied_share(self.job.model, self.layout.tensor) if stages > 1 and stage in (0, stages - 1) else 0.0
 
-    def _link(self, stage: int, other: int) -> Way:
-        stride = self.layout.pipeline_stride
-        return self.job.machines.fabric.between(stage * stride, other * stride, stride)
-
-    @cached_property
-    def _busiest_link(self) -> float:
-        """The least seconds of a pipeline whose hosts send activations onwards and gradients back over one link.
-
-        The first micro-batch must reach that link, and the gradient of the last one must come back from it.
-        """
-        layout, machines = self.layout, self.job.machines
-        sample = layout.micro_batch * layout.itemsize
-        sizes = [sum(one.blocks[-1].outputs for one in stage if not one.has_loss) * sample for stage in self._stages]
-        mesh = Layout(data=layout.data, tensor=layout.tensor, pipeline=layout.pipeline, outer=layout.outer)
-        forward = [own[0].forward + links[0][0] for own, links in zip(self._passes, self._links(), strict=True)]
-        backward = [own[0].backward + links[0][0] for own, links in zip(self._passes, self._links(), strict=True)]
-        bounds = [0.0]
-        for load in _loads(machines, mesh):
-            seconds = {stage: each * sizes[stage] for stage, each in load if sizes[stage]}
-            first = min(seconds, default=0)
-            bounds.append(sum(forward[:first]) + self._parts * sum(seconds.values()) + sum(backward[:first]))
-        return max(bounds)
-
-    def _links(self) -> list[list[tuple[float, float]]]:
-        """By stage and chunk: how long its outputs occupy the link to the next stage, and the latency."""
-        layout, found = self.layout, []
-        for number, stage in enumerate(self._stages):
-            link = self._link(number, (number + 1) % layout.pipeline)
-            sizes = [chunk.blocks[-1].outputs * layout.micro_batch * layout.itemsize for chunk in stage]
-            found.append([(size / link.bandwidth, link.latency) for size in sizes])
-        return found
-
 
 @lru_cache(maxsize=64)
-def _loads(machines: Machines, mesh: Layout) -> set[tuple[tuple[int, float], ...]]:
-    """For the link of each GPU, host and site, by stage: its seconds for each byte between that stage and the next."""
-    fabric, stride = machines.fabric, mesh.pipeline_stride
-    loads = defaultdict[tuple[Tier, int], dict[int, float]](dict)
-    for rank in range(machines.size):
-        stage = rank // stride % mesh.pipeline
-        following = rank + ((stage + 1) % mesh.pipeline - stage) * stride
-        for tier, unit in (*fabric.exits(rank, following), *fabric.exits(following, rank)):
-            load = loads[tier, unit]
-            load[stage] = load.get(stage, 0.0) + fabric.wire(tier, 1)
-    return {tuple(sorted(load.items())) for load in loads.values()}
+def _networks(machines: Machines, stages: int, stride: int) -> list[Network]:
+    return machines.fabric.networks(stages, stride)
+
+
+_ends_of = lru_cache(maxsize=64)(Pipeline.ends)
+"""layouts that differ only in their stage of ZeRO have the same pipelines"""
 
 
 def _overlapped(computing: Sequence[float], before: Sequence[float], after: Sequence[float]) -> float:
@@ -282,61 +262,3 @@ def _overlapped(computing: Sequence[float], before: Sequence[float], after: Sequ
         if result:
             link = max(link, now) + result
     return max(now, link)
-
-
-Pairs = Sequence[Sequence[tuple[float, float]]]
-"""two times for each stage and each of its chunks"""
-
-
-def pipeline_ends(schedule: PipelineSchedule, parts: int, passes: Pairs, links: Pairs) -> list[float]:
-    """When each stage has done its passes of so many micro-batches.
-
-    ``passes``: seconds forward and backward. ``links``: seconds on the link to the next stage, and its latency.
-    A full pipeline repeats itself after as many micro-batches as it has stages, so two short steps give a long one.
-    """
-    stages = len(passes)
-    few = 2 * stages + parts % stages
-    if parts <= few + stages:
-        return _simulate(schedule, parts, passes, links)
-    short, longer = (_simulate(schedule, count, passes, links) for count in (few, few + stages))
-    busiest = stages * max(sum(map(sum, own)) for own in passes)
-    period = max(busiest, longer[0] - short[0])
-    return [end + period * ((parts - few) // stages - 1) for end in longer]
-
-
-def _simulate(schedule: PipelineSchedule, parts: int, passes: Pairs, links: Pairs) -> list[float]:
-    stages = len(passes)
-    last = stages * schedule.chunks - 1
-    now, free = [0.0] * stages, {"F": [0.0] * stages, "B": [0.0] * stages}  # of each stage, and of the link after it
-    arrived: dict[tuple[str, int, int], float] = {}
-    for stage, (kind, part, chunk) in _order(schedule, stages, parts):
-        place = chunk * stages + stage
-        end = now[stage] = max(now[stage], arrived.pop((kind, part, place), 0.0)) + passes[stage][chunk][kind == "B"]
-        to = place + 1 if kind == "F" else place - 1
-        if 0 <= to <= last:
-            own, link = divmod(min(place, to), stages)
-            seconds, latency = links[link][own]
-            free[kind][link] = max(free[kind][link], end) + seconds
-            arrived[kind, part, to] = free[kind][link] + latency
-    return now
-
-
-@lru_cache(maxsize=64)
-def _order(schedule: PipelineSchedule, stages: int, parts: int) -> list[tuple[int, Move]]:
-    """The moves of all stages in one order, in which each comes after the one whose result it needs."""
-    left = [list(schedule.moves(stage, stages, parts))[::-1] for stage in range(stages)]
-    last, done = stages * schedule.chunks - 1, set[tuple[str, int, int]]()
-    order: list[tuple[int, Move]] = []
-    while any(left):
-        before = len(order)
-        for stage, moves in enumerate(left):
-            while moves:
-                kind, part, chunk = moves[-1]
-                place = chunk * stages + stage
-                source = place - 1 if kind == "F" else place + 1
-                if 0 <= source <= last and (kind, part, source) not in done:
-                    break
-                done.add((kind, part, place))
-                order.append((stage, moves.pop()))
-        assert len(order) > before, f"the stages of {schedule} wait for each other"
-    return order

@@ -1,0 +1,29 @@
+"""The processor that starts the kernels and collective operations of a GPU."""
+
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.training.work import Work
+
+
+class Launches:
+    """Within a pass, it runs ahead of its GPU. So it delays a split model only if the kernels are short.
+
+    work: of the forward pass of the whole model.
+    slower: how many times as long this processor needs.
+    """
+
+    def __init__(self, profile: DeviceProfile, work: Work, slower: float) -> None:
+        assert profile.gpu
+        self._passes_ns = slower * (1 + profile.backward_to_forward) * profile.launch_seconds(work) * 1e9
+        self._call_ns = round(slower * profile.gpu.efficiency.call_seconds * 1e9)
+        self._pass, self._done = "", 0
+
+    def note_layer(self, name: str, share: float, now: int) -> None:
+        """The GPU begins a layer in the pass of this name; it has a share of the kernels of both passes."""
+        if name != self._pass:
+            self._pass, self._done = name, now
+        self._done += round(share * self._passes_ns)
+
+    def collective(self) -> int:
+        """When it has started one more collective operation between two layers (ns)."""
+        self._done += self._call_ns
+        return self._done
