@@ -83,9 +83,9 @@ def specifications() -> list[Specification]:
     return [replace(one, seed=seed) for seed in SEEDS for one in methods]
 
 
-def validation() -> Task:
+def validation(name: str = TASK) -> Task:
     """The last tenth of the training text replaces the test set."""
-    task = load_task(TASK)
+    task = load_task(name)
     kept = len(task.train) * 9 // 10
     return replace(task, train=task.train.first(kept), test=task.train.each(lambda tensor: tensor[kept:]), groups=None)
 
