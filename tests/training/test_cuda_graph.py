@@ -21,6 +21,7 @@ from manyhands.training.fast_learners import LEARNERS
 from manyhands.training.kernels import choose_kernels
 from manyhands.training.loss import CrossEntropy, OwnLoss
 from manyhands.training.precision import Precision
+from manyhands.training.trial import examine
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
 FP32 = Precision(name="fp32", why="")
@@ -69,6 +70,16 @@ def test_recorded_steps_give_the_same_weights(task: Task, micro_batch: int | Non
     (expected, losses), (weights, others) = found.values()
     assert torch.allclose(weights, expected, rtol=1e-5, atol=1e-6)
     assert others == pytest.approx(losses, rel=1e-5)
+
+
+def test_micro_batches_weigh_as_many_tokens_as_count_in_them() -> None:
+    text = torch.randint(7, (60, 8), generator=torch.Generator().manual_seed(0))
+    samples = text, text.masked_fill(torch.arange(8) < torch.arange(60)[:, None] % 8, -100)
+    task = Task(model=partial(nn.Embedding, 7, 7), train=samples, test=samples)
+    task = examine(task, task)
+    with emulated_gpu():
+        (expected, _), (weights, _) = train(task, "torch"), train(task, "cuda-graph", micro_batch=4)
+    assert torch.allclose(weights, expected, atol=1e-6)
 
 
 def test_only_common_shapes_are_recorded() -> None:

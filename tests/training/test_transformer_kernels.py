@@ -20,6 +20,7 @@ from manyhands.training.fast_learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy, loss_of
 from manyhands.training.precision import FP32
+from manyhands.training.trial import examine
 
 CPU, TOKENS = torch.device("cpu"), 11
 
@@ -102,6 +103,14 @@ def test_gradients_are_those_of_exact_arithmetic(name: str, loss: Any, smoothing
     wanted = torch.cat([part.flatten() for part in torch.autograd.grad(exact, list(module.parameters()))])
     assert found.item() == pytest.approx(exact.item(), rel=1e-6)
     assert (gradient - wanted).abs().max() < 5e-6 * wanted.abs().max()
+
+
+def test_micro_batches_in_which_no_target_counts_add_nothing() -> None:
+    task = make_task(*MODELS["small"], None)
+    task.train.targets[12:16] = -100
+    learner = make_learner(examine(task, task), micro_batch=2)
+    gradient, loss = learner.gradient(trained(learner), Batch(np.arange(12, 16), 0), 0)
+    assert (loss.item(), gradient.abs().max().item()) == (0, 0)
 
 
 @pytest.mark.parametrize("name", MODELS)

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from math import isfinite, prod
+from math import isfinite, isnan, prod
 
 import torch
 from torch import Tensor
@@ -96,11 +96,11 @@ class TransformerLearner(VectorLearner):
         self._native = TransformerGradient(self.module, self.task, self.loss)
 
     def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
-        """PyTorch computes texts of another length, and reports tokens that do not exist."""
+        """PyTorch computes texts of another length and batches without targets, and reports unknown tokens."""
         parts = self.loader.micro_batches(batch)
         self.loader.read_ahead(parts, rank)
         loss = self._native.add(gradient, weights, [self.loader.inputs(part, rank) for part in parts])
-        return self._add_eagerly(gradient, weights, batch, rank) if loss is None else loss
+        return self._add_eagerly(gradient.zero_(), weights, batch, rank) if loss is None or isnan(loss) else loss
 
 
 class CompiledLearner(VectorLearner):
@@ -128,9 +128,9 @@ class CompiledLearner(VectorLearner):
 
     @property
     def averages_samples(self) -> bool:
-        """Whether the loss is known to be a mean in which all samples count the same."""
+        """See `_averages_samples`."""
         targets, _ = self.compiled.step.shapes[-1]
-        return self.traits.per_sample or (type(self.loss) is CrossEntropy and len(targets) == 1)
+        return _averages_samples(self, len(targets))
 
 
 class GraphLearner(Learner):
@@ -138,12 +138,15 @@ class GraphLearner(Learner):
 
     def _prepare(self) -> None:
         self._recorded = CudaGraph(self._compute, changes=slice(1), fallbacks=self.fallbacks)
+        self._accumulates = _averages_samples(self, self.task.example(1)[-1].dim())
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
-        weights, total = self.state.weights, self.state.gradient
+        weights, total, parts = self.state.weights, self.state.gradient, self.loader.micro_batches(batch)
         assert weights is not None
+        if len(parts) > 1 and not self._accumulates:
+            return self.autograd(batch, rank)
         losses = []
-        for part in self.loader.micro_batches(batch):
+        for part in parts:
             share = len(part) / len(batch)
             gradient, loss = self._recorded(weights, *self.loader.inputs(part, rank))
             total.add_(gradient, alpha=share)
@@ -158,6 +161,14 @@ class GraphLearner(Learner):
             loss = self.loss(self.module(*data[:-1]), data[-1])
         pieces = torch.autograd.grad(loss, self.state.parameters, materialize_grads=True)
         return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
+
+
+def _averages_samples(learner: Learner, dimensions: int) -> bool:
+    """Whether the loss is known to be a mean in which all samples count the same. ``dimensions``: of the targets.
+
+    Otherwise, only PyTorch's own pass finds out how much each micro-batch weighs.
+    """
+    return learner.traits.per_sample or (type(learner.loss) is CrossEntropy and dimensions == 1)
 
 
 LEARNERS: dict[str, type[Learner]] = {
