@@ -115,6 +115,12 @@ def test_a_profile_gives_back_the_times_that_it_came_from() -> None:
     assert profile.measured["steps"][0]["residual"] == pytest.approx(0.0, abs=1e-9)
 
 
+def test_a_disturbed_stream_does_not_make_all_links_slow() -> None:
+    """A frame of Ethernet with 1,514 bytes has 1,448 of payload."""
+    profile = profile_of(LINK._replace(payload=0.8 * LINK.nominal))
+    assert profile.backend.efficiency == pytest.approx(1448 / 1514)
+
+
 def test_without_emulated_hosts_the_link_is_what_messages_find() -> None:
     profile = profile_of(None)
     assert profile.backend.efficiency == 1.0

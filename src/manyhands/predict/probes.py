@@ -28,6 +28,7 @@ from manyhands.config.units import format_rate
 from manyhands.experiment.cluster import PERIOD_NS
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.writer import NodeReport
+from manyhands.nodes.ledger import HEADERS, SEGMENT
 from manyhands.system.cores import processor_seconds
 from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.sampler import Batch
@@ -362,6 +363,7 @@ def fit_backend(
     receive = max(0.0, message - send)
     reduced = [_common(results) for results in zip(*(node["all_reduce"] for node in nodes), strict=True)]
     bandwidth, payload, latency = link or (1 / beta, 1 / beta, 0.0)
+    efficiency = max(payload / bandwidth, _efficiency(talks)) if link else 1.0
     step, per_byte = fit_line(sizes, [median(times) / 2 for times in reduced])
     talking = {
         "messages": _points(sizes, [result["one_way"] for result in messages]),
@@ -379,11 +381,22 @@ def fit_backend(
         latency_seconds=max(0.0, alpha - send - receive - latency),
         collective_seconds=max(0.0, (median(reduced[0]) - collective_processor) / 2 - latency),
         collective_processor_seconds=ring / 2,
-        efficiency=payload / bandwidth,
+        efficiency=efficiency,
         rendezvous=True,
     )
     network = {"bandwidth": format_rate(bandwidth).replace(" ", ""), "latency": f"{max(1, round(latency * 1e9))}ns"}
     return talking, backend, network
+
+
+def _efficiency(talks: Mapping[float, Sequence[Json]]) -> float:
+    """The share of payload on the slowest link, where the wire is the limit and the processors are not.
+
+    A stream over a fast link loses time whenever the machine stalls, which says nothing about slower links.
+    """
+    rate = min(talks)
+    smaller, larger = talks[rate][0]["messages"][-2:]
+    seconds = median(larger["one_way"]) - median(smaller["one_way"])
+    return min(SEGMENT / (SEGMENT + HEADERS), (larger["bytes"] - smaller["bytes"]) / max(seconds, 1e-9) / rate)
 
 
 def _fit_processor(talks: Mapping[float, Sequence[Json]]) -> tuple[float, float, TransferCosts]:
