@@ -14,6 +14,8 @@ Change = Callable[[ModuleType], None]
 
 HOMES: dict[str, list[str]] = {}
 """for each old module, the modules that have its names now"""
+ADVICE: dict[str, str] = {}
+"""by old module, what to use if its home is no place to go"""
 NAMES: dict[str, dict[str, str]] = {}
 """for a module, old or not, the names that it had and the full path of each today"""
 KEPT: dict[str, tuple[Any, str]] = {}
@@ -22,8 +24,13 @@ CHANGES: dict[str, list[Change]] = {}
 """for a module of today, what is done to it when it has been imported"""
 
 
-def moved(old: str, *homes: str) -> None:
-    """Serve a module under its old path. All paths are written without ``manyhands.``, here and below."""
+def moved(old: str, *homes: str, use: str = "") -> None:
+    """Serve a module under its old path. All paths are written without ``manyhands.``, here and below.
+
+    ``use``: what the warning recommends, if not the homes.
+    """
+    if use:
+        ADVICE[f"manyhands.{old}"] = use
     HOMES[f"manyhands.{old}"] = [f"manyhands.{home}" for home in homes]
     if parent := old.rpartition(".")[0]:
         after_import(parent)(_allow_submodules)
@@ -103,7 +110,7 @@ class _OldModuleLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         name = module.__name__
-        warn(name, " or ".join(HOMES[name]))
+        warn(name, ADVICE.get(name) or " or ".join(HOMES[name]))
         vars(module).update(__getattr__=partial(_look_up, name), __dir__=partial(_public_names, name))
 
 

@@ -43,6 +43,11 @@ MARKS = "_manyhands_statistics"
 """attribute of a layer: for each of its own tensors whose name is in it, whether the model changes it itself"""
 
 
+def count_parameters(module: "nn.Module") -> int:
+    """The numbers in all its parameters, trained or not."""
+    return sum(parameter.numel() for parameter in module.parameters())
+
+
 def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor]]":
     """The tensors that a model changes itself, such as batch statistics, each with its layer and its name in it.
 

@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
+from manyhands.tasks.batches import tensors_in
 from manyhands.training.work import Work
 
 
@@ -79,15 +80,6 @@ def counting_flops(count: Count) -> Iterator[None]:
         stack.enter_context(_Functions(count))
         stack.enter_context(_Kernels(count))
         yield
-
-
-def tensors_in(value: Any) -> list[Tensor]:
-    """The tensors in a value, which can be nested."""
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    if isinstance(value, tuple | list):
-        return [tensor for one in value for tensor in tensors_in(one)]
-    return [value] if isinstance(value, Tensor) else []
 
 
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)

@@ -17,12 +17,13 @@ from torch import Tensor, nn
 
 from manyhands import seeds
 from manyhands.errors import RunError
-from manyhands.system.tensors import statistics_of
+from manyhands.system.tensors import count_parameters, statistics_of
+from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.models.shapes import blocks_of
 from manyhands.tasks.models.text import Embedding
 from manyhands.tasks.models.vocabulary import Head
 from manyhands.tasks.task import Task
-from manyhands.training.flops import Count, counting_flops, tensors_in
+from manyhands.training.flops import Count, counting_flops
 from manyhands.training.memory import counting
 from manyhands.training.precision import Precision
 from manyhands.training.specimen import Specimen
@@ -105,16 +106,16 @@ def blocks_to_recompute(model: nn.Module) -> list[nn.Module]:
 
     A single layer keeps little more than its inputs anyway.
     """
-    half = _size(model) / 2
+    half = count_parameters(model) / 2
 
     def find(module: nn.Module) -> Iterator[nn.Module]:
         for child in module.children():
             if isinstance(child, torch.jit.ScriptModule | Embedding | Head) or hasattr(child, "_orig_mod"):
                 continue  # compiled code does not call its blocks
-            is_block = _is_list(module) and _size(child) and list(child.children())
+            is_block = _is_list(module) and count_parameters(child) and list(child.children())
             if not is_block or isinstance(child, nn.ModuleList | nn.ModuleDict):
                 yield from find(child)
-            elif _is_list(child) or _size(child) > half:  # a stage of a ResNet, or an encoder between two layers
+            elif _is_list(child) or count_parameters(child) > half:  # a ResNet's stage, or an inner encoder
                 yield from list(find(child)) or [child]
             else:
                 yield child
@@ -124,10 +125,6 @@ def blocks_to_recompute(model: nn.Module) -> list[nn.Module]:
 
 def _is_list(module: nn.Module) -> bool:
     return isinstance(module, nn.ModuleList | nn.ModuleDict | nn.Sequential)
-
-
-def _size(module: nn.Module) -> int:
-    return sum(parameter.numel() for parameter in module.parameters())
 
 
 class _Meter:

@@ -21,7 +21,7 @@ from manyhands.config.own_code import blaming, in_one_line
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.system.machine_memory import check_memory
-from manyhands.system.tensors import evaluation_mode
+from manyhands.system.tensors import count_parameters, evaluation_mode
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric, Tally
 from manyhands.tasks.models.shapes import without_weights
@@ -51,14 +51,10 @@ def skeleton(make: Callable[[], nn.Module]) -> nn.Module:
     of one's own often fails there.
     """
     module = without_weights(make)
-    if _size(module) > (SMALL if is_ordinary(module) else LARGE):
+    if count_parameters(module) > (SMALL if is_ordinary(module) else LARGE):
         return module
     with seeds.seeded(0):
         return make()
-
-
-def _size(module: nn.Module) -> int:
-    return sum(parameter.numel() for parameter in module.parameters())
 
 
 def device_of(module: nn.Module) -> torch.device:
@@ -102,7 +98,7 @@ def examine(task: Task, saved_as: Task, *, predicts: bool = False) -> Task:
 def _built(task: Task, without_values: nn.Module) -> nn.Module:
     """A large model, if there is room for the three of a trial, and a gradient."""
     size = sum(one.nbytes * (3 + one.requires_grad) for one in without_values.parameters())
-    check_memory(size, f"{task.name} has {_size(without_values):,} weights. Its trial needs", "model")
+    check_memory(size, f"{task.name} has {count_parameters(without_values):,} weights. Its trial needs", "model")
     return build(task)
 
 

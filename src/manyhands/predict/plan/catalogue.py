@@ -98,6 +98,8 @@ def _built(transformers: Any, config: Any, source: str, context: int | None) -> 
     is_masked = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
     if config.is_encoder_decoder or not (is_masked or type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING):
         raise UserError("it is no language model with one stack of layers; use a task, such as DATA/hf:MODEL")
+    if not hasattr(config.get_text_config(), "num_attention_heads"):
+        raise UserError("it has no attention, and plans do not know the kernels of recurrent or state-space layers")
     config.use_cache = False
     kind = transformers.AutoModelForMaskedLM if is_masked else transformers.AutoModelForCausalLM
     if (module := on_meta(lambda: kind.from_config(config, dtype=torch.bfloat16))) is None:
