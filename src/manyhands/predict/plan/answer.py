@@ -13,7 +13,7 @@ from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.methods import Method
-from manyhands.predict.plan.search import Plan, Ranking, plain_ddp
+from manyhands.predict.plan.search import Plan, Ranking, fastest, plain_ddp
 from manyhands.predict.plan.step import Step
 from manyhands.strategies import Strategy
 from manyhands.updates.compression import Uncompressed
@@ -122,7 +122,7 @@ class Answer:
         rows = []
         for rate in RATES if fitting and self.job.machines.size > 1 else ():
             job = replace(self.job, machines=_at_rate(self.job.machines, f"{rate}Gbit/s"))
-            seconds = {layout: Step(job, layout).time().seconds for layout in layouts}
+            seconds = {plan.layout: plan.seconds for plan in (Plan.of(job, fitting[0]), fastest(job, layouts))}
             if (ddp := plain_ddp(job, {})) and ddp.fits:  # its best micro-batches depend on the rate
                 seconds[ddp.layout] = ddp.seconds
             best = min(seconds, key=seconds.__getitem__)

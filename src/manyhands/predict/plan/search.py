@@ -4,7 +4,7 @@ Each mesh and stage of ZeRO gets one plan: the fastest of its micro-batches, rec
 orders of ranks that fits. A layout is skipped only if a lower bound shows that it is slower than that, or `HOPELESS`.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 from math import inf, isqrt
@@ -88,6 +88,18 @@ def plain_ddp(job: Job, given: Fields) -> Plan | None:
     return None if job.batch % size else best_with(job, _fields(Layout(data=size)) | {"zero": 0} | dict(given))
 
 
+def fastest(job: Job, layouts: Iterable[Layout], hopeless: float = inf) -> Plan:
+    """Of at least one layout. It simulates the most promising, and those that could beat both that and ``hopeless``."""
+    bounds = {layout: Step(job, layout).least_seconds for layout in layouts}
+    first, *others = sorted(bounds, key=bounds.__getitem__)
+    best = Plan.of(job, first)
+    for layout in others:
+        if bounds[layout] >= min(best.seconds, hopeless):
+            break
+        best = min(best, Plan.of(job, layout), key=lambda plan: plan.seconds)
+    return best
+
+
 def _plans(job: Job, fields: Fields, hopeless: float = inf) -> list[Plan]:
     """The best layout with these fields that ``manyhands train`` can run, and last any that is clearly better."""
     layouts = list(_variants(job, fields))
@@ -105,14 +117,7 @@ def _best(job: Job, layouts: Sequence[Layout], hopeless: float) -> Plan | None:
         return Plan.of(job, min(layouts, key=lambda one: (one.precision != "mixed", needs[one]))) if layouts else None
     mixed = [layout for layout in fitting if layout.precision == "mixed"]  # float32 is never faster
     needless = {replace(layout, recompute="full") for layout in fitting if layout.recompute == "none"}
-    bounds = {layout: Step(job, layout).least_seconds for layout in mixed or fitting if layout not in needless}
-    best: Plan | None = None
-    for layout in sorted(bounds, key=bounds.__getitem__):
-        if best and bounds[layout] >= min(best.seconds, hopeless):
-            break
-        plan = Plan.of(job, layout)
-        best = plan if best is None or plan.seconds < best.seconds else best
-    return best
+    return fastest(job, [layout for layout in mixed or fitting if layout not in needless], hopeless)
 
 
 def _variants(job: Job, fields: Fields) -> Iterator[Layout]:
