@@ -1,13 +1,17 @@
 """The search finds the best layout, drops nothing silently, and lists other strategies apart."""
 
+from dataclasses import replace
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 from tests.predict.plan.jobs import LLAMA, job_of
 
+from manyhands.predict.plan.answer import RATES, Answer
 from manyhands.predict.plan.layout import Layout, read_layout
 from manyhands.predict.plan.methods import predict_methods
-from manyhands.predict.plan.search import Plan, best_with, divisors, search
+from manyhands.predict.plan.pipeline import Pipeline
+from manyhands.predict.plan.search import Plan, Ranking, best_with, divisors, search
 from manyhands.predict.plan.transformer import SHAPES
 from manyhands.strategies import parse_strategy
 
@@ -22,6 +26,36 @@ def test_bounds_skip_nothing_better(network: str) -> None:
     ]
     found = search(job, {"chunks": 1, "outer": "data"}).plans[0]
     assert found.seconds == min(plan.seconds for plan in every if plan.fits)
+
+
+@pytest.fixture
+def simulate(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Counts the simulations of pipelines."""
+    counted = Mock(side_effect=Pipeline.simulate)
+    monkeypatch.setattr(Pipeline, "simulate", lambda *arguments: counted(*arguments))
+    return counted
+
+
+def test_the_chart_has_the_best_plan_of_each_rate_without_simulating_all(simulate: Mock) -> None:
+    job = job_of(hosts=4, per_host=1, batch=8)
+    layouts = [Layout(data=4), Layout(pipeline=4), Layout(pipeline=4, chunks=2), Layout(tensor=2, pipeline=2)]
+    ranking = Ranking([Plan.of(job, layout) for layout in layouts], [])
+    simulate.reset_mock()
+    rows = Answer(job=job, ranking=ranking, ddp=None).by_bandwidth()
+    assert simulate.call_count < 2 * len(RATES)
+    for rate, row in zip(RATES, rows, strict=True):
+        other = job_of(hosts=4, per_host=1, batch=8, network=f"{rate}Gbit/s,{job.machines.network.latency}")
+        seconds = [Plan.of(other, layout).seconds for layout in layouts]
+        assert (row["advised"], row["best"]) == (seconds[0], min(*seconds, row["ddp"]))
+
+
+def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -> None:
+    """Each stage has a host of its own, whichever axis is the outer one."""
+    job, layout = job_of(hosts=4, per_host=2, batch=6), Layout(data=2, tensor=2, pipeline=2)
+    Plan.of(job, layout)
+    simulate.reset_mock()
+    Plan.of(job, replace(layout, outer="pipeline"))
+    simulate.assert_not_called()
 
 
 def test_every_mesh_is_ranked_or_refused() -> None:

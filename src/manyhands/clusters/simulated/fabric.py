@@ -7,6 +7,7 @@ compete for the link of their host, but those of different groups do.
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from math import ceil, log2
 from typing import NamedTuple
 
@@ -47,18 +48,17 @@ class Fabric:
     def networks(self, members: int, stride: int) -> list[Network]:
         """For messages within such groups: a network of the members for each way in which a group lies in the units.
 
-        All groups that leave a unit get equal shares of its link.
+        All groups that leave a unit get equal shares of its link. The same links give the same network, also in another
+        fabric, so callers can cache what happens on it.
         """
         firsts = [rank for rank in range(self.workers) if rank // stride % members == 0]
         groups = [range(first, first + members * stride, stride) for first in firsts]
         (own, *above), backend, networks = self.tiers, self.profile.backend, []
         for places in dict.fromkeys(zip(*[_places(groups, tier) for tier in self.tiers], strict=True)):
-            latency = round((own.latency + backend.message_seconds) * 1e9)
-            network = Network.star(members, own.bandwidth * backend.efficiency, latency)
+            network = _star(members, own.bandwidth * backend.efficiency, own.latency + backend.message_seconds)
             for tier, (units, sharing) in zip(above, places[1:], strict=True):
                 if sharing:
-                    bandwidth = tier.bandwidth * backend.efficiency / sharing
-                    network = network.in_racks(units, bandwidth, round(tier.latency * 1e9))
+                    network = _in_racks(network, units, tier.bandwidth * backend.efficiency / sharing, tier.latency)
             networks.append(network)
         return networks
 
@@ -85,6 +85,16 @@ class Fabric:
             return 0.0
         efficiency = self.profile.gpu.efficiency
         return levels / efficiency.network_rate if tier.latency else 1 / efficiency.copy_rate
+
+
+@lru_cache(maxsize=256)
+def _star(hosts: int, bandwidth: float, seconds: float) -> Network:
+    return Network.star(hosts, bandwidth, round(seconds * 1e9))
+
+
+@lru_cache(maxsize=256)
+def _in_racks(network: Network, racks: tuple[int, ...], bandwidth: float, seconds: float) -> Network:
+    return network.in_racks(racks, bandwidth, round(seconds * 1e9))
 
 
 def _places(groups: Sequence[range], tier: Tier) -> list[tuple[tuple[int, ...], int]]:

@@ -244,7 +244,7 @@ def _networks(machines: Machines, stages: int, stride: int) -> list[Network]:
 
 
 _ends_of = lru_cache(maxsize=64)(Pipeline.ends)
-"""layouts that differ only in their stage of ZeRO have the same pipelines"""
+"""layouts that differ only in their stage of ZeRO have the same pipelines, and often those with another outer axis"""
 
 
 def _overlapped(computing: Sequence[float], before: Sequence[float], after: Sequence[float]) -> float:
