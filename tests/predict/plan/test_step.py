@@ -80,9 +80,11 @@ def test_the_link_between_sites_limits_like_a_network() -> None:
 
 @pytest.mark.parametrize("layout", [Layout(data=8), Layout(data=8, zero=3), Layout(data=2, tensor=4)], ids=str)
 def test_all_wait_for_a_straggler(layout: Layout) -> None:
+    """It computes twice as long, but its links are as fast as the others."""
     layout, fast = replace(layout, micro_batch=8), job_of(hosts=1, per_host=8)
     slow = replace(fast, machines=replace(fast.machines, slow={5: 2.0}))
-    assert Plan.of(slow, layout).seconds / Plan.of(fast, layout).seconds == pytest.approx(2, rel=0.03)
+    usual = Plan.of(fast, layout)
+    assert Plan.of(slow, layout).seconds == pytest.approx(usual.seconds + usual.time.compute, rel=0.03)
 
 
 TASK = "shakespeare/llama:layers=6,width=2048,heads=16,vocabulary=16384,context=2048,tied=true"
