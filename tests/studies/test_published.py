@@ -17,7 +17,7 @@ from manyhands.tasks.partition import Dirichlet, Iid, Shards
 from manyhands.tasks.task import Augmentation
 
 STUDIES = Path(__file__).parents[2] / "studies"
-OTHERS = ("lunar_lander", "low_communication", "low_communication_quick", "mcmahan_rates")
+OTHERS = ("lunar_lander", "low_communication", "low_communication_large", "low_communication_quick", "mcmahan_rates")
 """without published numbers"""
 NIID_BENCH = {"niid_bench_mnist": "mnist", "niid_bench_fashion": "fashion-mnist", "niid_bench_cifar10": "cifar10"}
 

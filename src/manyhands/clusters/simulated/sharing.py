@@ -22,8 +22,8 @@ from manyhands.training.state import renormalises
 from manyhands.training.torch_optimizer import TorchOptimizer
 from manyhands.updates.compression import Uncompressed
 
-WORTH_SHARING = 2**24
-"""bytes of the weights of all workers together"""
+WORTH_SHARING = 2**22
+"""bytes of the weights of all workers together; sharing also saves all their optimizers' steps but one"""
 
 
 def only_reads_broadcasts(strategy: Strategy) -> bool:
