@@ -84,7 +84,7 @@ def _(mo):
 def _(RunView, Single, Specification, batch_size, lr, numbers, scratch, task, train):
     def run_single(batch, rate, seed=0, epochs=4):
         specification = Specification(
-            task=task.name, strategy=Single(), batch_size=batch, lr=rate, epochs=epochs, seed=seed
+            task=task.name, strategy=Single(), batch_size=batch, lr=rate, epochs=epochs, seed=seed, evaluate_early=False
         )
         return RunView.read(train(specification, task=task, out=scratch / f"{next(numbers)}"))
 

@@ -88,6 +88,7 @@ def _(
             workers=size,
             batch_size=32,
             epochs=2,
+            evaluate_early=False,
         )
         return RunView.read(train(specification, task=task, out=scratch / f"{next(numbers)}"))
 
@@ -193,7 +194,9 @@ def _(Gossip, Processes, RunView, Simulated, Specification, numbers, scratch, ta
     from safetensors.torch import load_file
 
     def two(cluster):
-        specification = Specification(task=task.name, strategy=Gossip(), cluster=cluster, workers=2, epochs=1)
+        specification = Specification(
+            task=task.name, strategy=Gossip(), cluster=cluster, workers=2, epochs=1, evaluate_early=False
+        )
         return RunView.read(train(specification, out=scratch / f"{next(numbers)}"))
 
     real, model = two(Processes(threads=1)), two(Simulated())

@@ -65,6 +65,7 @@ def _(mo):
 @app.cell
 def _(Mesh, RunView, Simulated, Specification, load_task, parse_strategy, scratch, train):
     task = load_task("addition/gpt:width=64")
+    steps = 2
     ways = {
         "one worker": ("single", 1),
         "all-reduce": ("all-reduce", 4),
@@ -80,7 +81,7 @@ def _(Mesh, RunView, Simulated, Specification, load_task, parse_strategy, scratc
     }
 
     def specify(way, network="1Gbit/s"):
-        """Eight steps. In each, the workers together see all 64 samples."""
+        """In each step, the workers together see all 64 samples, so a step is an epoch."""
         strategy, workers = ways[way]
         return Specification(
             task=task.name,
@@ -91,17 +92,17 @@ def _(Mesh, RunView, Simulated, Specification, load_task, parse_strategy, scratc
             batch_size=64 // workers,
             samples=64,
             test_samples=100,
-            epochs=8,
-            evaluate_every=8,
+            epochs=steps,
+            evaluate_every=steps,
             lr=0.1,
         )
 
     runs = {way: RunView.read(train(specify(way), out=scratch / str(place))) for place, way in enumerate(ways)}
-    return runs, specify
+    return runs, specify, steps
 
 
 @app.cell
-def _(load_file, mo, runs):
+def _(load_file, mo, runs, steps):
     models = {way: load_file(run.folder / "model.safetensors") for way, run in runs.items()}
     alone, rows = models["one worker"], []
     for way, run in runs.items():
@@ -112,8 +113,10 @@ def _(load_file, mo, runs):
             {
                 "": way,
                 "distance from one worker": f"{apart / size:.0e}",
-                "ms per step": round(run.ledger["seconds"] / 8 * 1e3, 1),
-                "kB sent per worker and step": round(sum(node["bytes_sent"] for node in nodes) / len(nodes) / 8e3),
+                "ms per step": round(run.ledger["seconds"] / steps * 1e3, 1),
+                "kB sent per worker and step": round(
+                    sum(node["bytes_sent"] for node in nodes) / len(nodes) / steps / 1e3
+                ),
                 "MB of memory": round(max(sum(node["memory"].values()) for node in nodes) / 1e6, 2),
             }
         )
@@ -174,11 +177,11 @@ def _(mo):
 
 
 @app.cell
-def _(alt, dry_run, runs, specify):
+def _(alt, dry_run, runs, specify, steps):
     networks = ["100Mbit/s", "1Gbit/s", "10Gbit/s", "100Gbit/s"]
     chosen = [way for way in runs if way in ("one worker", "all-reduce", "ZeRO 3", "1F1B", "tensor", "mesh 2×2×2")]
     times = [
-        {"way": way, "network": network, "ms per step": dry_run(specify(way, network)).seconds / 8 * 1e3}
+        {"way": way, "network": network, "ms per step": dry_run(specify(way, network)).seconds / steps * 1e3}
         for way in chosen
         for network in networks
     ]
