@@ -16,7 +16,7 @@ import re
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
@@ -63,7 +63,7 @@ class EmulatedGPU:
 
     def has(self, device: object) -> bool:
         """Whether a device, or its name, is this GPU."""
-        return isinstance(device, str | torch.device) and str(device) in self._names
+        return isinstance(device, (str, torch.device)) and str(device) in self._names
 
     def fault(self, what: str) -> None:
         self.faults[f"{_place()}: {what}"] += 1
@@ -85,11 +85,16 @@ def _place() -> str:
     """The innermost line of the package that is being run."""
     frame = sys._getframe(2)
     while frame.f_back:
-        file = Path(frame.f_code.co_filename)
-        if file.is_relative_to(PACKAGE):
-            return f"{file.relative_to(PACKAGE)}:{frame.f_lineno}"
+        if file := _in_package(frame.f_code.co_filename):
+            return f"{file}:{frame.f_lineno}"
         frame = frame.f_back
     return "elsewhere"
+
+
+@cache
+def _in_package(file: str) -> Path | None:
+    """The path of a file within the package, if it is there."""
+    return Path(file).relative_to(PACKAGE) if Path(file).is_relative_to(PACKAGE) else None
 
 
 # ---- tensors and what is done with them
@@ -165,23 +170,34 @@ MIXES = {aten.copy_, aten._to_copy, aten.index, aten.index_put, aten.index_put_,
 """operations that take tensors of both devices"""
 WAITING = {aten.nonzero, aten.equal, aten.masked_select, aten.bincount, aten.unique_dim, aten._unique2}
 """operations that wait for the GPU, because the shape of their result depends on numbers there"""
+CONTAINERS = (list, tuple, dict)
 INDEXING = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}
 
 
 def _each(change: Callable[[Any], Any], value: Any) -> Any:
     """The value with everything in it changed, however deep in lists, tuples and dictionaries."""
-    if isinstance(value, list | tuple):
-        return type(value)([_each(change, one) for one in value])
+    if not isinstance(value, CONTAINERS):
+        return change(value)
     if isinstance(value, dict):
         return {key: _each(change, one) for key, one in value.items()}
-    return change(value)
+    return type(value)([_each(change, one) for one in value])
+
+
+def _leaves(values: Iterable[Any]) -> list[Any]:
+    """Everything in some values, however deep."""
+    found = []
+    for value in values:
+        if isinstance(value, CONTAINERS):
+            found += _leaves(value.values() if isinstance(value, dict) else value)
+        else:
+            found.append(value)
+    return found
 
 
 def _carry_out(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Any operation of torch's, on either device."""
     gpu, packet = the_gpu(), function.overloadpacket
-    tensors: list[Tensor] = []
-    _each(lambda value: tensors.append(value) if isinstance(value, Tensor) else None, (args, kwargs))
+    tensors = [value for value in _leaves((*args, *kwargs.values())) if isinstance(value, Tensor)]
     on_gpu = [value for value in tensors if isinstance(value, OnGPU)]
     others = [value for value in tensors if not isinstance(value, OnGPU) and not value.is_meta]
     asked = kwargs.get("device")
@@ -274,9 +290,15 @@ class Everywhere(TorchDispatchMode):
     """Sees also the operations that get no tensor of the GPU."""
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        with self:  # in inference mode, operations arrive that consist of others
-            result = function.decompose(*args, **(kwargs or {}))
-        return _carry_out(function, args, kwargs or {}) if result is NotImplemented else result
+        if not _consists_of_others(function):
+            return _carry_out(function, args, kwargs or {})
+        with self:  # such operations arrive in inference mode
+            return function.decompose(*args, **(kwargs or {}))
+
+
+@cache
+def _consists_of_others(function: Any) -> bool:
+    return bool(function._can_decompose())
 
 
 class Translate(TorchFunctionMode):
@@ -288,7 +310,8 @@ class Translate(TorchFunctionMode):
             return _pinned(args[0].clone())
         if kwargs.get("pin_memory"):
             return _pinned(function(*args, **(kwargs | {"pin_memory": False})))
-        if function is not torch.device and getattr(function, "__name__", "") not in ("__get__", "__set__"):
+        stays = function is torch.device or getattr(function, "__name__", "") in ("__get__", "__set__")
+        if not stays and any(map(gpu.has, _leaves((*args, *kwargs.values())))):
             args, kwargs = _each(lambda value: STAND_IN if gpu.has(value) else value, (tuple(args), kwargs))
         return function(*args, **kwargs)
 
