@@ -12,7 +12,7 @@ from proc import TWO_WORKERS, alive, descendants
 
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
-from waiting import until
+from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.unix
 
@@ -47,19 +47,41 @@ def test_an_interrupt_while_processes_start_gives_one_line(tmp_path: Path) -> No
     assert until(lambda: not any(map(alive, pids)))
 
 
-@pytest.mark.parametrize("grace", [0, 60])
+DAWDLING = """
+import time
+from pathlib import Path
+import torch
+from manyhands import Task
+
+class Dawdling(torch.nn.Linear):
+    def forward(self, inputs):
+        if self.training and len(list(Path("run").glob("checkpoints/[0-9]*"))) == 2 and not Path("hurry").exists():
+            time.sleep(0.2)
+        return super().forward(inputs)
+
+def task():
+    data = torch.ones(500, 4), torch.arange(500) % 2
+    return Task(model=lambda: Dawdling(4, 2), train=data, test=data)
+"""
+"""a task whose second epoch takes 100 seconds, unless there is a file ``hurry``"""
+
+
+@pytest.mark.parametrize("grace", [0, PATIENCE])
 @pytest.mark.slow
-def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: int, tmp_path: Path) -> None:
+def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: float, tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "run")
-    argv = ["train", "--task", "mnist-mini/lenet5", "--kernels", "torch", "--strategy", "single", "--epochs", "1000"]
-    argv += ["--batch-size", "1", "--samples", "2000", "--lr", "0.001"]  # an epoch takes a few seconds
+    (tmp_path / "mine.py").write_text(DAWDLING)
+    argv = ["train", "--task", "mine.py:task", "--strategy", "single", "--epochs", "1000", "--batch-size", "1"]
     command = subprocess.Popen(
         [sys.executable, "-m", "manyhands", *argv, "--out", run.path, "--grace", str(grace)],
+        cwd=tmp_path,
         stderr=subprocess.DEVNULL,
     )
     assert until(lambda: len(run.checkpoints()) == 2)
     before = run.checkpoints()[-1].name
     command.terminate()
+    if grace:
+        (tmp_path / "hurry").touch()
     assert command.wait() == 143
     assert (run.checkpoints()[-1].name > before) == (grace > 0)
     assert run.read_run()["status"] == "stopped"
