@@ -44,6 +44,17 @@ def shared(name: str) -> Specification:
 
 
 @pytest.fixture(scope="module")
+def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
+    """Each strategy is simulated once for all the tests here, which do not change its folder."""
+
+    @cache
+    def run(name: str) -> Run:
+        return train(shared(name), walking(), tmp_path_factory.mktemp("simulated") / "run")
+
+    return run
+
+
+@pytest.fixture(scope="module")
 def run_processes(tmp_path_factory: pytest.TempPathFactory, pool: Callable[[int], ProcessPool]) -> Callable[[str], Run]:
     @cache
     def run(name: str) -> Run:
@@ -62,9 +73,9 @@ def test_a_strategy_that_cannot_learn_from_actions_is_refused(name: str) -> None
 @pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_processes_live_through_the_same_as_the_simulation(
-    name: str, run_processes: Callable[[str], Run], tmp_path: Path
+    name: str, simulate: Callable[[str], Run], run_processes: Callable[[str], Run]
 ) -> None:
-    simulated, real = train(shared(name), walking(), tmp_path / "simulated"), run_processes(name)
+    simulated, real = simulate(name), run_processes(name)
     assert distance(simulated.weights, real.weights) <= 1e-6
     for row, other in zip(simulated.history, real.history, strict=True):
         same = ("environment_steps", "samples", "test_return", "test_episode_length")
@@ -96,18 +107,17 @@ def test_a_learner_that_is_tested_meanwhile_learns_the_same(tmp_path: Path) -> N
 
 @pytest.mark.fast_cases("diloco")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
-def test_a_resumed_run_is_uninterrupted(name: str, tmp_path: Path) -> None:
-    whole = train(shared(name), walking(), tmp_path / "whole")
+def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run], tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         train(shared(name), walking(), tmp_path / "broken", observer=Interrupt(2))
     assert next(RunFolder(tmp_path / "broken").read_checkpoints())[0]["completed"] == 1
-    assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == whole.files()
+    assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == simulate(name).files()
 
 
 @pytest.mark.fast_cases("fedavg", "ape-x")
 @pytest.mark.parametrize("name", NAMES)
-def test_acting_has_its_own_account_and_a_dry_run_knows_its_time(name: str, tmp_path: Path) -> None:
-    run = train(shared(name), walking(), tmp_path / "run")
+def test_acting_has_its_own_account_and_a_dry_run_knows_its_time(name: str, simulate: Callable[[str], Run]) -> None:
+    run = simulate(name)
     actors = [node for node in run.ledger["nodes"] if node["seconds"].get("acting")]
     assert {node["role"] for node in actors} == {"worker"}
     for node in run.ledger["nodes"]:

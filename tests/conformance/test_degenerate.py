@@ -240,7 +240,7 @@ def with_momentum(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], R
     @cache
     def run(variant: str) -> Run:
         given = specify(variant, workers=4, epochs=3, **MOMENTUM)
-        return train(given, toy(), tmp_path_factory.mktemp("momentum") / "run")
+        return train(given, toy(samples=128), tmp_path_factory.mktemp("momentum") / "run")
 
     return run
 

@@ -74,7 +74,11 @@ def test_workers_are_computed_together(variant: str, tmp_path: Path, monkeypatch
 
 
 @pytest.mark.skipif(which("c++") is None, reason="no C++ compiler on this machine")
-def test_a_compiled_step(tmp_path: Path) -> None:
+def test_a_compiled_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch would first build a test program for each set of vector instructions. Every compiler has the usual ones."""
+    monkeypatch.setattr(
+        "torch._inductor.cpu_vec_isa.VecISA.check_build", lambda isa, code: str(isa) in ("avx2", "asimd")
+    )
     run = check_against_eager(specify("gossip", 3, batch_size=7, kernels="compiled"), toy(Normed), tmp_path)
     assert record(run)["kernels"] == {"chosen": "compiled", "why": "asked for"}
 

@@ -28,6 +28,8 @@ CONDITIONS = [
     ("1Gbit/s", "50us", ("1:3",)),
 ]
 """bandwidth, latency and a slow node"""
+COMPARED = (2, 8)
+"""numbers of workers, besides that of the run"""
 PLAY = """([recorded, workers, total, conditions]) => conditions.map((one) => {
   const { ends, epoch } = simulate(recorded.workers[workers], workers, one, recorded.backend);
   return (ends ? ends[total] : total * epoch) / 1e9;
@@ -43,7 +45,9 @@ def tab(browser: Any) -> Any:
 
 
 @pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if "compression" not in one or "," in one])
-def test_the_page_and_the_package_agree(variant: str, tab: Any) -> None:
+def test_the_page_and_the_package_agree(variant: str, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    if ":" in variant:  # recording many workers takes most of the time: once for each strategy
+        monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", COMPARED)
     task, specification = task_of(variant, Normed, 192), specify(variant, workers=4, optimizer=craft(variant))
     check(task, specification, tab)
 
@@ -79,7 +83,7 @@ def check(task: Task, specification: Specification, tab: Any) -> None:
     model = ModelInfo.of(outline)
     recorded = json.loads(json.dumps(record_operations(outline, model)))
     assert str(specification.size) in recorded["workers"]
-    for workers in {specification.size, 2, 8} & set(map(int, recorded["workers"])):
+    for workers in {specification.size, *COMPARED} & set(map(int, recorded["workers"])):
         there = replace(specification, workers=workers, batch_size=recorded["workers"][str(workers)]["batch"])
         expected, played = [], []
         for bandwidth, latency, slow in conditions(workers, specification.size):

@@ -16,12 +16,12 @@ from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS, Iid
 
 
-def harsh(variant: str) -> Specification:
+def harsh(variant: str, epochs: int = 4) -> Specification:
     """Everything that has a state: momentum, schedule, jitter, a straggler, unequal parts, norms and dropout."""
     return specify(
         variant,
         workers=4,
-        epochs=4,
+        epochs=epochs,
         batch_size=9,
         cluster=Simulated(jitter=0.3, slow=("0:3",), threads=1),  # their number changes nothing: test_determinism
         optimizer=craft(variant),
@@ -38,7 +38,8 @@ ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evalu
 @pytest.mark.parametrize("variant", [variant for variant in VARIANTS if variant not in ASYNCHRONOUS])
 def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     """Interrupted before the first epoch or round was saved, before the second, and before the last."""
-    task, specification = task_of(variant, Dropped, 120), harsh(variant)
+    samples = 80 if parse_strategy(variant).divided_axis else 120  # their steps take many messages
+    task, specification = task_of(variant, Dropped, samples), harsh(variant, epochs=3)
     whole = train(specification, task, tmp_path / "whole")
     broken = tmp_path / "broken"
     with pytest.raises(KeyboardInterrupt, match="broken"):

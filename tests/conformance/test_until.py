@@ -18,6 +18,8 @@ from manyhands.runs.folder import RunFolder
 GetPool = Callable[[int], ProcessPool]
 CHOSEN = [variant for variant in VARIANTS if ":" not in variant or variant.startswith("parameter-server")]
 """without options that do not matter for the end of a run"""
+SAMPLES = 96
+"""four steps in an epoch"""
 
 
 @dataclass(frozen=True)
@@ -36,7 +38,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Stopped
 
     @cache
     def run(variant: str) -> Stopped:
-        folder, task = tmp_path_factory.mktemp("stopped"), task_of(variant, Normed)
+        folder, task = tmp_path_factory.mktemp("stopped"), task_of(variant, Normed, SAMPLES)
         specification = specify(variant, workers=3, epochs=4, optimizer=SGD())  # AdamW would enlarge rounding errors
         rows = train(specification, task, folder / "whole").history
         until = max(row["test_accuracy"] for row in rows[1:3])
@@ -67,7 +69,7 @@ def test_processes_stop_at_the_same_row(
     variant: str, pool: GetPool, stopped: Callable[[str], Stopped], tmp_path: Path
 ) -> None:
     specification, simulated, rows = stopped(variant).specification, stopped(variant).run, stopped(variant).rows
-    real = pool(specification.nodes).train(specification, task_of(variant, Normed), tmp_path / "real")
+    real = pool(specification.nodes).train(specification, task_of(variant, Normed, SAMPLES), tmp_path / "real")
     for key in ("completed", "epoch", "test_accuracy", "bytes"):
         assert [row[key] for row in real.history] == [row[key] for row in rows]
     assert distance(simulated.weights, real.weights) <= 1e-6
@@ -93,9 +95,9 @@ def test_a_resumed_run_stops_there_too(variant: str, stopped: Callable[[str], St
     """Also if it was interrupted between its last checkpoint and its end."""
     specification, run = stopped(variant).specification, stopped(variant).run
     with pytest.raises(KeyboardInterrupt):
-        train(specification, toy(Normed), tmp_path / "broken", observer=Interrupt(1))
-    resumed = Run(lab.resume(tmp_path / "broken", task=toy(Normed)))
+        train(specification, toy(Normed, SAMPLES), tmp_path / "broken", observer=Interrupt(1))
+    resumed = Run(lab.resume(tmp_path / "broken", task=toy(Normed, SAMPLES)))
     assert resumed.files() == run.files()
     RunFolder(resumed.folder).update_run(status="stopped")
-    assert Run(lab.resume(resumed.folder, task=toy(Normed))).files() == run.files()
+    assert Run(lab.resume(resumed.folder, task=toy(Normed, SAMPLES))).files() == run.files()
     assert RunFolder(resumed.folder).read_run()["status"] == "finished"

@@ -453,6 +453,7 @@ def test_what_another_command_computes_is_left_to_it(tmp_path: Path) -> None:
 
 THREE = ["all-reduce", "gossip", "local-sgd"]
 TOGETHER = ["compare", "--task", "mnist-mini/logistic", "--strategy", *THREE, "--epochs", "15"]
+TOGETHER += ["--samples", "1200", "--no-evaluate-early"]
 
 
 WITHOUT_LOCKS = """

@@ -134,11 +134,12 @@ def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path, monk
     assert [change["step"] for change in run.read_run()["changes"]] == [2 * 10]
 
 
-@pytest.mark.parametrize("name", ["parameter-server:consistency=async", "ad-psgd"])
+@pytest.mark.parametrize(("name", "samples"), [("parameter-server:consistency=async", 1200), ("ad-psgd", 6000)])
 @pytest.mark.slow
 @pytest.mark.unix
-def test_asynchronous_runs_go_on_after_a_node_was_killed(name: str, tmp_path: Path) -> None:
-    specification = specify(parse_strategy(name), epochs=30)
+def test_asynchronous_runs_go_on_after_a_node_was_killed(name: str, samples: int, tmp_path: Path) -> None:
+    """A step through a server takes several times as long, so its epochs have fewer."""
+    specification = specify(parse_strategy(name), epochs=30, samples=samples)
     run = RunFolder(lab.train(specification, out=tmp_path / "run", observer=Murderer(1, times=1)))
     assert [row["completed"] for row in run.read_history()] == list(range(31))
     assert "killed by SIGKILL" in run.read_run()["warnings"][-1]
