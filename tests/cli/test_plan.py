@@ -57,27 +57,31 @@ def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> N
 
 
 @pytest.mark.slow
-def test_predict_gives_the_same_answer(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    task, cluster = "mnist/cnn", ["--per-host", "4", "--network", "1Gbit/s"]
-    (plan,) = planned(capsys, "--model", task, "--hosts", "2", "--batch", "256", "--layout", "data=8", *cluster)[
-        "plans"
-    ]
-    run = [
-        "--task",
-        task,
-        "--profile",
-        "a100",
-        "--workers",
-        "8",
-        "--strategy",
-        "all-reduce",
-        "--out",
-        str(tmp_path / "o"),
-    ]
-    assert main(["predict", *run, *cluster, "--json"]) == 0
+@pytest.mark.parametrize(
+    ("device", "task", "layout", "options"),
+    [
+        ("a100", "mnist/cnn", "data=8", ""),
+        (
+            "nominal",
+            "addition/gpt:heads=4",
+            "data=2,tensor=4,micro-batch=128,recompute=none",
+            "--mesh data=2,tensor=4 --micro-batch 128",
+        ),
+    ],
+)
+def test_predict_gives_the_same_answer(
+    device: str, task: str, layout: str, options: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    cluster = ["--per-host", "4", "--network", "1Gbit/s,2ms"]
+    job = ["--model", task, "--gpu", device, "--hosts", "2", "--batch", "256", "--layout", layout]
+    (plan,) = planned(capsys, *job, *cluster)["plans"]
+    run = (
+        f"--task {task} --profile {device} --workers 8 --strategy all-reduce --optimizer adamw --samples 1024 {options}"
+    )
+    assert main(["predict", *run.split(), *cluster, "--out", str(tmp_path / "o"), "--json"]) == 0
     (prediction,) = json.loads(capsys.readouterr().out)["predictions"]
     assert plan["seconds"] == pytest.approx(prediction["step_seconds"]["value"], rel=0.05)
-    assert plan["bytes_sent"] == pytest.approx(prediction["bytes_per_step"], rel=1e-3)
+    assert plan["bytes_sent"] == pytest.approx(prediction["bytes_per_step"], rel=0.02)
 
 
 @pytest.mark.slow

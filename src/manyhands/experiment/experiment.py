@@ -116,6 +116,11 @@ class Experiment:
             needs["crash"] = "--faults crash"
         return needs
 
+    @property
+    def racks_are_machines(self) -> bool:
+        """Whether the workers of a simulated rack are in one machine. Only predictions can say so."""
+        return False
+
     def stand_in(self, rank: int) -> int:
         """The node that is simulated in the place of this one: itself, unless others do the same."""
         return rank

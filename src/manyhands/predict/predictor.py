@@ -117,6 +117,8 @@ class Predictor:
                 self._others[algorithm] = Predictor(learning_by(self.task, algorithm), self.profile)
             return self._others[algorithm].predict(configuration)
         outline = lab.outline(specification, self.task)
+        if configuration.per_host > 1:
+            outline = outline.inform(replace(outline, in_hosts=True))
         self._model = self._model or ModelInfo.of(outline)
         epoch = EpochPredictor(outline, self._model, self.profile)
         try:

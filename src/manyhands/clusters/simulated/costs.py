@@ -20,6 +20,7 @@ from manyhands.clusters.simulated.network import Channels, Flows, Network, round
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.experiment import Experiment
 from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
 from manyhands.training.mesh import Ranks
 
@@ -39,14 +40,18 @@ class Costs:
     """the rack of each host; empty if all are on one switch"""
     uplink: float
     """bandwidth of each rack's uplink, in each direction, headers included (bytes/s)"""
-    gpus: bool = False
-    """whether the nodes are GPUs. Then a rack is a machine, and only messages that leave it have the latency"""
+    machines: bool = False
+    """whether each rack is a machine: only messages that leave it have the latency, and its groups share its link"""
 
     @classmethod
-    def of(cls, options: Simulated, profile: DeviceProfile, workers: int, nodes: int, seed: int) -> "Costs":
+    def of(cls, experiment: Experiment, profile: DeviceProfile) -> "Costs":
+        """Racks of GPUs are always machines."""
+        specification = experiment.specification
+        options, workers = specification.cluster.require(Simulated), specification.size
+        nodes, seed = specification.nodes, specification.seed
         return cls(
             backend=profile.backend,
-            gpus=bool(profile.gpu),
+            machines=options.racks > 1 and (bool(profile.gpu) or experiment.racks_are_machines),
             bandwidth=bytes_per_second(options.bandwidth),
             latency=nanoseconds(options.latency),
             links=options.link_factors(workers, seed),
@@ -67,7 +72,7 @@ class Costs:
         """The first hosts of the network, with ``delay`` seconds more latency."""
         bandwidth = self.bandwidth * self.backend.efficiency
         own = {host: bandwidth / factor for host, factor in self.links.items() if host < hosts}
-        outside = self.latency if self.gpus and self.racks else 0
+        outside = self.latency if self.machines else 0
         network = Network.star(hosts, bandwidth, self.latency - outside + round(delay * 1e9), own)
         if not self.racks:
             return network
@@ -75,7 +80,8 @@ class Costs:
 
     def time_of(self, collective: Collective, profile: DeviceProfile, ranks: Ranks, numbers: int, itemsize: int) -> int:
         """The time (ns) of a collective operation of some workers. GPUs on even links use NCCL's own."""
-        if self.links or not (profile.gpu and isinstance(collective, Native | HalfRing) and isinstance(ranks, range)):
+        is_ring = isinstance(collective, Native | HalfRing) and (profile.gpu or self.machines)
+        if self.links or not (is_ring and isinstance(ranks, range)):
             return time_ns(collective, self.network_of(collective, max(ranks) + 1), ranks, numbers, itemsize)
         latency = self.latency / 1e9
         tiers = [Tier(1, self.bandwidth, 0.0 if self.racks or latency <= HOP_SECONDS else latency)]  # 0: within a host

@@ -55,6 +55,12 @@ class Outline(Experiment):
     """the type of the weights and gradients that nodes hold and send"""
     counts_activations: bool = True
     """whether the ledgers have the memory for activations, which takes a while to find out"""
+    in_hosts: bool = False
+    """whether the racks of its cluster are from `manyhands.predict.configurations.in_hosts`"""
+
+    @property
+    def racks_are_machines(self) -> bool:
+        return self.in_hosts
 
     def stand_in(self, rank: int) -> int:
         return rank % self.mesh.holders // self.mesh.tensor * self.mesh.tensor if self.alike else rank

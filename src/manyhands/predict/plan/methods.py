@@ -119,7 +119,7 @@ def _simulate(job: Job, plan: Plan, strategy: Strategy) -> Plan:
     size = 2 * steps * layout.data
     samples = Samples(torch.zeros(()).expand(size, 1), torch.zeros((), dtype=torch.int64).expand(size))
     task = Task(model=lambda: _Weights(parameters), train=samples, test=samples, classes=("0", "1"))
-    outline = Outline(run, task, counts_activations=False)
+    outline = Outline(run, task, counts_activations=False, in_hosts=True)
     alone = plan.time._replace(data=0.0, stragglers=0.0)
     profile = replace(job.machines.profile, overhead_seconds=alone.seconds - Step(job, layout).update_seconds)
     try:
