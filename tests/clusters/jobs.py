@@ -64,7 +64,6 @@ def variable(_: ProcessRank, name: str) -> str | None:
 
 def holdings(_: ProcessRank) -> tuple[int, int]:
     """How many threads and open files this process has."""
-    gc.collect()
     return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))
 
 

@@ -76,14 +76,13 @@ def test_a_pool_trains_what_new_processes_train(pool: ProcessPool, tmp_path: Pat
 
 @pytest.mark.skipif(sys.platform != "linux", reason="looks at /proc")
 def test_runs_leave_no_threads_or_files_behind(pool: ProcessPool, tmp_path: Path) -> None:
-    """The wrapper that averages gradients as they come once kept each training's connections alive."""
-    held = []
-    for number in range(5):
-        lab.train(specify(3, strategy=AllReduce(), samples=96), out=tmp_path / str(number), pool=pool)
-        held.append(pool.call(jobs.holdings))
-    for (threads, files), (more_threads, more_files) in zip(held[0], held[-1], strict=True):
-        assert more_threads < threads + 3  # of one training
-        assert more_files < files + 7
+    """The idle threads of Gloo's groups would slow all later measurements."""
+    before = pool.call(jobs.holdings)
+    for number, strategy in enumerate([AllReduce(), LocalSGD(period=2), AllReduce()]):
+        lab.train(specify(3, strategy=strategy, samples=96), out=tmp_path / str(number), pool=pool)
+        for (threads, files), (threads_now, files_now) in zip(before, pool.call(jobs.holdings), strict=True):
+            assert threads_now < threads + 3  # of one group
+            assert files_now < files + 7
 
 
 @pytest.mark.parametrize(

@@ -184,10 +184,10 @@ def _work(call: Call, place: ProcessRank, store: Store) -> Shipment:
     result = Shipment.of(function(place, own, *arguments))
     if grouped:
         dist.destroy_process_group()
+    # Cycles of references keep Gloo's groups alive, whose idle threads would take processor time from later runs.
+    gc.collect()
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        # Others may need the memory of the GPU before this process runs again.
-        gc.collect()
-        torch.cuda.empty_cache()
+        torch.cuda.empty_cache()  # others may need the memory of the GPU before this process runs again
     return result
 
 
