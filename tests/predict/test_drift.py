@@ -27,14 +27,14 @@ pytestmark = pytest.mark.slow
 RECORDED = Path(__file__).parent / "recorded"
 HOSTS = Processes(hosts=1, network="1Gbit/s", cpus=0.3, threads=1)
 SYNCHRONOUS = ("all-reduce", "parameter-server", "gossip:topology=ring", "local-sgd:period=4")
-BIASES = {
-    "all-reduce": -0.03,
-    "parameter-server": 0.10,
-    "parameter-server:consistency=async": 0.03,
-    "gossip:topology=ring": -0.06,
-    "local-sgd:period=4": -0.17,
+ERRORS = {
+    "all-reduce": 0.04,
+    "parameter-server": 0.05,
+    "parameter-server:consistency=async": 0.16,
+    "gossip:topology=ring": 0.09,
+    "local-sgd:period=4": 0.04,
 }
-"""as on that page"""
+"""the mean absolute errors on that page, whose predictions are means of more dry runs than here"""
 
 
 @pytest.fixture(scope="module")
@@ -42,15 +42,16 @@ def task() -> ProfiledTask:
     return ProfiledTask(task=quick_task("mnist-mini/lenet5"), profile=RECORDED / "lenet5-profile.json", batch_size=64)
 
 
-@pytest.mark.parametrize(("strategy", "bias"), BIASES.items())
-def test_predictions_keep_their_bias_against_recorded_runs(strategy: str, bias: float, task: ProfiledTask) -> None:
+@pytest.mark.parametrize(("strategy", "error"), ERRORS.items())
+def test_predictions_agree_with_recorded_runs(strategy: str, error: float, task: ProfiledTask) -> None:
     errors = []
     for line in (RECORDED / "lenet5-steps.jsonl").read_text().splitlines():
         recorded = json.loads(line)
         seconds, case = fmean(recorded.pop("seconds")), Case(**recorded)
         if case.strategy == strategy:
             errors.append(predict_step(case, task, HOSTS, seeds=2).seconds / seconds - 1)
-    assert fmean(errors) == pytest.approx(bias, abs=0.04), errors
+    assert abs(fmean(errors)) < 0.07, errors
+    assert fmean(map(abs, errors)) < error + 0.03, errors
 
 
 @pytest.fixture(scope="module")
