@@ -395,8 +395,9 @@ def _efficiency(talks: Mapping[float, Sequence[Json]]) -> float:
     """
     rate = min(talks)
     smaller, larger = talks[rate][0]["messages"][-2:]
-    seconds = median(larger["one_way"]) - median(smaller["one_way"])
-    return min(SEGMENT / (SEGMENT + HEADERS), (larger["bytes"] - smaller["bytes"]) / max(seconds, 1e-9) / rate)
+    size: int = larger["bytes"] - smaller["bytes"]
+    seconds: float = median(larger["one_way"]) - median(smaller["one_way"])
+    return min(SEGMENT / (SEGMENT + HEADERS), size / max(seconds, 1e-9) / rate)
 
 
 def _fit_processor(talks: Mapping[float, Sequence[Json]]) -> tuple[float, float, TransferCosts]:
