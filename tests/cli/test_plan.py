@@ -81,7 +81,7 @@ def test_predict_gives_the_same_answer(
     assert main(["predict", *run.split(), *cluster, "--out", str(tmp_path / "o"), "--json"]) == 0
     (prediction,) = json.loads(capsys.readouterr().out)["predictions"]
     assert plan["seconds"] == pytest.approx(prediction["step_seconds"]["value"], rel=0.05)
-    assert plan["bytes_sent"] == pytest.approx(prediction["bytes_per_step"], rel=0.02)
+    assert plan["bytes_sent"] == pytest.approx(prediction["bytes_per_step"], rel=1e-3)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from tests.predict.plan.jobs import LLAMA, job_of
 from manyhands.predict.plan.answer import RATES, Answer
 from manyhands.predict.plan.layout import Layout, read_layout
 from manyhands.predict.plan.methods import predict_methods
-from manyhands.predict.plan.pipeline import Pipeline
+from manyhands.predict.plan.pipeline import StageChain
 from manyhands.predict.plan.search import Plan, Ranking, best_with, divisors, search
 from manyhands.predict.plan.transformer import SHAPES
 from manyhands.strategies import parse_strategy
@@ -31,8 +31,8 @@ def test_bounds_skip_nothing_better(network: str) -> None:
 @pytest.fixture
 def simulate(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Counts the simulations of pipelines."""
-    counted = Mock(side_effect=Pipeline.simulate)
-    monkeypatch.setattr(Pipeline, "simulate", lambda *arguments: counted(*arguments))
+    counted = Mock(side_effect=StageChain.simulate)
+    monkeypatch.setattr(StageChain, "simulate", lambda *arguments: counted(*arguments))
     return counted
 
 

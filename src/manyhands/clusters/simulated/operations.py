@@ -260,10 +260,9 @@ def _steady(specification: Specification) -> Simulated:
 
 def _backend(backend: BackendCosts) -> dict[str, Any]:
     """What messages cost besides the network, times in ns."""
-    delay = backend.latency_seconds + backend.send_seconds + backend.receive_seconds
     return {
         "latency": round(backend.latency_seconds * 1e9),
-        "ring": round(delay * 1e9),
+        "ring": round(backend.message_seconds * 1e9),
         "native": round(backend.collective_seconds * 1e9),
         "processor": round(2 * backend.collective_processor_seconds * 1e9),
         "slowdown": backend.collective_slowdown,

@@ -24,7 +24,7 @@ class Load(NamedTuple):
     """bytes that go to the next chunk; as many come back"""
 
 
-class Times(NamedTuple):
+class PassEnds(NamedTuple):
     """Seconds from the start of a step."""
 
     ends: list[float]
@@ -34,7 +34,7 @@ class Times(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Pipeline:
+class StageChain:
     """Stage s is host s of the network. The schedule is 1F1B, perhaps interleaved."""
 
     schedule: PipelineSchedule
@@ -61,7 +61,7 @@ class Pipeline:
         end = max(ends[0] + each * (parts - few), self.least(parts))
         return [end + own - ends[0] for own in ends]
 
-    def simulate(self, parts: int) -> Times:
+    def simulate(self, parts: int) -> PassEnds:
         """From all passes and messages."""
         return _Step(self, parts).run()
 
@@ -94,16 +94,16 @@ class Pipeline:
 class _Step:
     """The stages follow their schedule, as those of `manyhands.strategies.pipeline` do."""
 
-    def __init__(self, pipeline: Pipeline, parts: int) -> None:
+    def __init__(self, pipeline: StageChain, parts: int) -> None:
         self._pipeline, self._count = pipeline, len(pipeline.loads)
         self._clock, self._queue = Clock(), EventQueue()
         self._channels = Channels(Flows(pipeline.network, self._clock, self._queue), range(self._count))
         self._stages = [self._stage(stage, parts) for stage in range(self._count)]
         self._arrived: set[Hashable] = set()
         self._awaited: dict[int, Hashable] = {}
-        self._times = Times([0.0] * self._count, [])
+        self._times = PassEnds([0.0] * self._count, [])
 
-    def run(self) -> Times:
+    def run(self) -> PassEnds:
         for stage in range(self._count):
             self._resume(stage)
         self._queue.run(self._clock)

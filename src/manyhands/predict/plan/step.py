@@ -16,7 +16,7 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict.plan.job import Job
 from manyhands.predict.plan.layout import Layout
 from manyhands.predict.plan.machines import Machines
-from manyhands.predict.plan.pipeline import Load, Pipeline
+from manyhands.predict.plan.pipeline import Load, StageChain
 from manyhands.predict.plan.stages import Chunk, Stage, stages_of, tied_share
 
 
@@ -182,7 +182,7 @@ class Step:
         ends = [max(own) + update for own, update in zip(zip(*each, strict=True), updates, strict=True)]
         return max(ends), max(end + self._averaging(stage) for end, stage in zip(ends, self._stages, strict=True))
 
-    def _pipelines(self, factors: Sequence[float]) -> list[Pipeline]:
+    def _pipelines(self, factors: Sequence[float]) -> list[StageChain]:
         """One for each way in which a copy lies in the hosts."""
         layout, sample = self.layout, self.layout.micro_batch * self.layout.itemsize
 
@@ -193,7 +193,7 @@ class Step:
         stages = zip(self._stages, self._passes, factors, strict=True)
         loads = tuple(tuple(map(load, stage, own, repeat(factor))) for stage, own, factor in stages)
         networks = _networks(self.job.machines, layout.pipeline, layout.pipeline_stride)
-        return [Pipeline(layout.schedule, loads, network, self._tied(0) * layout.itemsize) for network in networks]
+        return [StageChain(layout.schedule, loads, network, self._tied(0) * layout.itemsize) for network in networks]
 
     def _averaging(self, stage: Stage) -> float:
         """Seconds to average the gradients of a stage after its last pass. Those of a divided model form one vector."""
@@ -243,7 +243,7 @@ def _networks(machines: Machines, stages: int, stride: int) -> list[Network]:
     return machines.fabric.networks(stages, stride)
 
 
-_ends_of = lru_cache(maxsize=64)(Pipeline.ends)
+_ends_of = lru_cache(maxsize=64)(StageChain.ends)
 """layouts that differ only in their stage of ZeRO have the same pipelines, and often those with another outer axis"""
 
 
