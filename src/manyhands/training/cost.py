@@ -7,8 +7,7 @@ import torch
 from torch import nn
 
 from manyhands.system.tensors import evaluation_mode, trainable
-from manyhands.tasks.batches import tensors_in
-from manyhands.training.flops import Count, counting_flops
+from manyhands.training.flops import Count, counting_flops, tensors_in
 from manyhands.training.work import Work, loss_work
 
 

@@ -18,7 +18,6 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
-from manyhands.tasks.batches import tensors_in
 from manyhands.training.work import Work
 
 
@@ -80,6 +79,18 @@ def counting_flops(count: Count) -> Iterator[None]:
         stack.enter_context(_Functions(count))
         stack.enter_context(_Kernels(count))
         yield
+
+
+def tensors_in(value: Any) -> list[Tensor]:
+    """The tensors in nested mappings and sequences.
+
+    Unlike `manyhands.tasks.batches.tensors_in`, it opens no dataclass: torch's functions also get half-copied ones.
+    """
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, tuple | list):
+        return [tensor for one in value for tensor in tensors_in(one)]
+    return [value] if isinstance(value, Tensor) else []
 
 
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)

@@ -18,12 +18,11 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.errors import RunError
 from manyhands.system.tensors import count_parameters, statistics_of
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.models.shapes import blocks_of
 from manyhands.tasks.models.text import Embedding
 from manyhands.tasks.models.vocabulary import Head
 from manyhands.tasks.task import Task
-from manyhands.training.flops import Count, counting_flops
+from manyhands.training.flops import Count, counting_flops, tensors_in
 from manyhands.training.memory import counting
 from manyhands.training.precision import Precision
 from manyhands.training.specimen import Specimen

@@ -17,13 +17,12 @@ from manyhands.optim.optimizers import AdamW
 from manyhands.predict.plan.model import LOSS_KEEPS, Block, Model
 from manyhands.strategies.zero import Zero
 from manyhands.system.tensors import evaluation_mode, trainable
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.models.shapes import blocks_of
 from manyhands.tasks.models.vocabulary import Head, TokenEmbedding
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.training.blocks import lists_of
-from manyhands.training.flops import Count, counting_flops
+from manyhands.training.flops import Count, counting_flops, tensors_in
 from manyhands.training.memory import counting
 from manyhands.training.specimen import EXAMPLES, Specimen
 from manyhands.training.splitting import Shareable
