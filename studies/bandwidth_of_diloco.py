@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from manyhands import Simulated, Specification, Task, lab
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
-from manyhands.clusters.simulated.profile import SIZES, DeviceProfile
+from manyhands.clusters.simulated.profile import SIZES, BackendCosts, DeviceProfile
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
@@ -53,6 +53,7 @@ A100 = DeviceProfile.load("a100")
 DEVICE = replace(
     A100,
     gpu=None,  # an ideal device on an ideal link
+    backend=BackendCosts(),
     compression={name: {use: [0] * len(SIZES) for use in uses} for name, uses in A100.compression.items()},
     overhead_seconds=0,
     flops_per_second=6 * LAYERS * WIDTH**2 / STEP,  # two per weight in the forward pass, and twice that backwards
