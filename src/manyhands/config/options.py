@@ -12,6 +12,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
+from manyhands.config import syntax
 from manyhands.config.values import Component, Family, field_types, is_list, is_value, read
 from manyhands.errors import UserError
 
@@ -89,7 +90,7 @@ def _own_docs(kind: type) -> dict[str, str]:
     # Parse only the fields, which precede the methods: inspect takes ten times as long to find a class.
     start = re.search(rf"^class {kind.__name__}\b", source, re.MULTILINE)
     end = _END_OF_FIELDS.search(source, start.end()) if start else None
-    tree = ast.parse(f"{source[start.start() : end.start() if end else None]}\n    ..." if start else "")
+    tree = syntax.parse(f"{source[start.start() : end.start() if end else None]}\n    ..." if start else "")
     docs: dict[str, str] = {}
     for pair in (pair for node in tree.body if isinstance(node, ast.ClassDef) for pair in pairwise(node.body)):
         match pair:

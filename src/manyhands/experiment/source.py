@@ -25,6 +25,7 @@ from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from manyhands import __version__
+from manyhands.config import syntax
 from manyhands.config.json_files import Json
 from manyhands.config.own_code import is_installed
 from manyhands.config.text_files import read_bytes
@@ -249,7 +250,7 @@ class _Statement:
 @cache
 def _statements(file: Path, changed: int) -> tuple[_Statement, ...]:
     """The statements of a file, which last changed then; not those for type checkers or for running it as a program."""
-    body = _WithoutTexts().visit(ast.parse(file.read_bytes())).body
+    body = _WithoutTexts().visit(syntax.parse(file.read_bytes())).body
     aside = ("if TYPE_CHECKING", "if __name__ ==")
     return tuple(_read(node) for node in body if not ast.unparse(node).startswith(aside))
 
@@ -377,7 +378,7 @@ class _Typed:
             return
         try:
             source = textwrap.dedent(inspect.getsource(function))
-            self.texts.append(ast.unparse(_WithoutTexts().visit(ast.parse(source))))
+            self.texts.append(ast.unparse(_WithoutTexts().visit(syntax.parse(source))))
         except SyntaxError:  # part of a statement, such as a lambda
             self.texts.append(source)
         except OSError:  # from a prompt or the standard input

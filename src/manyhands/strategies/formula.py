@@ -13,6 +13,8 @@ from collections.abc import Callable, Mapping
 from math import ceil, log2
 from typing import NamedTuple
 
+from manyhands.config import syntax
+
 SYMBOLS = {
     "n": "number of workers",
     "P": "bytes of the weights (4 per parameter and per batch statistic)",
@@ -52,9 +54,13 @@ class Amount(NamedTuple):
         text = re.sub(r"(?<=[\w)]) ?(?=\()", "*", self.expression)
         text = re.sub(r"log₂ (\w)", r"log2(\1)", text).replace("·", "*").replace("−", "-")
         try:
-            return _value(ast.parse(text, mode="eval").body, symbols)
+            statements = syntax.parse(text).body
         except SyntaxError:
-            raise ValueError(f"'{self.expression}' is not a valid formula") from None
+            statements = []
+        match statements:
+            case [ast.Expr(value=expression)]:
+                return _value(expression, symbols)
+        raise ValueError(f"'{self.expression}' is not a valid formula")
 
 
 def read(text: str) -> dict[str, list[Amount]]:

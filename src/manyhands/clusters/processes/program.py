@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from traceback import walk_stack
 
+from manyhands.config import syntax
+
 _GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
 
 
@@ -27,7 +29,7 @@ def imported_names() -> frozenset[str] | None:
     if not lines or not file.is_file():
         return None
     try:
-        nodes = list(ast.walk(ast.parse(file.read_bytes())))
+        nodes = list(ast.walk(syntax.parse(file.read_bytes())))
     except (OSError, SyntaxError, ValueError):
         return None
     guards = [node for node in nodes if isinstance(node, ast.If) and ast.unparse(node.test) in _GUARDS]

@@ -18,6 +18,7 @@ from typing import Any, TypedDict, get_args
 import torch
 from torch import Tensor, nn
 
+from manyhands.config import syntax
 from manyhands.config.own_code import is_installed
 from manyhands.config.values import parts_of
 from manyhands.experiment.experiment import Experiment
@@ -201,7 +202,7 @@ def _source(function: FunctionType) -> str:
     if code.co_filename == "<string>" or is_installed(Path(code.co_filename)):  # the first: made by a dataclass
         return ""
     with suppress(OSError, SyntaxError):
-        for node in ast.walk(ast.parse("".join(inspect.findsource(code)[0]))):
+        for node in ast.walk(syntax.parse("".join(inspect.findsource(code)[0]))):
             if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef) and _defines(node, code):
                 if isinstance(node, ast.Lambda):
                     return f"return {ast.unparse(node.body)}"
