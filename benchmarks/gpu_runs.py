@@ -23,12 +23,12 @@ from scipy.stats import kendalltau
 from manyhands.clusters.simulated.gpus import GPUS, USABLE, Efficiency
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict.configurations import parse_network
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.model import Model
 from manyhands.predict.plan.stages import memory_of
-from manyhands.predict.plan.step import Step
+from manyhands.predict.plan.step import StepModel
 from manyhands.predict.plan.transformer import SHAPES, Transformer, gpt, llama
 
 MPT = {
@@ -63,7 +63,7 @@ class Run:
     context: int
     gpu: str
     network: str
-    layout: Layout
+    layout: ParallelLayout
     batch: int
     seconds: float | None
     """None if it ran out of memory"""
@@ -88,9 +88,9 @@ class Run:
         return bool(crc32(self.division.encode()) & 1)
 
     def predicted(self, efficiency: Efficiency | None = None) -> float:
-        return Step(self._job(efficiency), self.layout).time().seconds
+        return StepModel(self._job(efficiency), self.layout).time().seconds
 
-    def _job(self, efficiency: Efficiency | None = None) -> Job:
+    def _job(self, efficiency: Efficiency | None = None) -> TrainingJob:
         machines = _machines(self.gpu, efficiency or GPUS[self.gpu].efficiency, self.gpus, self.network)
         return _job(self.shape, self.context, machines, self.batch)
 
@@ -115,8 +115,8 @@ def _model(shape: Transformer, context: int) -> Model:
 
 
 @cache
-def _job(shape: Transformer, context: int, machines: Machines, batch: int) -> Job:
-    return Job(_model(shape, context), machines, batch)
+def _job(shape: Transformer, context: int, machines: Machines, batch: int) -> TrainingJob:
+    return TrainingJob(_model(shape, context), machines, batch)
 
 
 @cache
@@ -148,7 +148,7 @@ def foundry_runs(folder: Path) -> list[Run]:
             context=int(row["context"]),
             gpu={"a100_80gb": "a100", "a100_40gb": "a100-40gb"}[row["gpu"]],
             network="1600Gbit/s",
-            layout=Layout(
+            layout=ParallelLayout(
                 data=int(row["gpus"]),
                 zero=3,
                 micro_batch=int(row["micro_batch"]),
@@ -167,7 +167,7 @@ def nanotron_runs(folder: Path) -> list[Run]:
         data, tensor, pipeline, micro_batch = (int(row[key]) for key in ("dp", "tp", "pp", "mbs"))
         batch = data * micro_batch * int(float(row["batch_accum"]))
         tokens_per_second = float(row["tok/s/gpu"] or 0) * data * tensor * pipeline
-        layout = Layout(
+        layout = ParallelLayout(
             data=data,
             tensor=tensor,
             pipeline=pipeline,
@@ -200,11 +200,11 @@ def other_runs() -> dict[str, list[Run]]:
     Selective recomputation counts as none. torchtitan's 8B model on H100s had micro-batches of 2, in 96 GB.
     """
 
-    def megatron(name: str, shape: Transformer, layout: Layout, batch: int, seconds: float) -> Run:
+    def megatron(name: str, shape: Transformer, layout: ParallelLayout, batch: int, seconds: float) -> Run:
         run = {"context": 2048, "gpu": "a100", "network": "1600Gbit/s", "batch": batch, "seconds": seconds}
         return Run(name=name, shape=shape, layout=replace(layout, outer="pipeline"), **run)
 
-    def titan(name: str, gpu: str, layout: Layout, tokens_per_second: float, context: int = 8192) -> Run:
+    def titan(name: str, gpu: str, layout: ParallelLayout, tokens_per_second: float, context: int = 8192) -> Run:
         batch = layout.data * layout.micro_batch
         seconds = batch * context / tokens_per_second / (layout.data * layout.tensor)
         network = "3200Gbit/s" if gpu == "h100" else "1600Gbit/s"
@@ -214,7 +214,7 @@ def other_runs() -> dict[str, list[Run]]:
     def shape(layers: int, width: int, heads: int) -> Transformer:
         return gpt(layers, width, heads, vocabulary=51_200, positions=2048)
 
-    full, large = Layout(recompute="full"), shape(96, 12_288, 96)
+    full, large = ParallelLayout(recompute="full"), shape(96, 12_288, 96)
     return {
         "Narayanan et al. 2021": [
             megatron("GPT 1.7B", shape(24, 2304, 24), replace(full, data=32, micro_batch=16), 512, 3.53),
@@ -230,12 +230,12 @@ def other_runs() -> dict[str, list[Run]]:
             megatron("GPT 175B", large, replace(full, data=1536, zero=3), 1536, 66.8),
         ],
         "Korthikanti et al. 2022": [
-            megatron("GPT 175B", large, Layout(tensor=8, pipeline=8, chunks=3), 64, 13.75),
+            megatron("GPT 175B", large, ParallelLayout(tensor=8, pipeline=8, chunks=3), 64, 13.75),
         ],
         "torchtitan": [
-            titan("llama-3.1-8b", "a100", Layout(data=64, zero=3), 2973),
+            titan("llama-3.1-8b", "a100", ParallelLayout(data=64, zero=3), 2973),
             titan("llama-3.1-70b", "a100", replace(full, data=64, zero=3), 331),
-            titan("llama-3.1-8b", "h100", Layout(data=8, zero=3), 6667),
+            titan("llama-3.1-8b", "h100", ParallelLayout(data=8, zero=3), 6667),
             titan("llama-3.1-405b", "h100", replace(full, data=16, tensor=8, zero=3, micro_batch=2), 109),
         ],
     }

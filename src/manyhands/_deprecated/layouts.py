@@ -10,12 +10,12 @@ from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.plan.commands import batches_of
-from manyhands.predict.plan.job import Job
+from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import Precision
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.model import Model
 from manyhands.predict.plan.search import best_with
-from manyhands.predict.plan.step import Step
+from manyhands.predict.plan.step import StepModel
 from manyhands.predict.plan.tracing import model_of_task
 from manyhands.strategies import Strategy
 from manyhands.strategies.zero import Zero
@@ -64,7 +64,7 @@ class LayoutPredictor:
             inside=cluster.bandwidth,
             network=NetworkKind("", cluster.uplink or cluster.bandwidth, cluster.latency),
         )
-        job = Job(self._model, machines, run.size * run.samples_per_step, run.chosen_optimizer)
+        job = TrainingJob(self._model, machines, run.size * run.samples_per_step, run.chosen_optimizer)
         zero = strategy.stage if isinstance(strategy, Zero) else 0
         axes = {"data": mesh.of(run.size).copies, "pipeline": mesh.pipeline, "tensor": mesh.tensor, "zero": zero}
         plan = best_with(job, job.complete(axes | {"precision": self.numbers, "recompute": "none", "outer": "data"}))
@@ -79,6 +79,6 @@ class LayoutPredictor:
             communication=time.tensor + time.data,
             idle=time.pipeline + time.stragglers,
             memory={kind: round(size) for kind, size in plan.memory.items()},
-            bytes_sent=round(Step(job, plan.layout).bytes_sent),
+            bytes_sent=round(StepModel(job, plan.layout).bytes_sent),
             zero=zero,
         )

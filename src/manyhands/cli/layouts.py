@@ -12,8 +12,8 @@ from manyhands.errors import UserError
 from manyhands.optim.optimizers import AdamW, Optimizer
 
 if TYPE_CHECKING:
-    from manyhands.predict.plan.job import Job
-    from manyhands.predict.plan.search import Plan
+    from manyhands.predict.plan.job import TrainingJob
+    from manyhands.predict.plan.search import PredictedPlan
 
 DESCRIPTION = """Rank the ways to divide a large model among workers: which fit into memory, and which is fastest.
 
@@ -77,11 +77,11 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def _job(options: Layouts) -> "Job":
+def _job(options: Layouts) -> "TrainingJob":
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.config.units import bytes_per_second
     from manyhands.predict.configurations import link_inside, parse_network
-    from manyhands.predict.plan.job import Job
+    from manyhands.predict.plan.job import TrainingJob
     from manyhands.predict.plan.machines import Machines, memory_for_tensors
     from manyhands.predict.plan.tracing import model_of_task
     from manyhands.tasks.registry import outline_task
@@ -96,10 +96,10 @@ def _job(options: Layouts) -> "Job":
         network=replace(network, bandwidth=f"{8 * options.per_host * bytes_per_second(network.bandwidth):.0f}bit/s"),
     )
     model = model_of_task(outline_task(options.task))
-    return Job(model, machines, options.workers * options.batch_size, options.optimizer or AdamW())
+    return TrainingJob(model, machines, options.workers * options.batch_size, options.optimizer or AdamW())
 
 
-def _cluster(options: Layouts, job: "Job") -> Json:
+def _cluster(options: Layouts, job: "TrainingJob") -> Json:
     machines = job.machines
     return {
         "task": options.task,
@@ -113,9 +113,9 @@ def _cluster(options: Layouts, job: "Job") -> Json:
     }
 
 
-def _row(job: "Job", plan: "Plan") -> Json:
+def _row(job: "TrainingJob", plan: "PredictedPlan") -> Json:
     from manyhands.predict.plan.commands import batches_of, train_options
-    from manyhands.predict.plan.step import Step
+    from manyhands.predict.plan.step import StepModel
 
     layout, time = plan.layout, plan.time
     batch_size, accumulate = batches_of(job, layout)
@@ -136,6 +136,6 @@ def _row(job: "Job", plan: "Plan") -> Json:
         },
         "memory": {kind: round(size) for kind, size in plan.memory.items()},
         "needs": sum(map(round, plan.memory.values())),
-        "bytes_sent": round(Step(job, layout).bytes_sent),
+        "bytes_sent": round(StepModel(job, layout).bytes_sent),
         "fits": plan.fits,
     }

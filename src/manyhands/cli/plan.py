@@ -15,7 +15,7 @@ from manyhands.system import terminal
 
 if TYPE_CHECKING:
     from manyhands.predict.plan.answer import Answer
-    from manyhands.predict.plan.job import Job
+    from manyhands.predict.plan.job import TrainingJob
 
 DESCRIPTION = """Find the fastest way to train a model on some GPUs, with its time, memory and cost.
 
@@ -104,13 +104,13 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def _job(options: Plan) -> "Job":
+def _job(options: Plan) -> "TrainingJob":
     from manyhands.clusters.simulated.gpus import GPUS, gpu_named
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.experiment.cluster import Simulated
     from manyhands.predict.configurations import link_inside, parse_network
     from manyhands.predict.plan.catalogue import find_model
-    from manyhands.predict.plan.job import Job
+    from manyhands.predict.plan.job import TrainingJob
     from manyhands.predict.plan.machines import Machines, memory_for_tensors
 
     if not (gpu_named(options.gpu) or options.gpu == "nominal" or options.gpu.lower().endswith(".json")):
@@ -128,21 +128,21 @@ def _job(options: Plan) -> "Job":
         slow=Simulated(slow=slow_nodes(options.slow)).slow_factors(),
     )
     model = find_model(options.model, options.context)
-    return Job(model, machines, options.batch or SAMPLES * machines.size, options.optimizer or AdamW())
+    return TrainingJob(model, machines, options.batch or SAMPLES * machines.size, options.optimizer or AdamW())
 
 
-def _answer(options: Plan, job: "Job") -> "Answer":
+def _answer(options: Plan, job: "TrainingJob") -> "Answer":
     from manyhands.predict.plan.answer import Answer
     from manyhands.predict.plan.layout import read_layout
     from manyhands.predict.plan.methods import USUAL, predict_methods
-    from manyhands.predict.plan.search import Ranking, best_with, plain_ddp, search, what_would_fit
+    from manyhands.predict.plan.search import SearchResult, best_with, plain_ddp, search, what_would_fit
     from manyhands.strategies import parse_strategy
 
     usual = () if options.layout or job.machines.hosts == 1 else USUAL
     strategies = [parse_strategy(text) for text in options.strategy or usual]
     with terminal.bar("searching", 1, "") as line:
         if options.layout:
-            ranking = Ranking([best_with(job, job.complete(read_layout(options.layout)))], [])
+            ranking = SearchResult([best_with(job, job.complete(read_layout(options.layout)))], [])
         else:
             ranking = search(job, {}, line.move)
             if not ranking.plans[0].fits:

@@ -8,7 +8,7 @@ from torch import nn
 
 from manyhands.system.tensors import evaluation_mode, trainable
 from manyhands.training.flops import Count, counting_flops, tensors_in
-from manyhands.training.work import Work, loss_work
+from manyhands.training.work import ForwardWork, loss_work
 
 
 @dataclass(frozen=True)
@@ -19,7 +19,7 @@ class Cost:
     """for each parameter tensor in backward order: its size, and the share of the backward pass done by then"""
     backward: float = 1.0
     """share of the operations of the forward pass that are in layers with a backward pass"""
-    work: Work = field(default_factory=Work, compare=False)
+    work: ForwardWork = field(default_factory=ForwardWork, compare=False)
     """of the forward pass and the loss, for the time on a GPU"""
 
 

@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
-from manyhands.training.work import Work
+from manyhands.training.work import ForwardWork
 
 
 class Count:
@@ -32,7 +32,7 @@ class Count:
         """those of them that the backward pass goes through"""
         self.before: dict[int, int] = {}
         """for each watched tensor that was used, by id: how many of the latter came before its first use"""
-        self.work = Work()
+        self.work = ForwardWork()
         """for all samples together"""
         self.kernels = 0
         """that have read or written numbers"""
@@ -56,7 +56,7 @@ class Count:
     def add_call(self, flops: int, tensors: Collection[Tensor], attention: float) -> None:
         """A function has read or written these tensors. ``attention``: the share of it that a fused kernel computes."""
         sizes = {id(tensor): (_is_weight(tensor), tensor.numel()) for tensor in tensors}.values()
-        self.work += Work(
+        self.work += ForwardWork(
             products=0 if attention else flops,
             attention=attention * flops,
             activations=sum(size for is_weight, size in sizes if not is_weight),

@@ -47,7 +47,7 @@ class Operation(ctypes.Structure):
     ]
 
 
-class Network(ctypes.Structure):
+class NativeNetwork(ctypes.Structure):
     """``Network`` in `transformer.cpp`."""
 
     _fields_: ClassVar = [
@@ -79,7 +79,7 @@ class Function:
     number: float = 0.0
 
 
-def describe_transformer(module: nn.Module, task: Task, loss: object) -> tuple[Network, int]:
+def describe_transformer(module: nn.Module, task: Task, loss: object) -> tuple[NativeNetwork, int]:
     """Describe a model of texts for the kernels, from its forward pass; also returns the numbers in their arena.
 
     Raises NoKernel if they cannot compute its gradients.
@@ -100,7 +100,7 @@ def describe_transformer(module: nn.Module, task: Task, loss: object) -> tuple[N
     operations, scratch, numbers = _lay_out(functions, context, together * context)
     table = (Operation * len(operations))(*operations)
     ignored, smoothing = (-100, loss.label_smoothing) if isinstance(loss, CrossEntropy) else (IGNORED, 0.0)
-    return Network(table, len(table), context, together, scratch, ignored, by_text, smoothing), numbers
+    return NativeNetwork(table, len(table), context, together, scratch, ignored, by_text, smoothing), numbers
 
 
 def _functions(module: nn.Module, tokens: Tensor) -> list[Function]:

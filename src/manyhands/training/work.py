@@ -8,7 +8,7 @@ added to a sum in float32"""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Work:
+class ForwardWork:
     """The forward pass of some layers. The first three are for each sample, the others for each batch."""
 
     products: float = 0.0
@@ -22,8 +22,8 @@ class Work:
     calls: float = 0.0
     """functions that start kernels"""
 
-    def __add__(self, other: "Work") -> "Work":
-        return Work(
+    def __add__(self, other: "ForwardWork") -> "ForwardWork":
+        return ForwardWork(
             products=self.products + other.products,
             attention=self.attention + other.attention,
             activations=self.activations + other.activations,
@@ -31,9 +31,9 @@ class Work:
             calls=self.calls + other.calls,
         )
 
-    def per_sample(self, samples: int) -> "Work":
+    def per_sample(self, samples: int) -> "ForwardWork":
         """From the counts of a batch of so many samples."""
-        return Work(
+        return ForwardWork(
             products=self.products / samples,
             attention=self.attention / samples,
             activations=self.activations / samples,
@@ -46,6 +46,6 @@ class Work:
         return samples * self.activations + WEIGHT_TRAFFIC * self.weights
 
 
-def loss_work(outputs: float) -> Work:
+def loss_work(outputs: float) -> ForwardWork:
     """Of a cross-entropy in float32, for a model with so many outputs of 16 bits: it converts them, then normalises."""
-    return Work(activations=7 * outputs, calls=3)
+    return ForwardWork(activations=7 * outputs, calls=3)

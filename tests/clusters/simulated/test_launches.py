@@ -4,7 +4,7 @@ import pytest
 
 from manyhands.clusters.simulated.launches import Launches
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.training.work import Work
+from manyhands.training.work import ForwardWork
 
 
 @pytest.mark.parametrize("slower", [1.0, 2.0])
@@ -12,7 +12,7 @@ def test_calls_add_up_within_a_pass_and_nothing_carries_over(slower: float) -> N
     """So a resumed run, which begins with a new pass, has the times of an uninterrupted one."""
     profile = DeviceProfile.load("a100")
     assert profile.gpu
-    call, launches = round(slower * profile.gpu.efficiency.call_seconds * 1e9), Launches(profile, Work(), slower)
+    call, launches = round(slower * profile.gpu.efficiency.call_seconds * 1e9), Launches(profile, ForwardWork(), slower)
     for number, now in enumerate((1000, 10**9), 1):
         launches.note_layer("B0", 0.5, now)
         assert launches.collective() == 1000 + number * call

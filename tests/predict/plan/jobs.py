@@ -4,7 +4,7 @@ from typing import Any
 
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict.configurations import link_inside, parse_network
-from manyhands.predict.plan.job import Job
+from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.machines import Machines, memory_for_tensors
 from manyhands.predict.plan.model import Model
 from manyhands.predict.plan.transformer import SHAPES
@@ -20,7 +20,7 @@ def job_of(
     batch: int = 256,
     gpu: str = "a100",
     **more: Any,
-) -> Job:
+) -> TrainingJob:
     profile = DeviceProfile.load(gpu)
     machines = Machines(
         profile=profile,
@@ -31,4 +31,4 @@ def job_of(
         network=parse_network(network),
         **more,
     )
-    return Job(model, machines, batch)
+    return TrainingJob(model, machines, batch)

@@ -6,8 +6,8 @@ import pytest
 from tests.predict.plan.jobs import job_of
 
 from manyhands.predict.plan.commands import accelerate_settings, torchtitan_settings, why_not_train
-from manyhands.predict.plan.layout import Layout
-from manyhands.predict.plan.search import Plan
+from manyhands.predict.plan.layout import ParallelLayout
+from manyhands.predict.plan.search import PredictedPlan
 from manyhands.predict.plan.transformer import SHAPES
 
 
@@ -20,7 +20,7 @@ from manyhands.predict.plan.transformer import SHAPES
     ],
 )
 def test_accelerate_on_several_hosts(zero: int, words: str, remark: str) -> None:
-    settings = accelerate_settings(job_of(), Layout(data=8, zero=zero, recompute="full"))
+    settings = accelerate_settings(job_of(), ParallelLayout(data=8, zero=zero, recompute="full"))
     assert settings
     assert "--machine_rank RANK --main_process_ip FIRST_HOST" in settings.words
     assert words in settings.words
@@ -28,7 +28,9 @@ def test_accelerate_on_several_hosts(zero: int, words: str, remark: str) -> None
 
 
 def test_torchtitan_has_ddp_only_for_whole_models() -> None:
-    whole, divided = (torchtitan_settings(job_of(), one) for one in (Layout(data=8), Layout(data=2, tensor=4)))
+    whole, divided = (
+        torchtitan_settings(job_of(), one) for one in (ParallelLayout(data=8), ParallelLayout(data=2, tensor=4))
+    )
     assert whole
     assert divided
     assert "replicate_degree 8" in whole.words
@@ -39,14 +41,14 @@ def test_torchtitan_has_ddp_only_for_whole_models() -> None:
 @pytest.mark.parametrize(("chunks", "given"), [(3, True), (4, False)])
 def test_torchtitan_gets_only_chunks_that_it_can_form(chunks: int, given: bool) -> None:
     """It cuts 18 blocks into 6 chunks of 3, but no number of layers gives 8."""
-    settings = torchtitan_settings(job_of(hosts=1, per_host=2), Layout(pipeline=2, chunks=chunks))
+    settings = torchtitan_settings(job_of(hosts=1, per_host=2), ParallelLayout(pipeline=2, chunks=chunks))
     assert settings
     assert ("layers_per_stage 3" in settings.words) == given != bool(settings.remarks)
 
 
 def test_train_needs_room_for_whole_weights_in_float32() -> None:
     job = job_of(SHAPES["llama-3.1-8b"].model("llama", 8192), hosts=4, per_host=8, batch=32)
-    layout = Layout(data=32, zero=2)
-    assert Plan.of(job, layout).fits
+    layout = ParallelLayout(data=32, zero=2)
+    assert PredictedPlan.of(job, layout).fits
     assert "would not fit" in why_not_train(job, layout)
     assert not why_not_train(job, replace(layout, recompute="full"))

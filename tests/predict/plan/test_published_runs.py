@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from tests.predict.plan.jobs import job_of
 
-from manyhands.predict.plan.layout import Layout
-from manyhands.predict.plan.search import Plan
+from manyhands.predict.plan.layout import ParallelLayout
+from manyhands.predict.plan.search import PredictedPlan
 from manyhands.predict.plan.transformer import gpt, llama
 
 ROOT = Path(__file__).parents[3]
@@ -24,7 +24,7 @@ FOLDERS = (ROOT.parent / "shared" / "data" / "gpu-runs", Path(os.environ.get("MA
 def test_mpt_7b_on_a100s(context: int, micro_batch: int, recompute: str, tokens_per_second: int) -> None:
     """Measured by MosaicML with llm-foundry."""
     job = job_of(gpt(32, 4096, 32, 50_368, context).model("mpt", context), 1, 8, batch=16 * micro_batch)
-    plan = Plan.of(job, Layout(data=8, zero=3, micro_batch=micro_batch, recompute=recompute))
+    plan = PredictedPlan.of(job, ParallelLayout(data=8, zero=3, micro_batch=micro_batch, recompute=recompute))
     assert plan.fits
     assert job.batch * context / plan.seconds == pytest.approx(tokens_per_second, rel=0.1)
 
@@ -32,15 +32,26 @@ def test_mpt_7b_on_a100s(context: int, micro_batch: int, recompute: str, tokens_
 def test_a_llama_on_h100s() -> None:
     """Measured by Hugging Face with nanotron."""
     job = job_of(llama(32, 4096, 32, 32, 14_336, 131_072).model("llama", 4096), 1, 8, gpu="h100")
-    layouts = {Layout(pipeline=8): 19.3, Layout(tensor=8, micro_batch=8): 22.2, Layout(tensor=8): 36.2}
-    assert [Plan.of(job, layout).seconds for layout in layouts] == pytest.approx(list(layouts.values()), rel=0.15)
-    assert [Plan.of(job, layout).fits for layout in (*layouts, Layout(data=8))] == [True, True, True, False]
+    layouts = {
+        ParallelLayout(pipeline=8): 19.3,
+        ParallelLayout(tensor=8, micro_batch=8): 22.2,
+        ParallelLayout(tensor=8): 36.2,
+    }
+    assert [PredictedPlan.of(job, layout).seconds for layout in layouts] == pytest.approx(
+        list(layouts.values()), rel=0.15
+    )
+    assert [PredictedPlan.of(job, layout).fits for layout in (*layouts, ParallelLayout(data=8))] == [
+        True,
+        True,
+        True,
+        False,
+    ]
 
 
 def test_gpt_3_with_megatron() -> None:
     """Korthikanti et al. 2022, table 5. No fit has seen this run."""
     job = job_of(gpt(96, 12_288, 96, 51_200, 2048).model("gpt", 2048), 8, 8, "1600Gbit/s", batch=64)
-    plan = Plan.of(job, Layout(tensor=8, pipeline=8, chunks=3))
+    plan = PredictedPlan.of(job, ParallelLayout(tensor=8, pipeline=8, chunks=3))
     assert plan.fits
     assert plan.seconds == pytest.approx(13.75, rel=0.1)
 

@@ -8,10 +8,10 @@ import pytest
 from tests.predict.plan.jobs import LLAMA, job_of
 
 from manyhands.predict.plan.answer import RATES, Answer
-from manyhands.predict.plan.layout import Layout, read_layout
+from manyhands.predict.plan.layout import ParallelLayout, read_layout
 from manyhands.predict.plan.methods import predict_methods
 from manyhands.predict.plan.pipeline import StageChain
-from manyhands.predict.plan.search import Plan, Ranking, best_with, divisors, search
+from manyhands.predict.plan.search import PredictedPlan, SearchResult, best_with, divisors, search
 from manyhands.predict.plan.transformer import SHAPES
 from manyhands.strategies import parse_strategy
 
@@ -20,7 +20,10 @@ from manyhands.strategies import parse_strategy
 def test_bounds_skip_nothing_better(network: str) -> None:
     job = job_of(hosts=2, per_host=2, network=network, batch=32, gpu="rtx4090")
     every = [
-        Plan.of(job, Layout(data=4 // (t * p), tensor=t, pipeline=p, zero=zero, micro_batch=size, recompute=recompute))
+        PredictedPlan.of(
+            job,
+            ParallelLayout(data=4 // (t * p), tensor=t, pipeline=p, zero=zero, micro_batch=size, recompute=recompute),
+        )
         for t, p in [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (1, 4)]
         for zero, size, recompute in product((0, 1, 2, 3), divisors(8 * t * p), ("none", "full"))
     ]
@@ -38,23 +41,28 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 def test_the_chart_has_the_best_plan_of_each_rate_without_simulating_all(simulate: Mock) -> None:
     job = job_of(hosts=4, per_host=1, batch=8)
-    layouts = [Layout(data=4), Layout(pipeline=4), Layout(pipeline=4, chunks=2), Layout(tensor=2, pipeline=2)]
-    ranking = Ranking([Plan.of(job, layout) for layout in layouts], [])
+    layouts = [
+        ParallelLayout(data=4),
+        ParallelLayout(pipeline=4),
+        ParallelLayout(pipeline=4, chunks=2),
+        ParallelLayout(tensor=2, pipeline=2),
+    ]
+    ranking = SearchResult([PredictedPlan.of(job, layout) for layout in layouts], [])
     simulate.reset_mock()
     rows = Answer(job=job, ranking=ranking, ddp=None).by_bandwidth()
     assert simulate.call_count < 2 * len(RATES)
     for rate, row in zip(RATES, rows, strict=True):
         other = job_of(hosts=4, per_host=1, batch=8, network=f"{rate}Gbit/s,{job.machines.network.latency}")
-        seconds = [Plan.of(other, layout).seconds for layout in layouts]
+        seconds = [PredictedPlan.of(other, layout).seconds for layout in layouts]
         assert (row["advised"], row["best"]) == (seconds[0], min(*seconds, row["ddp"]))
 
 
 def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -> None:
     """Each stage has a host of its own, whichever axis is the outer one."""
-    job, layout = job_of(hosts=4, per_host=2, batch=6), Layout(data=2, tensor=2, pipeline=2)
-    Plan.of(job, layout)
+    job, layout = job_of(hosts=4, per_host=2, batch=6), ParallelLayout(data=2, tensor=2, pipeline=2)
+    PredictedPlan.of(job, layout)
     simulate.reset_mock()
-    Plan.of(job, replace(layout, outer="pipeline"))
+    PredictedPlan.of(job, replace(layout, outer="pipeline"))
     simulate.assert_not_called()
 
 
@@ -62,8 +70,8 @@ def test_every_mesh_is_ranked_or_refused() -> None:
     plans, refused = search(job_of(SHAPES["gpt2"].model("gpt2", 128), hosts=2, per_host=8, batch=16), {})
     meshes = {(one.tensor, one.pipeline) for one in (*(plan.layout for plan in plans), *dict(refused))}
     assert meshes == {(t, p) for t in divisors(16) for p in divisors(16 // t)}
-    assert dict(refused)[Layout(data=2, tensor=8)] == "12 heads cannot be divided among 8 GPUs"
-    assert all(Layout(**read_layout(str(plan.layout))) == plan.layout for plan in plans)
+    assert dict(refused)[ParallelLayout(data=2, tensor=8)] == "12 heads cannot be divided among 8 GPUs"
+    assert all(ParallelLayout(**read_layout(str(plan.layout))) == plan.layout for plan in plans)
 
 
 def test_a_pipeline_crosses_a_slow_link_once() -> None:

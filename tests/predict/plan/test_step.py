@@ -11,11 +11,11 @@ from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.network import Network
 from manyhands.predict.configurations import parse_network
 from manyhands.predict.plan.commands import train_options
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.pipeline import Load, StageChain
-from manyhands.predict.plan.search import Plan
+from manyhands.predict.plan.search import PredictedPlan
 from manyhands.predict.plan.stages import stages_of
-from manyhands.predict.plan.step import Step
+from manyhands.predict.plan.step import StepModel
 from manyhands.predict.plan.tracing import model_of_task
 from manyhands.predict.plan.transformer import gpt
 from manyhands.strategies.pipeline_schedules import Interleaved, OneForwardOneBackward
@@ -45,18 +45,18 @@ def test_the_table_of_zero() -> None:
     """Rajbhandari et al. 2020, figure 1 and section 7, but with gradients in float32 as long as they are whole."""
     model = gpt(148, 2048, 16, vocabulary=1000).model("gpt", 16)
     job = job_of(model, hosts=8, per_host=8, batch=64)
-    layouts = [Layout(data=64, zero=zero) for zero in (0, 1, 2, 3)]
-    plans = [Plan.of(job, layout) for layout in layouts]
+    layouts = [ParallelLayout(data=64, zero=zero) for zero in (0, 1, 2, 3)]
+    plans = [PredictedPlan.of(job, layout) for layout in layouts]
     assert model.parameters == pytest.approx(7.5e9, rel=0.01)
     held = [(plan.needs - plan.memory["activations"]) / 1e9 for plan in plans]
     assert held == pytest.approx([120 + 15, 31.4 + 15, 16.6 + 0.23, 1.9], abs=0.9)
-    sent = [Step(job, layout).bytes_sent / 2 / model.parameters for layout in layouts]
+    sent = [StepModel(job, layout).bytes_sent / 2 / model.parameters for layout in layouts]
     assert sent == pytest.approx([2, 2, 2, 3], rel=0.02)
 
 
 def test_recomputation_trades_a_forward_pass_for_memory() -> None:
     job = job_of(gpt(24, 2048, 16, vocabulary=1000).model("gpt", 1024), hosts=1, per_host=1, batch=64)
-    plain, again = (Plan.of(job, Layout(micro_batch=8, recompute=kind)) for kind in ("none", "full"))
+    plain, again = (PredictedPlan.of(job, ParallelLayout(micro_batch=8, recompute=kind)) for kind in ("none", "full"))
     assert again.seconds / plain.seconds == pytest.approx(4 / 3, rel=0.01)
     assert plain.memory["activations"] == pytest.approx(34 * 8 * 1024 * 2048 * 24, rel=0.05)  # Korthikanti et al. 2022
     assert again.memory["activations"] < plain.memory["activations"] / 7
@@ -66,7 +66,8 @@ def test_a_slow_link_takes_as_long_as_its_bytes() -> None:
     """One ring through two hosts sends 2 · 7/8 of the gradient over their link; four rings of two share it."""
     rate = 0.95 * 1e8 / 8
     ring, shared = (
-        Plan.of(job_of(network="100Mbit/s"), layout).time.data for layout in (Layout(data=8), Layout(data=2, tensor=4))
+        PredictedPlan.of(job_of(network="100Mbit/s"), layout).time.data
+        for layout in (ParallelLayout(data=8), ParallelLayout(data=2, tensor=4))
     )
     assert ring == pytest.approx(2 * 7 / 8 * 2 * LLAMA.parameters / rate, rel=0.01)
     assert shared == pytest.approx(2 * LLAMA.parameters / rate, rel=0.01)
@@ -75,31 +76,35 @@ def test_a_slow_link_takes_as_long_as_its_bytes() -> None:
 def test_the_link_between_sites_limits_like_a_network() -> None:
     sites = job_of(hosts=4, network="400Gbit/s", sites=2, uplink=parse_network("1Gbit/s,20ms"))
     hosts = job_of(hosts=2, per_host=8, network="1Gbit/s,20ms")
-    assert Plan.of(sites, Layout(data=16)).seconds == pytest.approx(Plan.of(hosts, Layout(data=16)).seconds)
+    assert PredictedPlan.of(sites, ParallelLayout(data=16)).seconds == pytest.approx(
+        PredictedPlan.of(hosts, ParallelLayout(data=16)).seconds
+    )
 
 
-@pytest.mark.parametrize("layout", [Layout(data=8), Layout(data=8, zero=3), Layout(data=2, tensor=4)], ids=str)
-def test_all_wait_for_a_straggler(layout: Layout) -> None:
+@pytest.mark.parametrize(
+    "layout", [ParallelLayout(data=8), ParallelLayout(data=8, zero=3), ParallelLayout(data=2, tensor=4)], ids=str
+)
+def test_all_wait_for_a_straggler(layout: ParallelLayout) -> None:
     """It computes twice as long, but its links are as fast as the others."""
     layout, fast = replace(layout, micro_batch=8), job_of(hosts=1, per_host=8)
     slow = replace(fast, machines=replace(fast.machines, slow={5: 2.0}))
-    usual = Plan.of(fast, layout)
-    assert Plan.of(slow, layout).seconds == pytest.approx(usual.seconds + usual.time.compute, rel=0.03)
+    usual = PredictedPlan.of(fast, layout)
+    assert PredictedPlan.of(slow, layout).seconds == pytest.approx(usual.seconds + usual.time.compute, rel=0.03)
 
 
 TASK = "shakespeare/llama:layers=6,width=2048,heads=16,vocabulary=16384,context=2048,tied=true"
 CASES = [
-    (2, "50Gbit/s", Layout(data=8, micro_batch=2, recompute="full")),
-    (2, "50Gbit/s", Layout(data=8, zero=1, micro_batch=2)),
-    (2, "50Gbit/s", Layout(data=8, zero=2, micro_batch=2)),
-    (2, "50Gbit/s", Layout(data=8, zero=3, micro_batch=4)),
-    (2, "50Gbit/s", Layout(data=2, tensor=4, micro_batch=16)),
-    (2, "50Gbit/s,10ms", Layout(data=4, pipeline=2, micro_batch=2)),
-    (2, "50Gbit/s,10ms", Layout(data=2, tensor=4, zero=1, micro_batch=16)),
-    (1, "50Gbit/s", Layout(data=2, tensor=4, micro_batch=2)),  # the processor sets the pace
-    (2, "1Gbit/s", Layout(tensor=4, pipeline=2, micro_batch=8)),
-    (4, "2Gbit/s", Layout(pipeline=8)),
-    (4, "2Gbit/s", Layout(data=2, pipeline=4)),
+    (2, "50Gbit/s", ParallelLayout(data=8, micro_batch=2, recompute="full")),
+    (2, "50Gbit/s", ParallelLayout(data=8, zero=1, micro_batch=2)),
+    (2, "50Gbit/s", ParallelLayout(data=8, zero=2, micro_batch=2)),
+    (2, "50Gbit/s", ParallelLayout(data=8, zero=3, micro_batch=4)),
+    (2, "50Gbit/s", ParallelLayout(data=2, tensor=4, micro_batch=16)),
+    (2, "50Gbit/s,10ms", ParallelLayout(data=4, pipeline=2, micro_batch=2)),
+    (2, "50Gbit/s,10ms", ParallelLayout(data=2, tensor=4, zero=1, micro_batch=16)),
+    (1, "50Gbit/s", ParallelLayout(data=2, tensor=4, micro_batch=2)),  # the processor sets the pace
+    (2, "1Gbit/s", ParallelLayout(tensor=4, pipeline=2, micro_batch=8)),
+    (4, "2Gbit/s", ParallelLayout(pipeline=8)),
+    (4, "2Gbit/s", ParallelLayout(data=2, pipeline=4)),
 ]
 
 
@@ -112,22 +117,26 @@ def test_a_step_takes_as_long_as_in_a_dry_run_of_the_advised_command() -> None:
         run = parse(Specification, ["--workers", "8", *train_options(job, layout)], "train", "")
         outline = lab.outline(replace(run, samples=32, epochs=1, cluster=job.machines.simulated(1)), task)
         simulated = dry_run(replace(outline, counts_activations=False), job.machines.profile)
-        assert Plan.of(job, layout).seconds == pytest.approx(simulated.seconds, rel=0.04), layout
+        assert PredictedPlan.of(job, layout).seconds == pytest.approx(simulated.seconds, rel=0.04), layout
 
 
 @pytest.mark.parametrize(
     ("layout", "hosts", "messages"),
-    [(Layout(pipeline=8), 4, 2), (Layout(pipeline=4, chunks=2), 2, 3), (Layout(data=2, pipeline=3), 3, 2)],
+    [
+        (ParallelLayout(pipeline=8), 4, 2),
+        (ParallelLayout(pipeline=4, chunks=2), 2, 3),
+        (ParallelLayout(data=2, pipeline=3), 3, 2),
+    ],
     ids=["a host in the middle", "interleaved", "a host with parts of two copies"],
 )
-def test_activations_and_gradients_share_the_link_of_a_host(layout: Layout, hosts: int, messages: int) -> None:
+def test_activations_and_gradients_share_the_link_of_a_host(layout: ParallelLayout, hosts: int, messages: int) -> None:
     model = replace(gpt(16, 2048, 16, vocabulary=1000), tied=False).model("gpt", 2048)
-    time = Step(job_of(model, hosts, 2, "100Mbit/s", batch=240 * layout.data), layout).time()
+    time = StepModel(job_of(model, hosts, 2, "100Mbit/s", batch=240 * layout.data), layout).time()
     assert time.pipeline == pytest.approx(240 * messages * 2 * 2048 * 2048 / (0.95 * 1e8 / 8), rel=0.02)
 
 
 def test_a_bucket_of_ddp_can_end_within_a_block() -> None:
     """Blocks of 3.1 million parameters: two of them are just short of a bucket, but need not wait for the first."""
-    ((chunk,),) = stages_of(gpt(3, 512, 8, vocabulary=100, positions=16).model("gpt", 16), Layout(data=2))
+    ((chunk,),) = stages_of(gpt(3, 512, 8, vocabulary=100, positions=16).model("gpt", 16), ParallelLayout(data=2))
     assert sum(map(sum, chunk.buckets)) == pytest.approx(chunk.parameters)
     assert sum(chunk.buckets[0]) < chunk.blocks[1].parameters

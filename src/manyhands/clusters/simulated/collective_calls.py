@@ -64,7 +64,7 @@ class Arrival:
 
 
 @dataclass(eq=False, slots=True)
-class Background:
+class BackgroundCollective:
     """A collective operation that goes on while the workers compute."""
 
     arrivals: dict[int, Arrival] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class CollectiveCalls:
         self._devices, self._queue = devices, queue
         self._simulated, self._alike = simulated, len(workers) // simulated
         self._arrivals: list[Arrival] = []
-        self._starting: list[Background] = []
+        self._starting: list[BackgroundCollective] = []
         """the operations that some workers have started, and others not yet"""
         self._free = 0
         """when the last of those before them ends (ns)"""
@@ -133,11 +133,11 @@ class CollectiveCalls:
             self._queue.push(self._simulate(arrivals), self._conclude, arrivals)
         return await resumed()
 
-    def start(self, arrival: Arrival) -> Background:
+    def start(self, arrival: Arrival) -> BackgroundCollective:
         """Join the next operation in the background. It travels when all have joined it, and after the one before."""
         rank = arrival.node.rank
         if not (operation := next((one for one in self._starting if rank not in one.arrivals), None)):
-            self._starting.append(operation := Background())
+            self._starting.append(operation := BackgroundCollective())
         operation.arrivals[rank] = arrival
         if len(operation.arrivals) == self._simulated:
             self._starting.remove(operation)
@@ -163,7 +163,7 @@ class CollectiveCalls:
 
         self._queue.push(end, charge)
 
-    def _end(self, operation: Background, arrivals: list[Arrival]) -> None:
+    def _end(self, operation: BackgroundCollective, arrivals: list[Arrival]) -> None:
         operation.result, operation.has_ended = self._result(arrivals), True
         operation.arrivals.clear()
         for rank in sorted(operation.waiting):

@@ -143,7 +143,7 @@ def traffic(collective: Collective, workers: int, numbers: float) -> list[Traffi
 @lru_cache(maxsize=256)
 def exchange(collective: Collective, workers: int, numbers: int, itemsize: int) -> list[list[list[Any]]]:
     """What each worker does in a collective operation: ``["send", to, bytes]`` and ``["receive", from, None]``."""
-    run = _Run(Network.star(1, 1.0), [0] * workers, itemsize)
+    run = _CollectiveRun(Network.star(1, 1.0), [0] * workers, itemsize)
     run.run(collective, numbers)
     return [peer.operations for peer in run.peers]
 
@@ -163,7 +163,7 @@ def _run(
     collective: Collective, network: Network, hosts: Sequence[int], numbers: int, itemsize: int
 ) -> tuple[int, list[Traffic]]:
     """Run a collective operation alone on the network: its time (ns), and the traffic of each worker."""
-    run = _Run(network, hosts, itemsize)
+    run = _CollectiveRun(network, hosts, itemsize)
     run.run(collective, numbers)
     return run.clock.now, [Traffic(peer.sent, peer.received, peer.messages) for peer in run.peers]
 
@@ -173,7 +173,7 @@ class _Peer:
 
     process: Coroutine[None, None, Tensor]
 
-    def __init__(self, run: "_Run", rank: int, workers: range) -> None:
+    def __init__(self, run: "_CollectiveRun", rank: int, workers: range) -> None:
         self.rank, self.workers, self._run = rank, workers, run
         self.inbox: defaultdict[int, deque[Tensor]] = defaultdict(deque)
         self.sent: Counter[int] = Counter()
@@ -202,7 +202,7 @@ class _Peer:
             self.finished = True
 
 
-class _Run:
+class _CollectiveRun:
     """Workers and the network between them."""
 
     def __init__(self, network: Network, hosts: Sequence[int], itemsize: int) -> None:

@@ -78,7 +78,7 @@ def _evaluation_bytes(runtime: Runtime) -> int:
     return 3 * EVALUATED_BYTES * min(batch, AT_ONCE, len(task.test)) // batch
 
 
-class Budget(NamedTuple):
+class MemoryBudget(NamedTuple):
     """How a simulation uses the memory."""
 
     threads: int | None
@@ -86,13 +86,13 @@ class Budget(NamedTuple):
     spill: spill.Spill
 
 
-def plan_memory(runtime: Runtime, folder: Path, threads: int) -> Budget:
+def plan_memory(runtime: Runtime, folder: Path, threads: int) -> MemoryBudget:
     """Fit a run into ``--memory``; raises UserError if that is impossible. ``threads``: as many as it would like."""
     specification, layout = runtime.experiment.specification, runtime.experiment.layout
     given = specification.cluster.require(Simulated).memory
     weights = 4 * (layout.parameters + layout.buffers)
     if runtime.device.type != "cpu" or (weights + 4 * layout.frozen < spill.LEAST and not given):
-        return Budget(None, spill.NO_SPILL)
+        return MemoryBudget(None, spill.NO_SPILL)
     need = Footprint.of(runtime)
     limit = bytes_of(given) if given else min((memory_gib() or inf) * 2**30, job_memory())
     if used_memory() > limit / 4 or spill.has_files():  # what earlier runs have left must not count, or fill the disk
@@ -116,4 +116,5 @@ def plan_memory(runtime: Runtime, folder: Path, threads: int) -> Budget:
     spare_disk = disk / 4 if weights >= LARGE_WEIGHTS and is_on_local_disk(folder) else 0
     preferred = WAITING_CLIENTS if specification.strategy.unit == "round" and not given else inf
     ceiling = used + need.common + room
-    return Budget(fitting, spill.Spill(folder, room=room, preferred=preferred, spare_disk=spare_disk, ceiling=ceiling))
+    spilled = spill.Spill(folder, room=room, preferred=preferred, spare_disk=spare_disk, ceiling=ceiling)
+    return MemoryBudget(fitting, spilled)

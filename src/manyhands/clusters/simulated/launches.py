@@ -1,7 +1,7 @@
 """The processor that starts the kernels and collective operations of a GPU."""
 
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.training.work import Work
+from manyhands.training.work import ForwardWork
 
 
 class Launches:
@@ -11,7 +11,7 @@ class Launches:
     slower: how many times as long this processor needs.
     """
 
-    def __init__(self, profile: DeviceProfile, work: Work, slower: float) -> None:
+    def __init__(self, profile: DeviceProfile, work: ForwardWork, slower: float) -> None:
         assert profile.gpu
         self._passes_ns = slower * (1 + profile.backward_to_forward) * profile.launch_seconds(work) * 1e9
         self._call_ns = round(slower * profile.gpu.efficiency.call_seconds * 1e9)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
 from manyhands.clusters.simulated.devices import Devices, Mark
-from manyhands.clusters.simulated.order import Order
+from manyhands.clusters.simulated.order import ReplayedOrder
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.node import Node
 from manyhands.tasks.acting.actor import Actor
@@ -78,7 +78,7 @@ class LocalSteps:
     """
 
     def __init__(
-        self, queue: EventQueue, devices: Devices, computing: Computing, order: Order | None, resume: Resume
+        self, queue: EventQueue, devices: Devices, computing: Computing, order: ReplayedOrder | None, resume: Resume
     ) -> None:
         self._queue, self._devices, self._computing, self._order = queue, devices, computing, order
         self._resume = resume

@@ -7,7 +7,7 @@ from manyhands.errors import RunError
 from manyhands.nodes.message import ABSENT, PRESENT
 
 
-class Order:
+class ReplayedOrder:
     """What chance decided in a run that is repeated, node by node.
 
     The outcomes are recorded in order: of receiving from any node (the sender's rank, or NOTHING after a time-out), of

@@ -19,7 +19,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import PACKET_SECONDS
 from manyhands.nodes.ledger import ACKNOWLEDGED, SEGMENT
 from manyhands.runs.migrations import migrated
-from manyhands.training.work import Work
+from manyhands.training.work import ForwardWork
 from manyhands.updates.compression import Use, UseKind
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)
@@ -270,7 +270,7 @@ class DeviceProfile:
         rate = self.flops_per_second * self.gpu.peak_float32 / self.gpu.peak
         return replace(self, flops_per_second=rate, gpu=replace(self.gpu, peak=self.gpu.peak_float32, itemsize=4))
 
-    def kernel_seconds(self, work: Work, samples: int) -> float:
+    def kernel_seconds(self, work: ForwardWork, samples: int) -> float:
         """How long a GPU is busy with a forward pass: it computes, and it reads and writes its memory.
 
         The smaller the matrices of a product, the more the second part counts.
@@ -280,11 +280,11 @@ class DeviceProfile:
         traffic = self.gpu.itemsize * work.traffic(samples)
         return samples * flops / self.flops_per_second + traffic / self.memory_bytes_per_second
 
-    def launch_seconds(self, work: Work) -> float:
+    def launch_seconds(self, work: ForwardWork) -> float:
         """How long the processor needs to start the kernels of a forward pass on a GPU."""
         return work.calls * LAUNCH_SECONDS
 
-    def for_model(self, work: Work, flops: int, samples: int) -> "DeviceProfile":
+    def for_model(self, work: ForwardWork, flops: int, samples: int) -> "DeviceProfile":
         """The profile whose a and b are those of a model with this work and these FLOPs, near this batch size."""
         if not (self.gpu and flops):
             return self

@@ -9,12 +9,12 @@ from manyhands.config.json_files import Json
 from manyhands.config.units import bytes_per_second
 from manyhands.predict.configurations import NetworkKind
 from manyhands.predict.plan import commands
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
-from manyhands.predict.plan.methods import Method
-from manyhands.predict.plan.search import Plan, Ranking, fastest, plain_ddp
-from manyhands.predict.plan.step import Step
+from manyhands.predict.plan.methods import StrategyPlan
+from manyhands.predict.plan.search import PredictedPlan, SearchResult, fastest, plain_ddp
+from manyhands.predict.plan.step import StepModel
 from manyhands.strategies import Strategy
 from manyhands.updates.compression import Uncompressed
 
@@ -34,11 +34,11 @@ RATES = (0.1, 0.3, 1, 3, 10, 30, 100, 400, 1600, 3200)
 
 @dataclass(frozen=True, kw_only=True)
 class Answer:
-    job: Job
-    ranking: Ranking
-    ddp: Plan | None
+    job: TrainingJob
+    ranking: SearchResult
+    ddp: PredictedPlan | None
     """None if the batch cannot be divided among all GPUs"""
-    methods: Sequence[Method] = ()
+    methods: Sequence[StrategyPlan] = ()
     not_predicted: Sequence[tuple[Strategy, str]] = ()
     tokens: float | None = None
     """of the whole training; samples if the model has no tokens"""
@@ -66,28 +66,28 @@ class Answer:
             "not_predicted": [{"name": str(strategy), "why": why} for strategy, why in self.not_predicted],
         }
 
-    def _plan(self, plan: Plan) -> Json:
+    def _plan(self, plan: PredictedPlan) -> Json:
         job, layout = self.job, plan.layout
         others = {
             "accelerate": commands.accelerate_settings(job, layout),
             "torchtitan": commands.torchtitan_settings(job, layout),
         }
         return self._figures(plan) | {
-            "bytes_sent": round(Step(job, layout).bytes_sent),
+            "bytes_sent": round(StepModel(job, layout).bytes_sent),
             "train": commands.train_command(job, layout),
             "why_not_train": commands.why_not_train(job, layout) or None,
             **{name: settings.words if settings else None for name, settings in others.items()},
             "remarks": {name: settings.remarks for name, settings in others.items() if settings},
         }
 
-    def _method(self, method: Method) -> Json:
+    def _method(self, method: StrategyPlan) -> Json:
         strategy, layout = method.strategy, method.plan.layout
         compresses = strategy.averages_gradients and not isinstance(strategy.compression, Uncompressed)
         name = layout.name_with(strategy.compression.name if compresses else strategy.name)
         command = commands.train_command(self.job, layout, strategy)
         return self._figures(method.plan) | {"name": name, "strategy": str(strategy), "train": command}
 
-    def _figures(self, plan: Plan) -> Json:
+    def _figures(self, plan: PredictedPlan) -> Json:
         job, layout, seconds, gpu = self.job, plan.layout, plan.seconds, self.job.machines.profile.gpu
         compared = not job.model.traced and layout.precision == "mixed"
         error, samples = gpu.error if gpu and compared else UNCHECKED, job.batch / seconds
@@ -122,7 +122,7 @@ class Answer:
         rows = []
         for rate in RATES if fitting and self.job.machines.size > 1 else ():
             job = replace(self.job, machines=_at_rate(self.job.machines, f"{rate}Gbit/s"))
-            seconds = {plan.layout: plan.seconds for plan in (Plan.of(job, fitting[0]), fastest(job, layouts))}
+            seconds = {plan.layout: plan.seconds for plan in (PredictedPlan.of(job, fitting[0]), fastest(job, layouts))}
             if (ddp := plain_ddp(job, {})) and ddp.fits:  # its best micro-batches depend on the rate
                 seconds[ddp.layout] = ddp.seconds
             best = min(seconds, key=seconds.__getitem__)
@@ -135,7 +135,7 @@ class Answer:
         return rows
 
 
-def _orders(layout: Layout) -> Iterator[Layout]:
+def _orders(layout: ParallelLayout) -> Iterator[ParallelLayout]:
     yield layout
     if min(layout.data, layout.pipeline) > 1:
         yield replace(layout, outer="pipeline" if layout.outer == "data" else "data")

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from manyhands.config.options import options_of
 from manyhands.optim.optimizers import Optimizer
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.stages import memory_of
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.pipeline import Pipeline
@@ -14,7 +14,7 @@ from manyhands.strategies.zero import Zero
 from manyhands.system import shell
 
 
-def why_not_train(job: Job, layout: Layout) -> str:
+def why_not_train(job: TrainingJob, layout: ParallelLayout) -> str:
     """Why ``manyhands train`` cannot run a layout; empty if it can."""
     if job.batch % job.machines.size:
         return "it needs a batch that is a multiple of the number of GPUs"
@@ -34,21 +34,21 @@ def why_not_train(job: Job, layout: Layout) -> str:
     return ""
 
 
-def strategy_of(layout: Layout) -> Strategy:
+def strategy_of(layout: ParallelLayout) -> Strategy:
     stage = layout.sharded
     if stage != 0:
         return Zero(stage=stage, overlap=stage > 1)
     return Pipeline(schedule=layout.schedule) if layout.chunks > 1 else AllReduce()
 
 
-def batches_of(job: Job, layout: Layout) -> tuple[int, int]:
+def batches_of(job: TrainingJob, layout: ParallelLayout) -> tuple[int, int]:
     """``--batch-size`` and ``--accumulate`` of ``manyhands train``."""
     if layout.tensor == layout.pipeline == 1:
         return layout.micro_batch, layout.accumulate(job.batch)
     return job.batch // job.machines.size, 1
 
 
-def train_options(job: Job, layout: Layout, strategy: Strategy | None = None) -> list[str]:
+def train_options(job: TrainingJob, layout: ParallelLayout, strategy: Strategy | None = None) -> list[str]:
     """All but the task and the number of workers. ``strategy``: one that changes what is learned, for the copies."""
     words, (size, accumulate) = _flags("strategy", strategy or strategy_of(layout)), batches_of(job, layout)
     divided, gpu = layout.tensor * layout.pipeline > 1, job.machines.profile.gpu
@@ -67,7 +67,7 @@ def train_options(job: Job, layout: Layout, strategy: Strategy | None = None) ->
     return words + _flags("optimizer", job.optimizer)
 
 
-def train_command(job: Job, layout: Layout, strategy: Strategy | None = None) -> str | None:
+def train_command(job: TrainingJob, layout: ParallelLayout, strategy: Strategy | None = None) -> str | None:
     """None if there is no task for the model, or if ``manyhands train`` cannot run the layout."""
     if not job.model.task or why_not_train(job, layout):
         return None
@@ -84,7 +84,7 @@ def _flags(axis: str, value: Strategy | Optimizer) -> list[str]:
     return words
 
 
-class Settings(NamedTuple):
+class ProgramSettings(NamedTuple):
     """For another program."""
 
     words: str
@@ -92,7 +92,7 @@ class Settings(NamedTuple):
     """what else the user must do to get the plan, and where the program differs from it"""
 
 
-def accelerate_settings(job: Job, layout: Layout) -> Settings | None:
+def accelerate_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSettings | None:
     """The command that starts a script. None for a divided model."""
     if layout.tensor * layout.pipeline > 1:
         return None
@@ -120,10 +120,10 @@ def accelerate_settings(job: Job, layout: Layout) -> Settings | None:
         words.append("--fsdp_activation_checkpointing true")
     elif layout.recompute == "full":
         remarks.append("turn on gradient checkpointing")
-    return Settings(" ".join([*words, "SCRIPT.py"]), remarks)
+    return ProgramSettings(" ".join([*words, "SCRIPT.py"]), remarks)
 
 
-def torchtitan_settings(job: Job, layout: Layout) -> Settings | None:
+def torchtitan_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSettings | None:
     """The options of its version 0.2. None unless it is a language model whose context can be divided.
 
     ZeRO 1 and 2 are FSDP that keeps the gathered weights. So is DDP with a divided model, which torchtitan refuses.
@@ -166,4 +166,4 @@ def torchtitan_settings(job: Job, layout: Layout) -> Settings | None:
     checkpoints: dict[str, object] = {"mode": layout.recompute}
     sections = {"parallelism": parallelism, "training": training, "activation_checkpoint": checkpoints}
     words = [f"--{name}.{key} {value}" for name, own in sections.items() for key, value in own.items()]
-    return Settings(" ".join(words), remarks)
+    return ProgramSettings(" ".join(words), remarks)

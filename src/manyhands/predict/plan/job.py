@@ -9,13 +9,13 @@ import torch
 from manyhands import limits
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import AdamW, Optimizer
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.model import Model
 
 
 @dataclass(frozen=True, eq=False)
-class Job:
+class TrainingJob:
     """A model that some machines train, with ``batch`` samples in each step of all together."""
 
     model: Model
@@ -33,14 +33,14 @@ class Job:
         return round(sum(state.numel() for state in self.optimizer.state_like(torch.zeros(1000)).values()) / 1000, 1)
 
     def complete(self, given: dict[str, Any]) -> dict[str, Any]:
-        """The fields of one `Layout`, from those that are given. Raises UserError if the job cannot have it.
+        """The fields of one `ParallelLayout`, from those that are given. Raises UserError if the job cannot have it.
 
         The micro-batch, recomputation and the outer axis stay open if they are not given.
         """
         size, holders = self.machines.size, given.get("tensor", 1) * given.get("pipeline", 1)
         usual = {"data": max(1, size // holders), "tensor": 1, "pipeline": 1, "zero": 0, "chunks": 1}
         fields = usual | {"precision": "mixed" if self.machines.profile.gpu else "fp32"} | given
-        layout = Layout(**fields)
+        layout = ParallelLayout(**fields)
         if layout.data * holders != size:
             raise UserError(
                 f"--layout needs data × tensor × pipeline = {layout.data * holders:,} GPUs, but there are {size:,}: "

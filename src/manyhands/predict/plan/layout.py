@@ -14,7 +14,7 @@ EXAMPLE = "data=64,zero=3,micro-batch=8,recompute=full"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Layout:
+class ParallelLayout:
     """How the GPUs share a step. Neighbours along ``tensor`` always have consecutive ranks."""
 
     data: Count = 1
@@ -82,14 +82,14 @@ class Layout:
 
     def __str__(self) -> str:
         """As ``--layout`` takes it."""
-        usual, always = asdict(Layout()), ("data", "micro_batch", "recompute")
+        usual, always = asdict(ParallelLayout()), ("data", "micro_batch", "recompute")
         given = {key: value for key, value in asdict(self).items() if value != usual[key] or key in always}
         return ",".join(f"{key.replace('_', '-')}={value}" for key, value in given.items())
 
 
 def read_layout(text: str) -> dict[str, Any]:
-    """The fields of a `Layout` that a text such as `EXAMPLE` gives. Raises UserError if it is no such text."""
-    kinds, given = field_types(Layout), dict[str, Any]()
+    """The fields of a `ParallelLayout` that a text such as `EXAMPLE` gives. Raises UserError if it is no such text."""
+    kinds, given = field_types(ParallelLayout), dict[str, Any]()
     for part in text.split(","):
         word, equals, value = (each.strip() for each in part.partition("="))
         key = word.replace("-", "_")

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.specification import Specification
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
-from manyhands.predict.plan.search import Plan, best_with
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
+from manyhands.predict.plan.search import PredictedPlan, best_with
 from manyhands.predict.plan.stages import stages_of
-from manyhands.predict.plan.step import Step
+from manyhands.predict.plan.step import StepModel
 from manyhands.strategies import Strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.local_sgd import Periodic
@@ -44,16 +44,16 @@ LEAST_STEPS = 8
 
 
 @dataclass(frozen=True)
-class Method:
+class StrategyPlan:
     """A strategy among the copies of a layout without ZeRO. Times are means over its period."""
 
     strategy: Strategy
-    plan: Plan
+    plan: PredictedPlan
 
 
 def predict_methods(
-    job: Job, plans: Sequence[Plan], strategies: Sequence[Strategy]
-) -> tuple[list[Method], list[tuple[Strategy, str]]]:
+    job: TrainingJob, plans: Sequence[PredictedPlan], strategies: Sequence[Strategy]
+) -> tuple[list[StrategyPlan], list[tuple[Strategy, str]]]:
     """The strategies that can be predicted, and the others with the reason."""
     methods, others = [], []
     for strategy in strategies:
@@ -64,7 +64,7 @@ def predict_methods(
     return methods, others
 
 
-def _predict(job: Job, plans: Sequence[Plan], strategy: Strategy) -> Method:
+def _predict(job: TrainingJob, plans: Sequence[PredictedPlan], strategy: Strategy) -> StrategyPlan:
     """With the fastest copies of these plans that leave room for what the strategy keeps.
 
     Raises UserError if there are none, or if the strategy is not for such a job.
@@ -77,33 +77,33 @@ def _predict(job: Job, plans: Sequence[Plan], strategy: Strategy) -> Method:
     tuned = [_for_itself(job, plan.layout) for plan in sorted(suitable, key=_without_others)[:TUNED]]
     for plan in sorted([*tuned, *(one for one in suitable if one.layout.chunks == 1)], key=_without_others):
         if plan.fits and (found := _simulate(job, plan, strategy)).fits:
-            return Method(strategy, found)
+            return StrategyPlan(strategy, found)
     raise UserError("no layout with several copies of the model and without ZeRO has room for it")
 
 
-def _without_others(plan: Plan) -> float:
+def _without_others(plan: PredictedPlan) -> float:
     return plan.seconds - plan.time.data - plan.time.stragglers
 
 
 @lru_cache(maxsize=16)
-def _for_itself(job: Job, layout: Layout) -> Plan:
+def _for_itself(job: TrainingJob, layout: ParallelLayout) -> PredictedPlan:
     """The same mesh with what is fastest for one copy, which has no all-reduce to hide, and with room for `KEPT`."""
     holders = layout.tensor * layout.pipeline
     room = job.machines.memory - KEPT * job.model.parameters / holders
     machines = replace(job.machines, size=holders, memory=room, sites=1, uplink=None, slow={})
     fields = {"data": 1, "tensor": layout.tensor, "pipeline": layout.pipeline, "zero": 0, "chunks": 1}
     best = best_with(replace(job, machines=machines, batch=job.batch // layout.data), fields)
-    return Plan.of(job, replace(best.layout, data=layout.data))
+    return PredictedPlan.of(job, replace(best.layout, data=layout.data))
 
 
-def _suits(job: Job, layout: Layout, strategy: Strategy) -> bool:
+def _suits(job: TrainingJob, layout: ParallelLayout, strategy: Strategy) -> bool:
     if layout.sharded or layout.data == 1 or layout.outer != "data":
         return False
     unties = layout.pipeline > 1 and job.model.tied and not isinstance(strategy.compression, Uncompressed)
     return not unties and (strategy.divisible or layout.tensor * layout.pipeline == 1)
 
 
-def _simulate(job: Job, plan: Plan, strategy: Strategy) -> Plan:
+def _simulate(job: TrainingJob, plan: PredictedPlan, strategy: Strategy) -> PredictedPlan:
     layout, holders = plan.layout, plan.layout.tensor * plan.layout.pipeline
     parameters = max(sum(chunk.parameters for chunk in stage) for stage in stages_of(job.model, layout))
     run = Specification(
@@ -121,7 +121,7 @@ def _simulate(job: Job, plan: Plan, strategy: Strategy) -> Plan:
     task = Task(model=lambda: _Weights(parameters), train=samples, test=samples, classes=("0", "1"))
     outline = Outline(run, task, counts_activations=False, in_hosts=True)
     alone = plan.time._replace(data=0.0, stragglers=0.0)
-    profile = replace(job.machines.profile, overhead_seconds=alone.seconds - Step(job, layout).update_seconds)
+    profile = replace(job.machines.profile, overhead_seconds=alone.seconds - StepModel(job, layout).update_seconds)
     try:
         model = ModelInfo.of(outline)
         short, long = (dry_run(outline.shortened(count), profile, model) for count in (steps, 2 * steps))
@@ -131,7 +131,7 @@ def _simulate(job: Job, plan: Plan, strategy: Strategy) -> Plan:
     stragglers = min(more, plan.time.stragglers)
     memory = dict(plan.memory) | {"optimizer": plan.memory["optimizer"] + long.kept}
     time = alone._replace(data=more - stragglers, stragglers=stragglers)
-    return Plan(layout, time, memory, sum(memory.values()) <= job.machines.memory)
+    return PredictedPlan(layout, time, memory, sum(memory.values()) <= job.machines.memory)
 
 
 class _Weights(nn.Module):

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from manyhands.training.work import Work
+from manyhands.training.work import ForwardWork
 
 LOSS_KEEPS = 3
 """numbers of 16 bits for each output of a model, while its loss is computed: the output, and a copy in float32"""
@@ -13,7 +13,7 @@ LOSS_KEEPS = 3
 class Block:
     """Layers that stay together in a pipeline, and that ZeRO gathers and recomputation repeats as a whole."""
 
-    work: Work
+    work: ForwardWork
     flops: float
     """of the forward pass of a sample, as torch counts them"""
     parameters: float
@@ -37,7 +37,7 @@ class Block:
             return replace(self, exchanges=0)
         work = self.work
         whole = min(work.activations, self.exchanges * self.exchanged * (1 if sequence else 3.5))
-        part = Work(
+        part = ForwardWork(
             products=work.products / ways,
             attention=work.attention / ways,
             activations=(work.activations - whole) / ways + whole,

@@ -14,11 +14,11 @@ from manyhands.clusters.simulated.gpus import GPUS, USABLE
 from manyhands.config.units import format_size
 from manyhands.errors import UserError
 from manyhands.predict.plan.commands import why_not_train
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import memory_for_tensors
 from manyhands.predict.plan.stages import memory_of
-from manyhands.predict.plan.step import Step, StepTime
+from manyhands.predict.plan.step import StepModel, StepTime
 
 LONGEST = 64
 """most stages of a pipeline that are searched"""
@@ -28,23 +28,23 @@ WORTH = 0.97
 HOPELESS = 2.0
 """if a mesh takes at least so many times as long as the best plan, only its most promising layout is simulated"""
 Fields = Mapping[str, Any]
-"""some fields of a `Layout`"""
+"""some fields of a `ParallelLayout`"""
 
 
 @dataclass(frozen=True)
-class Plan:
+class PredictedPlan:
     """A layout with its predictions."""
 
-    layout: Layout
+    layout: ParallelLayout
     time: StepTime
     memory: Mapping[str, float]
     """bytes of the fullest GPU, by kind"""
     fits: bool
 
     @classmethod
-    def of(cls, job: Job, layout: Layout) -> "Plan":
+    def of(cls, job: TrainingJob, layout: ParallelLayout) -> "PredictedPlan":
         memory = memory_of(job, layout)
-        return cls(layout, Step(job, layout).time(), memory, sum(memory.values()) <= job.machines.memory)
+        return cls(layout, StepModel(job, layout).time(), memory, sum(memory.values()) <= job.machines.memory)
 
     @property
     def seconds(self) -> float:
@@ -55,52 +55,52 @@ class Plan:
         return sum(self.memory.values())
 
 
-class Ranking(NamedTuple):
-    plans: Sequence[Plan]
+class SearchResult(NamedTuple):
+    plans: Sequence[PredictedPlan]
     """those that fit, then the others; the fastest first"""
-    refused: Sequence[tuple[Layout, str]]
+    refused: Sequence[tuple[ParallelLayout, str]]
     """the meshes that are impossible, with the reason"""
 
 
-def search(job: Job, given: Fields, show: Callable[[float], object] = lambda share: None) -> Ranking:
+def search(job: TrainingJob, given: Fields, show: Callable[[float], object] = lambda share: None) -> SearchResult:
     """All layouts with the given fields. ``show`` gets the share that is done. Raises UserError if there is none."""
     (meshes, refused), size = _meshes(job), job.machines.size
     if not meshes or (job.batch % size and size % job.batch):
         near = " or ".join(f"{count * size:,}" for count in (job.batch // size, job.batch // size + 1) if count)
         raise UserError(f"--batch {job.batch:,} cannot be divided among {size:,} GPUs: use {near}")
-    plans: list[Plan] = []
+    plans: list[PredictedPlan] = []
     for number, mesh in enumerate(sorted(meshes, key=lambda mesh: mesh.pipeline)):  # long pipelines take longest
         show(number / len(meshes))
         hopeless = HOPELESS * min((plan.seconds for plan in plans if plan.fits), default=inf)
         for zero in _stages_of_zero(mesh):
             plans += _plans(job, _fields(mesh) | {"zero": zero} | dict(given), hopeless)
-    return Ranking(sorted(plans, key=lambda plan: (not plan.fits, plan.seconds)), refused)
+    return SearchResult(sorted(plans, key=lambda plan: (not plan.fits, plan.seconds)), refused)
 
 
-def best_with(job: Job, fields: Fields) -> Plan:
+def best_with(job: TrainingJob, fields: Fields) -> PredictedPlan:
     """The fastest layout with these fields that fits, or else the smallest. They include the mesh and ZeRO."""
     return _plans(job, fields)[-1]
 
 
-def plain_ddp(job: Job, given: Fields) -> Plan | None:
+def plain_ddp(job: TrainingJob, given: Fields) -> PredictedPlan | None:
     """A whole copy at each GPU; None if the batch cannot be divided among them."""
     size = job.machines.size
-    return None if job.batch % size else best_with(job, _fields(Layout(data=size)) | {"zero": 0} | dict(given))
+    return None if job.batch % size else best_with(job, _fields(ParallelLayout(data=size)) | {"zero": 0} | dict(given))
 
 
-def fastest(job: Job, layouts: Iterable[Layout], hopeless: float = inf) -> Plan:
+def fastest(job: TrainingJob, layouts: Iterable[ParallelLayout], hopeless: float = inf) -> PredictedPlan:
     """Of at least one layout. It simulates the most promising, and those that could beat both that and ``hopeless``."""
-    bounds = {layout: Step(job, layout).least_seconds for layout in layouts}
+    bounds = {layout: StepModel(job, layout).least_seconds for layout in layouts}
     first, *others = sorted(bounds, key=bounds.__getitem__)
-    best = Plan.of(job, first)
+    best = PredictedPlan.of(job, first)
     for layout in others:
         if bounds[layout] >= min(best.seconds, hopeless):
             break
-        best = min(best, Plan.of(job, layout), key=lambda plan: plan.seconds)
+        best = min(best, PredictedPlan.of(job, layout), key=lambda plan: plan.seconds)
     return best
 
 
-def _plans(job: Job, fields: Fields, hopeless: float = inf) -> list[Plan]:
+def _plans(job: TrainingJob, fields: Fields, hopeless: float = inf) -> list[PredictedPlan]:
     """The best layout with these fields that ``manyhands train`` can run, and last any that is clearly better."""
     layouts = list(_variants(job, fields))
     own = _best(job, [layout for layout in layouts if not why_not_train(job, layout)], hopeless)
@@ -110,17 +110,19 @@ def _plans(job: Job, fields: Fields, hopeless: float = inf) -> list[Plan]:
     return [plan for plan in (own, other) if plan]
 
 
-def _best(job: Job, layouts: Sequence[Layout], hopeless: float) -> Plan | None:
+def _best(job: TrainingJob, layouts: Sequence[ParallelLayout], hopeless: float) -> PredictedPlan | None:
     needs = {layout: sum(memory_of(job, layout).values()) for layout in layouts}
     fitting = [layout for layout in layouts if needs[layout] <= job.machines.memory]
+    if not layouts:
+        return None
     if not fitting:
-        return Plan.of(job, min(layouts, key=lambda one: (one.precision != "mixed", needs[one]))) if layouts else None
+        return PredictedPlan.of(job, min(layouts, key=lambda one: (one.precision != "mixed", needs[one])))
     mixed = [layout for layout in fitting if layout.precision == "mixed"]  # float32 is never faster
     needless = {replace(layout, recompute="full") for layout in fitting if layout.recompute == "none"}
     return fastest(job, [layout for layout in mixed or fitting if layout not in needless], hopeless)
 
 
-def _variants(job: Job, fields: Fields) -> Iterator[Layout]:
+def _variants(job: TrainingJob, fields: Fields) -> Iterator[ParallelLayout]:
     data, stages, machines = fields["data"], fields["pipeline"], job.machines
     choices: dict[str, Sequence[Any]] = {
         "micro_batch": divisors(job.batch // data),
@@ -131,17 +133,17 @@ def _variants(job: Job, fields: Fields) -> Iterator[Layout]:
     }
     open_ = {name: values for name, values in choices.items() if name not in fields}
     for values in product(*open_.values()):
-        layout = Layout(**fields, **dict(zip(open_, values, strict=True)))
+        layout = ParallelLayout(**fields, **dict(zip(open_, values, strict=True)))
         if layout.chunks == 1 or "chunks" in fields or layout.accumulate(job.batch) % stages == 0:  # as in Megatron-LM
             yield layout
 
 
-def _meshes(job: Job) -> tuple[list[Layout], list[tuple[Layout, str]]]:
+def _meshes(job: TrainingJob) -> tuple[list[ParallelLayout], list[tuple[ParallelLayout, str]]]:
     """The possible ways to arrange the GPUs, and the others with the reason."""
     size, possible, refused = job.machines.size, [], []
     for tensor in divisors(size):
         for pipeline in divisors(size // tensor):
-            mesh = Layout(data=size // (tensor * pipeline), tensor=tensor, pipeline=pipeline)
+            mesh = ParallelLayout(data=size // (tensor * pipeline), tensor=tensor, pipeline=pipeline)
             try:
                 job.check(tensor, pipeline)
                 if pipeline > LONGEST:
@@ -154,11 +156,11 @@ def _meshes(job: Job) -> tuple[list[Layout], list[tuple[Layout, str]]]:
     return possible, refused
 
 
-def _fields(mesh: Layout) -> dict[str, Any]:
+def _fields(mesh: ParallelLayout) -> dict[str, Any]:
     return {"data": mesh.data, "tensor": mesh.tensor, "pipeline": mesh.pipeline}
 
 
-def _stages_of_zero(mesh: Layout) -> list[int]:
+def _stages_of_zero(mesh: ParallelLayout) -> list[int]:
     """Those that differ from each other."""
     return sorted({replace(mesh, zero=zero).sharded for zero in (0, 1, 2, 3)})
 
@@ -168,7 +170,7 @@ def divisors(number: int) -> list[int]:
     return sorted({*small, *(number // each for each in small)})
 
 
-def what_would_fit(job: Job, plans: Sequence[Plan]) -> str:
+def what_would_fit(job: TrainingJob, plans: Sequence[PredictedPlan]) -> str:
     """For a job of which no plan fits."""
     machines, least = job.machines, min(plans, key=lambda plan: plan.needs)
     ways = []

@@ -5,13 +5,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from itertools import accumulate
 
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.model import Block, Model
 from manyhands.strategies.pipeline_schedules import PipelineSchedule
 from manyhands.training.cost import buckets
 from manyhands.training.division import divide
-from manyhands.training.work import Work
+from manyhands.training.work import ForwardWork
 
 MATRICES = 4
 """of the same size that a block is taken to have, so that a bucket of DDP can end within it"""
@@ -27,8 +27,8 @@ class Chunk:
     has_loss: bool
 
     @cached_property
-    def work(self) -> Work:
-        return sum((block.work for block in self.blocks), Work())
+    def work(self) -> ForwardWork:
+        return sum((block.work for block in self.blocks), ForwardWork())
 
     @cached_property
     def parameters(self) -> float:
@@ -74,7 +74,7 @@ Stage = Sequence[Chunk]
 """the chunks of one GPU of a pipeline"""
 
 
-def stages_of(model: Model, layout: Layout) -> list[Stage]:
+def stages_of(model: Model, layout: ParallelLayout) -> list[Stage]:
     """The model, cut as ``manyhands train`` cuts it: so that all chunks have about the same operations."""
     return _stages(model, layout.tensor, layout.pipeline, layout.chunks)
 
@@ -102,7 +102,7 @@ def tied_share(model: Model, tensor: int) -> float:
     return model.tied / (tensor if model.blocks[0].exchanges else 1)
 
 
-def memory_of(job: Job, layout: Layout) -> dict[str, float]:
+def memory_of(job: TrainingJob, layout: ParallelLayout) -> dict[str, float]:
     """The bytes of the fullest GPU at its peak, by kind."""
     model, parts = job.model, min(layout.accumulate(job.batch), 3 * layout.pipeline)  # more are never under way
     frozen = layout.itemsize * model.frozen / (layout.tensor * layout.pipeline)
@@ -114,7 +114,7 @@ def memory_of(job: Job, layout: Layout) -> dict[str, float]:
     return max(found, key=lambda memory: sum(memory.values()))
 
 
-def _state(stage: Stage, layout: Layout, moments: float) -> dict[str, float]:
+def _state(stage: Stage, layout: ParallelLayout, moments: float) -> dict[str, float]:
     """As in Rajbhandari et al. 2020, but with gradients in float32, as PyTorch and Megatron-LM keep them."""
     whole = sum(chunk.parameters for chunk in stage)
     share, zero = whole / layout.data, layout.sharded
@@ -127,7 +127,7 @@ def _state(stage: Stage, layout: Layout, moments: float) -> dict[str, float]:
     }
 
 
-def _activations(stage: Stage, layout: Layout, waiting: int) -> float:
+def _activations(stage: Stage, layout: ParallelLayout, waiting: int) -> float:
     """``waiting``: the most passes through a chunk that wait for their backward pass."""
     recomputes, last = layout.recompute == "full", stage[-1]
     kept = sum(chunk.checkpoints if recomputes else chunk.kept for chunk in stage) / len(stage)

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from manyhands.clusters.simulated.network import Network
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.predict.plan.job import Job
-from manyhands.predict.plan.layout import Layout
+from manyhands.predict.plan.job import TrainingJob
+from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.pipeline import Load, StageChain
 from manyhands.predict.plan.stages import Chunk, Stage, stages_of, tied_share
@@ -53,11 +53,11 @@ class Passes(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Step:
+class StepModel:
     """A step of a job in a layout."""
 
-    job: Job
-    layout: Layout
+    job: TrainingJob
+    layout: ParallelLayout
 
     def time(self) -> StepTime:
         stages, passes = len(self._stages), [one for own in self._passes for one in own]

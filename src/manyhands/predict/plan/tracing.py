@@ -27,7 +27,7 @@ from manyhands.training.memory import counting
 from manyhands.training.specimen import EXAMPLES, Specimen
 from manyhands.training.splitting import Shareable
 from manyhands.training.trial import device_of
-from manyhands.training.work import Work, loss_work
+from manyhands.training.work import ForwardWork, loss_work
 
 
 def model_of_task(task: Task) -> Model:
@@ -69,7 +69,7 @@ def _why_whole(outline: Outline) -> str:
 class _Section(NamedTuple):
     """What a pass did between two moments at which a block began or ended."""
 
-    work: Work
+    work: ForwardWork
     flops: int
     parameters: int
     """that it was the first to use"""
@@ -92,7 +92,7 @@ class _Recorder:
         parameters = sum(self.sizes[key] for key in islice(count.before, self._used, None))
         outputs = tensors[0].numel() if tensors else 0
         new = _Section(count.work, count.total - self._flops, parameters, kept - self._bytes, outputs, exchanges)
-        count.work, self._flops, self._used, self._bytes = Work(), count.total, len(count.before), kept
+        count.work, self._flops, self._used, self._bytes = ForwardWork(), count.total, len(count.before), kept
         if self.sections and not (parameters and self.sections[-1].parameters) and not (exchanges and new.flops):
             old = self.sections.pop()
             sums = old.work + new.work, old.flops + new.flops, old.parameters + parameters, old.kept + new.kept

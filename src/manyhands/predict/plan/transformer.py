@@ -10,7 +10,7 @@ from typing import Any
 from manyhands import limits
 from manyhands.errors import UserError
 from manyhands.predict.plan.model import LOSS_KEEPS, Block, Model
-from manyhands.training.work import Work, loss_work
+from manyhands.training.work import ForwardWork, loss_work
 
 USUAL_CONTEXT = 2048
 
@@ -66,7 +66,7 @@ class Transformer:
 
     def _embedding(self, tokens: int) -> Block:
         vectors, table = tokens * self.width, (self.vocabulary + self.positions) * self.width
-        work = Work(activations=2 * vectors, weights=table, calls=2)
+        work = ForwardWork(activations=2 * vectors, weights=table, calls=2)
         return Block(work=work, flops=0, parameters=table, kept=0, outputs=vectors, exchanged=vectors, exchanges=1)
 
     def _layer(self, tokens: int) -> Block:
@@ -82,7 +82,7 @@ class Transformer:
             "norms and residual sums": 10 * width,
             "activation": (5 if self.gated else 2) * hidden,
         }
-        work = Work(
+        work = ForwardWork(
             products=2 * tokens * matrices,
             attention=4 * queries * causal_pairs(tokens, seen),
             activations=tokens * sum(traffic.values()),
@@ -101,7 +101,7 @@ class Transformer:
 
     def _head(self, tokens: int) -> Block:
         vectors, logits, matrix = tokens * self.width, tokens * self.vocabulary, self.vocabulary * self.width
-        work = Work(products=2 * tokens * matrix, activations=3 * vectors + logits, weights=matrix, calls=2)
+        work = ForwardWork(products=2 * tokens * matrix, activations=3 * vectors + logits, weights=matrix, calls=2)
         return Block(
             work=work + loss_work(logits),
             flops=work.products,
