@@ -22,7 +22,7 @@ from scipy.stats import kendalltau
 
 from manyhands.clusters.simulated.gpus import GPUS, USABLE, Efficiency
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.predict.configurations import parse_network
+from manyhands.predict.networks import parse_network
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines

@@ -124,8 +124,8 @@ def run_and_report(
 ) -> Study:
     """Compute what is missing of a study, and write its report, which shows the ``command`` that repeats it."""
     from manyhands.lab import prepare
-    from manyhands.predict.configurations import parse_network
-    from manyhands.predict.networks import add_networks
+    from manyhands.predict.networks import parse_network
+    from manyhands.predict.retime import add_networks
     from manyhands.progress import watching
     from manyhands.studies.study import run_study
     from manyhands.studies.tuning import tune

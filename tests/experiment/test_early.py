@@ -12,7 +12,7 @@ from manyhands import Processes, RunView, Simulated, Specification, StartingPoin
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.early import marked_steps
 from manyhands.nodes.faults import FAULTS
-from manyhands.predict.configurations import NetworkKind
+from manyhands.predict.networks import NetworkKind
 from manyhands.predict.retime import retime
 from manyhands.runs.targets import bytes_to_target, may_have_touched, seconds_to_target
 from manyhands.strategies import STRATEGIES

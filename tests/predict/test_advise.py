@@ -10,7 +10,8 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.predict.advise import Advice, averages_gradients, rank
-from manyhands.predict.configurations import grid, parse_network
+from manyhands.predict.configurations import grid
+from manyhands.predict.networks import parse_network
 from manyhands.predict.predictor import Predictions, Predictor, predict
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.registry import outline_task

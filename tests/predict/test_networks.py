@@ -1,69 +1,36 @@
-"""The times of a study's runs on other networks are those that training there takes."""
-
-from dataclasses import replace
-from pathlib import Path
+"""Networks by name and in numbers."""
 
 import pytest
 
-from manyhands import Simulated, Specification, compare
+from manyhands.config.units import bytes_per_second, nanoseconds
 from manyhands.errors import UserError
-from manyhands.runs.folder import RunFolder
-from manyhands.strategies import parse_strategy
-from manyhands.tasks.partition import Dirichlet
+from manyhands.predict.networks import NETWORKS, parse_network
 
 
-def specify(strategy: str, seed: int = 0, **cluster: str) -> Specification:
-    return Specification(
-        task="mnist-mini/logistic",
-        strategy=parse_strategy(strategy),
-        cluster=Simulated(**cluster),  # type: ignore[arg-type]
-        workers=4,
-        samples=600,
-        epochs=2,
-        seed=seed,
-    )
+def test_networks_by_name() -> None:
+    assert list(NETWORKS) == [
+        *("loopback", "1G", "10G", "25G", "100G-roce", "400G-infiniband", "nvlink", "wan", "home-dsl", "4g")
+    ]
+    for name, kind in NETWORKS.items():
+        assert parse_network(name) is kind
+        assert kind.name == str(kind) == name
+        assert bytes_per_second(kind.bandwidth) > 0
+        assert nanoseconds(kind.latency) > 0
+        assert kind.source
+    assert bytes_per_second(NETWORKS["nvlink"].bandwidth) == 450e9
+    assert bytes_per_second(NETWORKS["100G-roce"].bandwidth) == 12.5e9
 
 
-@pytest.mark.usefixtures("early")
-def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
-    strategies = ("all-reduce", "gossip", "elastic-averaging")
-    runs = [specify(strategy, seed) for seed in (0, 1) for strategy in strategies]
-    study = compare(runs, networks=["home-dsl", "10G"], target=0.5, out=tmp_path / "study", quiet=True)
-    there = compare(
-        [specify(strategy, bandwidth="10Mbit/s", latency="15ms") for strategy in strategies[:2]],
-        out=tmp_path / "there",
-        quiet=True,
-    )
-    trained = {run.strategy: [row["seconds"] for row in run.history] for run in there.runs}
-    for run in study.runs:
-        found = RunFolder(run.folder).read_run().get("networks")
-        if run.strategy == "elastic-averaging":  # asynchronous
-            assert found is None
-        else:
-            assert [one["name"] for one in found] == ["home-dsl", "10G"]
-            assert found[0]["seconds"] == pytest.approx(trained[run.strategy], rel=1e-9)
-            early = next([row["seconds"] for row in one.early] for one in there.runs if one.strategy == run.strategy)
-            assert found[0]["early"] == pytest.approx(early, rel=1e-9)
-            assert early
-    figure, *curves = study.contents.sections["Other networks"]
-    assert [one.title for one in curves] == ["Test accuracy by time on home-dsl", "Test accuracy by time on 10G"]
-    assert figure.chart.header == ("Strategy", "home-dsl", "10G")
-    assert sorted(row[0] for row in figure.chart.rows) == ["all-reduce", "gossip"]
-    assert all(row[1].endswith("s") and not {"≤", "–"} & set(row[1]) for row in figure.chart.rows)
-    page = study.report.read_text()
-    assert page.count("<h1") == 1
-    assert f'<h1 class="sentence">{study.contents.networks.sentence}</h1>' in page
-    assert "Not compared: elastic-averaging." in page
+@pytest.mark.parametrize(
+    ("text", "bandwidth", "latency"),
+    [("1Gbit/s", "1Gbit/s", "50us"), ("300Mbit/s,1ms", "300Mbit/s", "1ms"), ("12 MB/s, 3us", "12 MB/s", "3us")],
+)
+def test_numbers(text: str, bandwidth: str, latency: str) -> None:
+    kind = parse_network(text)
+    assert (kind.name, kind.bandwidth, kind.latency) == (text, bandwidth, latency)
 
 
-def test_seeds_that_divide_the_data_differently_have_their_own_times(tmp_path: Path) -> None:
-    runs = [replace(specify("fedavg", seed), partition=Dirichlet(0.1)) for seed in (0, 1)]
-    same = f"{Simulated().bandwidth},{Simulated().latency}"
-    for run in compare(runs, networks=[same], out=tmp_path / "study", quiet=True).runs:
-        assert run.record["networks"][0]["seconds"] == pytest.approx([row["seconds"] for row in run.history])
-
-
-def test_an_unknown_network_stops_before_the_training(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="unknown network 'pigeon'"):
-        compare([specify("all-reduce")], networks=["pigeon"], out=tmp_path / "study", quiet=True)
-    assert not (tmp_path / "study").exists()
+@pytest.mark.parametrize("text", ["", "100G", "fast", "1Gbit/s,", "1Gbit/s,soon", "0Mbit/s", "-1Mbit/s,1ms", "1ms"])
+def test_anything_else_is_refused_with_what_there_is(text: str) -> None:
+    with pytest.raises(UserError, match=r"unknown network .* Use one of loopback, 1G, .* 300Mbit/s,1ms"):
+        parse_network(text)

@@ -12,7 +12,8 @@ from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
-from manyhands.predict.configurations import Configuration, grid, parse_network
+from manyhands.predict.configurations import Configuration, grid
+from manyhands.predict.networks import parse_network
 from manyhands.predict.predictor import Prediction, Predictor, check_profile, mismatches, predict
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.strategies.base import register

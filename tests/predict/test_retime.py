@@ -11,7 +11,7 @@ from manyhands import Specification, train
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes, Simulated
 from manyhands.experiment.specification import read_specification
-from manyhands.predict.configurations import NetworkKind, parse_network
+from manyhands.predict.networks import NetworkKind, parse_network
 from manyhands.predict.retime import retime
 from manyhands.report.tables import summary_rows
 from manyhands.runs.folder import RunFolder

@@ -8,7 +8,7 @@ from math import ceil
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
-from manyhands.predict.configurations import NetworkKind
+from manyhands.predict.networks import NetworkKind
 from manyhands.predict.plan.commands import batches_of
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import Precision

@@ -142,7 +142,7 @@ for _old in ("accuracy", "advise", "calibrate", "probes", "retime", "validate"):
     moved(f"measure.{_old}", f"predict.{_old}")
 moved("measure.equivalence", "runs.statistics")
 moved("measure.fitting", "predict.probes")
-moved("measure.networks", "predict.configurations")
+moved("measure.networks", "predict.networks")
 moved("measure.overlap", "bench.step_time")
 moved("measure.predict", "predict.predictor", "predict.configurations")
 moved("measure.validity", "predict.accuracy")
@@ -193,3 +193,9 @@ renamed("clusters.simulated.profile", Backend="clusters.simulated.profile.Backen
 renamed("tasks.acting.copies", TensorCopies="tasks.acting.environments.TensorCopies")
 moved("predict.layouts", "_deprecated.layouts", use="the command manyhands plan")
 renamed("predict.advise", Option="predict.advise.Candidate")
+renamed(
+    "predict.configurations",
+    NETWORKS="predict.networks.NETWORKS",
+    parse_network="predict.networks.parse_network",
+)
+renamed("predict.networks", add_networks="predict.retime.add_networks")

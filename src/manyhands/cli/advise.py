@@ -78,7 +78,8 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.advise import Advice, rank
-    from manyhands.predict.configurations import grid, link_inside, parse_network
+    from manyhands.predict.configurations import grid
+    from manyhands.predict.networks import link_inside, parse_network
     from manyhands.predict.predictor import Predictor, check_profile, predict
     from manyhands.progress import counting
     from manyhands.report.numbers import measured

@@ -18,7 +18,7 @@ def slow_nodes(words: Sequence[str]) -> tuple[str, ...]:
 
 def network_options(text: str, *, simulated: bool) -> dict[str, str]:
     """The options of a simulated cluster, or of emulated hosts, that give it this network."""
-    from manyhands.predict.configurations import NETWORKS, parse_network
+    from manyhands.predict.networks import NETWORKS, parse_network
 
     network = parse_network(text)
     latency_given = "," in text or text in NETWORKS

@@ -80,7 +80,7 @@ def run(argv: Sequence[str]) -> int:
 def _job(options: Layouts) -> "TrainingJob":
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.config.units import bytes_per_second
-    from manyhands.predict.configurations import link_inside, parse_network
+    from manyhands.predict.networks import link_inside, parse_network
     from manyhands.predict.plan.job import TrainingJob
     from manyhands.predict.plan.machines import Machines, memory_for_tensors
     from manyhands.predict.plan.tracing import model_of_task

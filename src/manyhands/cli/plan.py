@@ -108,7 +108,7 @@ def _job(options: Plan) -> "TrainingJob":
     from manyhands.clusters.simulated.gpus import GPUS, gpu_named
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.experiment.cluster import Simulated
-    from manyhands.predict.configurations import link_inside, parse_network
+    from manyhands.predict.networks import link_inside, parse_network
     from manyhands.predict.plan.catalogue import find_model
     from manyhands.predict.plan.job import TrainingJob
     from manyhands.predict.plan.machines import Machines, memory_for_tensors

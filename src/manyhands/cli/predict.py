@@ -91,7 +91,7 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Predict, argv, "manyhands predict", DESCRIPTION)
 
     from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.predict.configurations import link_inside
+    from manyhands.predict.networks import link_inside
     from manyhands.predict.predictor import Predictor, check_profile, predict
     from manyhands.predict.retime import task_to_time
     from manyhands.progress import counting
@@ -129,7 +129,8 @@ def run(argv: Sequence[str]) -> int:
 def _configurations(options: Predict, inside: str, mixed: bool) -> "list[Configuration]":
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
-    from manyhands.predict.configurations import grid, parse_network
+    from manyhands.predict.configurations import grid
+    from manyhands.predict.networks import parse_network
     from manyhands.studies.grid import resolve_strategies
 
     if options.per_host > 1 and options.racks > 1:

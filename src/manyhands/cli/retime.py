@@ -39,7 +39,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.experiment.specification import read_specification
     from manyhands.measures import headline_of
-    from manyhands.predict.configurations import parse_network
+    from manyhands.predict.networks import parse_network
     from manyhands.predict.predictor import check_profile
     from manyhands.predict.retime import retime
     from manyhands.report.numbers import duration, measured

@@ -1,11 +1,12 @@
 """Moves a finished run to another network or other devices, without training again.
 
 What a synchronous strategy learns does not depend on time: the same batches meet the same weights. So the history stays
-as it is, and a dry run of the same specification gives the new times.
+as it is, and a dry run of the same specification gives the new times. `retime` writes them into a new run, and
+`add_networks` into the run itself, for its report.
 """
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.recorder import write_ledger, write_trace
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
-from manyhands.predict.configurations import NetworkKind
+from manyhands.predict.networks import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import EarlyRow, timestamp
@@ -64,7 +65,7 @@ def retime(
         )
     there = replace(specification, cluster=_cluster(specification, network, profile, run))
     early = original.read_rows(EARLY, EarlyRow)
-    experiment, model, result = dry_run_elsewhere(
+    experiment, model, result = _dry_run_elsewhere(
         there, last["completed"], task, data_dir, traced=True, follow=follow, steps=[row["step"] for row in early]
     )
     seconds = {row.completed: row.seconds for row in result.rows}
@@ -117,7 +118,39 @@ def retime(
     return folder.path
 
 
-def dry_run_elsewhere(
+def add_networks(
+    folders: Iterable[Path], networks: Sequence[NetworkKind], *, task: Task | None = None, data_dir: Path | None = None
+) -> None:
+    """Write into ``run.json`` of each run in these folders when it would have been evaluated on these networks.
+
+    This is possible for finished runs of synchronous strategies in the simulation, and leaves out all others. What
+    asynchronous strategies learn depends on the network. Runs that differ only in their seed, and took exactly the
+    same times, share a dry run.
+    """
+    known: dict[str, DryRun] = {}
+    names = [kind.name for kind in networks]
+    for run in filter(RunFolder.is_finished, map(RunFolder, folders)):
+        if [one["name"] for one in run.read_run().get("networks", ())] == names:
+            continue  # the study was repeated
+        specification = read_specification(run, trust=True)  # the caller has just trained it
+        cluster, ends = specification.cluster, run.read_last_row()["completed"]
+        if not isinstance(cluster, Simulated) or specification.strategy.order_matters:
+            continue
+        found, history = [], run.read_history()
+        steps = [row["step"] for row in run.read_rows(EARLY)]
+        for kind in networks:
+            there = replace(specification, cluster=replace(cluster, bandwidth=kind.bandwidth, latency=kind.latency))
+            key = f"{replace(there, seed=0).to_json()} {[row['seconds'] for row in history]} {steps}"
+            if key not in known:
+                *_, known[key] = _dry_run_elsewhere(there, ends, task, data_dir, steps=steps)
+            times = {row.completed: row.seconds for row in known[key].rows}
+            seconds = [times[row["completed"]] for row in history]
+            early = [known[key].steps[step] for step in steps if step in known[key].steps]
+            found.append({"name": kind.name, "bandwidth": kind.bandwidth, "seconds": seconds, "early": early})
+        run.update_run(networks=found)
+
+
+def _dry_run_elsewhere(
     there: Specification,
     ends: int,
     task: Task | None = None,

@@ -3,7 +3,7 @@
 from typing import Any
 
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.predict.configurations import link_inside, parse_network
+from manyhands.predict.networks import link_inside, parse_network
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.machines import Machines, memory_for_tensors
 from manyhands.predict.plan.model import Model

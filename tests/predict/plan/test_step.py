@@ -9,7 +9,7 @@ from manyhands import Specification, lab
 from manyhands.cli.flags import parse
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.network import Network
-from manyhands.predict.configurations import parse_network
+from manyhands.predict.networks import parse_network
 from manyhands.predict.plan.commands import train_options
 from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.pipeline import Load, StageChain

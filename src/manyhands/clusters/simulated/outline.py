@@ -56,7 +56,7 @@ class Outline(Experiment):
     counts_activations: bool = True
     """whether the ledgers have the memory for activations, which takes a while to find out"""
     in_hosts: bool = False
-    """whether the racks of its cluster are from `manyhands.predict.configurations.in_hosts`"""
+    """whether the racks of its cluster are from `manyhands.predict.networks.in_hosts`"""
 
     @property
     def racks_are_machines(self) -> bool:

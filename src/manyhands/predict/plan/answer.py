@@ -7,7 +7,7 @@ from math import isfinite
 from manyhands.clusters.simulated.gpus import UNCHECKED
 from manyhands.config.json_files import Json
 from manyhands.config.units import bytes_per_second
-from manyhands.predict.configurations import NetworkKind
+from manyhands.predict.networks import NetworkKind
 from manyhands.predict.plan import commands
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout

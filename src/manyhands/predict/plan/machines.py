@@ -12,7 +12,7 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.config.units import bytes_of, bytes_per_second, nanoseconds
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
-from manyhands.predict.configurations import INSIDE, NetworkKind, in_hosts
+from manyhands.predict.networks import INSIDE, NetworkKind, in_hosts
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
