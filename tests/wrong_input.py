@@ -101,7 +101,7 @@ class Option(NamedTuple):
 
 
 def commands() -> Iterator[str]:
-    for command in main.COMMANDS:
+    for command in (*main.COMMANDS, "layouts"):
         yield from (f"bench {kind}" for kind in bench.KINDS) if command == "bench" else (command,)
 
 

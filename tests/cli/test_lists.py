@@ -170,7 +170,7 @@ def test_other_commands_take_the_spellings_of_train(kind: type) -> None:
         assert parse(kind, words, "prog", "") == usual
 
 
-@pytest.mark.parametrize("command", ["train", "compare", "predict", "advise", "layouts", "validate", "bench scaling"])
+@pytest.mark.parametrize("command", ["train", "compare", "predict", "advise", "validate", "bench scaling"])
 def test_the_help_begins_with_the_usual_options(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*command.split(), "--help"]) == 0
     usual = capsys.readouterr().out.partition("usual options:")[2].partition("more options:")[0]

@@ -1,4 +1,4 @@
-"""Old options of the command line. They are rewritten before a command reads its options, so no help shows them."""
+"""Old commands and options. They are found before a command reads its options, so no help shows them."""
 
 from collections.abc import Callable, Sequence
 from functools import wraps
@@ -41,6 +41,10 @@ def _take_old_options(module: ModuleType) -> None:
             _rename(words)
             _rename_executor(words)
             _stream_fragments(words)
+            if words[:1] == ["layouts"]:
+                from manyhands._deprecated import layouts_command
+
+                return layouts_command.run(words[1:])
             if words[:1] != ["compare"] or not {"-h", "--help"}.isdisjoint(words):
                 return run(words)
             if words.find("--resume") is not None:

@@ -191,6 +191,7 @@ moved("values", "config.values")
 renamed("comparison", carry_out="comparison.run_and_report")
 renamed("clusters.simulated.profile", Backend="clusters.simulated.profile.BackendCosts")
 renamed("tasks.acting.copies", TensorCopies="tasks.acting.environments.TensorCopies")
+moved("cli.layouts", "_deprecated.layouts_command", use="the command manyhands plan")
 moved("predict.layouts", "_deprecated.layouts", use="the command manyhands plan")
 renamed("predict.advise", Option="predict.advise.Candidate")
 renamed(

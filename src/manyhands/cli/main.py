@@ -31,7 +31,6 @@ GROUPS = {
         "plan": "find the fastest way to train a model on some GPUs",
         "predict": "predict time, speedup and bytes, without training",
         "advise": "rank strategies, workers and batch sizes by time to accuracy",
-        "layouts": "the same search as plan, with options for each worker",
         "retime": "compute the times of a run on another network or device",
         "schedule": "draw when each worker of a pipeline computes",
     },

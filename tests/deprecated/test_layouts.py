@@ -1,6 +1,7 @@
 """``manyhands layouts``: the ranking as text and JSON, and mistakes."""
 
 import json
+import shlex
 
 import pytest
 
@@ -17,6 +18,21 @@ def test_the_ranking(capsys: pytest.CaptureFixture[str]) -> None:
     shown = capsys.readouterr().out
     assert f"manyhands train --task {SMALL[2]} --workers 4 --strategy " in shown
     assert "too large" in shown
+
+
+def test_it_names_the_plan_with_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:
+    words = [*SMALL, "--per-host", "2", "--inside", "5GB/s", "--optimizer", "sgd", "--optimizer.momentum", "0.5"]
+    assert main(words) == 0
+    command = shlex.split(capsys.readouterr().err.partition("older form of manyhands")[2])
+    assert "2Gbit/s,50us" in command  # of a host
+    assert main([*command, "--strategy", "zero", "--json"]) == 0  # which saves the dry runs of the usual strategies
+    plans = [
+        (plan["layout"], plan["seconds"]) for plan in json.loads(capsys.readouterr().out)["plans"] if plan["train"]
+    ]
+    assert main([*words, "--json"]) == 0
+    shown = capsys.readouterr()
+    assert [(row["layout"], row["step_seconds"]) for row in json.loads(shown.out)["layouts"]] == plans
+    assert not shown.err
 
 
 def test_the_fastest_layout_is_a_run(capsys: pytest.CaptureFixture[str], tmp_path: object) -> None:

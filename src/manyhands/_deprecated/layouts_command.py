@@ -1,6 +1,10 @@
-"""``manyhands layouts``: ``manyhands plan`` for a task, with the network and the batch of each worker."""
+"""``manyhands layouts``: ``manyhands plan`` for a task, with the network and the batch of each worker.
+
+It gives no DeprecationWarning, because programs that read its ``--json`` would find other fields in that of ``plan``.
+"""
 
 import json
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -17,8 +21,8 @@ if TYPE_CHECKING:
 
 DESCRIPTION = """Rank the ways to divide a large model among workers: which fit into memory, and which is fastest.
 
-This is the search of manyhands plan, which has more options. Here, the network and the batch are those of each worker;
-there, they are those of each host and of the whole cluster."""
+This is an older form of manyhands plan, which has more options. Here, the network and the batch are those of each
+worker; there, they are those of each host and of the whole cluster."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +74,7 @@ def run(argv: Sequence[str]) -> int:
         print(json.dumps(_cluster(options, job) | {"layouts": [_row(job, plan) for plan in runnable]}))
     elif not options.quiet:
         terminal_plan(Answer(job=job, ranking=ranking, ddp=plain_ddp(job, given)).to_json())
+        terminal.warn([f"layouts is an older form of {_as_plan(options, job)}"])
     elif runnable[0].fits:
         print(_row(job, runnable[0])["options"])
     else:
@@ -97,6 +102,28 @@ def _job(options: Layouts) -> "TrainingJob":
     )
     model = model_of_task(outline_task(options.task))
     return TrainingJob(model, machines, options.workers * options.batch_size, options.optimizer or AdamW())
+
+
+def _as_plan(options: Layouts, job: "TrainingJob") -> str:
+    """The command that gives the same answers; only its name if it cannot say this cluster or precision."""
+    from manyhands.config.units import bytes_per_second
+
+    machines = job.machines
+    if machines.size % machines.per_host or options.precision != "mixed" or not machines.profile.gpu:
+        return "manyhands plan"
+    rate = 8 * bytes_per_second(machines.network.bandwidth) / 1e9
+    values = {
+        "--model": options.task,
+        "--gpu": options.profile,
+        "--hosts": machines.hosts,
+        "--per-host": machines.per_host,
+        "--network": f"{rate:g}Gbit/s,{machines.network.latency}",
+        "--batch": job.batch,
+        "--inside": options.inside,
+        "--memory": options.memory,
+        "--optimizer": options.optimizer,
+    }
+    return shlex.join(["manyhands", "plan", *(str(word) for pair in values.items() if pair[1] for word in pair)])
 
 
 def _cluster(options: Layouts, job: "TrainingJob") -> Json:
