@@ -50,6 +50,17 @@ def test_json_ranks_all_and_shows_why(capsys: pytest.CaptureFixture[str]) -> Non
     assert content["reference"]["points"]
 
 
+def test_the_times_are_those_of_predict_and_single_is_listed_once(capsys: pytest.CaptureFixture[str]) -> None:
+    words = "--task mnist-mini/logistic --samples 256 --epochs 1 --strategy single all-reduce --batch-size 16 --json"
+    same = [*words.split(), "--profile", "a100", "--per-host", "2", "--network", "10G", "--slow", "3:2"]
+    assert main(["advise", *same, "--workers", "1", "4", "--out", "advised"]) == 0
+    options = json.loads(capsys.readouterr().out)["options"]
+    assert main(["predict", *same, "--workers", "4", "--out", "predicted"]) == 0
+    predictions = json.loads(capsys.readouterr().out)["predictions"]
+    assert len(options) == len(predictions) == 2
+    assert all(any(row.items() <= option.items() for option in options) for row in predictions)
+
+
 def test_a_target_out_of_reach(capsys: pytest.CaptureFixture[str]) -> None:
     argv = [*TINY, "--target", "0.999", "--epochs", "1", "--workers", "2", "--strategy", "all-reduce"]
     assert main(argv) == 0

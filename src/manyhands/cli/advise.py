@@ -3,11 +3,9 @@
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 from manyhands.bounds import Count, Finite, Positive, Whole
-from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import (
     FLAT,
     Augment,
@@ -20,6 +18,7 @@ from manyhands.cli.flags import (
     TaskName,
     parse,
 )
+from manyhands.cli.predict import Predict, configurations_of, predictions_of
 from manyhands.errors import UserError
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system import terminal
@@ -27,7 +26,7 @@ from manyhands.system import terminal
 DESCRIPTION = """Rank strategies, numbers of workers and batch sizes by the predicted time to an accuracy.
 
 One worker trains until it reaches that accuracy. This also measures the noise of its gradients, which tells how many
-more samples larger batches need. A profile (see manyhands calibrate) predicts the samples per second. The product of
+more samples larger batches need. The samples per second are those of manyhands predict. The product of
 both is the goodput: throughput × statistical efficiency (Pollux, Qiao et al. 2021).
 
 The theory only covers strategies that average every gradient. The others are marked, and their times are lower
@@ -74,14 +73,8 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Advise, argv, "manyhands advise", DESCRIPTION)
 
     from manyhands.bench.noise_scale import train_reference
-    from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.advise import Advice, rank
-    from manyhands.predict.configurations import grid
-    from manyhands.predict.networks import link_inside, parse_network
-    from manyhands.predict.predictor import Predictor, check_profile, predict
-    from manyhands.progress import counting
     from manyhands.report.numbers import measured
     from manyhands.report.prediction import terminal_advice
     from manyhands.runs.folder import RunFolder, new_run_path
@@ -90,8 +83,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
 
-    profile, output = DeviceProfile.load(options.profile), options.output
-    warnings = check_profile(profile, options.task, options.strict)
+    output, several = options.output, tuple(count for count in options.workers if count > 1)
     base = Specification(
         task=options.task,
         epochs=options.epochs,
@@ -102,20 +94,10 @@ def run(argv: Sequence[str]) -> int:
         samples=options.samples,
         seed=options.seed,
     )
-    combine = partial(
-        grid,
-        base,
-        Simulated(profile=options.profile, slow=slow_nodes(options.slow)),
-        networks=[parse_network(options.network)],
-        batch_sizes=options.batch_size,
-        per_host=options.per_host,
-        inside=link_inside(profile, ""),
-        mixed=bool(profile.gpu),
-    )
-    several = [count for count in options.workers if count > 1]
-    alone = combine(strategies=[Single()], workers=[1])
-    together = combine(strategies=resolve_strategies(options.strategy, options.task), workers=several)
-    configurations = [*(alone if 1 in options.workers else ()), *together]
+    strategies = resolve_strategies(options.strategy, options.task)
+    asked = _as_prediction(options, several or (1,))
+    alone = [Single()] if 1 in options.workers else []
+    configurations = configurations_of(asked, [*alone, *(strategies if several else ())], options.seed)
     task = load_task(options.task, output.data_dir, augment=options.augment)
     headline, target = task.metrics[0], options.target
     if task.acting:
@@ -126,16 +108,14 @@ def run(argv: Sequence[str]) -> int:
     if target is None and not headline.share:
         raise UserError(f"--target is missing: write the {headline.name} that {options.task} should reach")
     target = 0.9 if target is None else target
-    with counting(len(configurations), "predicting") as count:
-        predictions = predict(configurations, Predictor(task, profile), warnings=warnings, show=count)
-    terminal.warn(predictions.warnings)
+    predictions = predictions_of(asked, configurations, task)
     with terminal.bar("training one worker", options.epochs, "epochs") as line:
         samples = options.samples or len(task.train)
         reference = train_reference(
             base, target, task, lambda seen, score: line.move(seen / samples, state=measured(headline, score, 1))
         )
-    options_ = rank(predictions.predicted, reference)
-    content = Advice(target=target, reference=reference, options=options_, predictions=predictions).to_json()
+    ranked = rank(predictions.predicted, reference)
+    content = Advice(target=target, reference=reference, options=ranked, predictions=predictions).to_json()
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "advise"), {"advice.json": content})
     if output.json:
         print(json.dumps({"folder": str(folder.path)} | stamped(content)))
@@ -144,3 +124,19 @@ def run(argv: Sequence[str]) -> int:
         terminal_advice(content)
     print(folder.path)
     return 0
+
+
+def _as_prediction(options: Advise, workers: tuple[int, ...]) -> Predict:
+    return Predict(
+        task=options.task,
+        workers=workers,
+        network=(options.network,),
+        per_host=options.per_host,
+        batch_size=options.batch_size,
+        profile=options.profile,
+        strict=options.strict,
+        slow=options.slow,
+        epochs=options.epochs,
+        samples=options.samples,
+        optimizer=options.optimizer,
+    )

@@ -18,7 +18,11 @@ from manyhands.training.lora import Lora
 from manyhands.training.mesh import Mesh
 
 if TYPE_CHECKING:
+    from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.predict.configurations import Configuration
+    from manyhands.predict.predictor import Predictions
+    from manyhands.strategies import Strategy
+    from manyhands.tasks.task import Task
 
 DESCRIPTION = """Predict step time, epoch time, speedup and bytes of strategies, without training.
 
@@ -90,27 +94,19 @@ class Predict:
 def run(argv: Sequence[str]) -> int:
     options = parse(Predict, argv, "manyhands predict", DESCRIPTION)
 
-    from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.predict.networks import link_inside
-    from manyhands.predict.predictor import Predictor, check_profile, predict
-    from manyhands.predict.retime import task_to_time
-    from manyhands.progress import counting
+    from manyhands.predict.configurations import task_to_time
     from manyhands.report.page import write_sheet
     from manyhands.report.paper import write_charts
     from manyhands.report.prediction import prediction_sheet, terminal_prediction
     from manyhands.runs.folder import RunFolder, new_run_path
     from manyhands.runs.migrations import stamped
+    from manyhands.studies.grid import resolve_strategies
 
-    profile = DeviceProfile.load(options.profile)
-    mixed = options.precision == "mixed" if options.precision else bool(profile.gpu)
-    profile = profile if mixed else profile.in_float32()
-    predictor = Predictor(task_to_time(options.task, options.partition, options.output.data_dir), profile)
-    warnings = check_profile(profile, options.task, options.strict)
-    configurations = _configurations(options, link_inside(profile, options.inside), mixed)
     output = options.output
-    with counting(len(configurations), "predicting") as count:
-        predictions = predict(configurations, predictor, warnings=warnings, show=count)
-    terminal.warn(predictions.warnings)
+    configurations = configurations_of(options, resolve_strategies(options.strategy, options.task))
+    predictions = predictions_of(
+        options, configurations, task_to_time(options.task, options.partition, output.data_dir)
+    )
     content = predictions.to_json()
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "predict"), {"prediction.json": content})
     with terminal.bar("making pictures", None, ""):
@@ -126,17 +122,41 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def _configurations(options: Predict, inside: str, mixed: bool) -> "list[Configuration]":
+def predictions_of(options: Predict, configurations: "Sequence[Configuration]", task: "Task") -> "Predictions":
+    """With a progress bar and warnings. These are also the times of ``manyhands advise``."""
+    from manyhands.predict.predictor import Predictor, check_profile, predict
+    from manyhands.progress import counting
+
+    profile, _ = _device(options)
+    warnings = check_profile(profile, options.task, options.strict)
+    with counting(len(configurations), "predicting") as count:
+        predictions = predict(configurations, Predictor(task, profile), warnings=warnings, show=count)
+    terminal.warn(predictions.warnings)
+    return predictions
+
+
+def _device(options: Predict) -> "tuple[DeviceProfile, bool]":
+    """The profile in the chosen precision, and whether that is mixed."""
+    from manyhands.clusters.simulated.profile import DeviceProfile
+
+    profile = DeviceProfile.load(options.profile)
+    mixed = options.precision == "mixed" if options.precision else bool(profile.gpu)
+    return profile if mixed else profile.in_float32(), mixed
+
+
+def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: int = 0) -> "list[Configuration]":
+    """These strategies in all that the options ask for. Raises UserError for an unknown network or profile."""
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.configurations import grid
-    from manyhands.predict.networks import parse_network
-    from manyhands.studies.grid import resolve_strategies
+    from manyhands.predict.networks import link_inside, parse_network
 
     if options.per_host > 1 and options.racks > 1:
         raise UserError("--per-host makes each host a rack: remove --racks, or use manyhands plan --sites")
+    profile, mixed = _device(options)
     base = Specification(
         task=options.task,
+        seed=seed,
         accumulate=options.accumulate,
         mesh=options.mesh,
         micro_batch=options.micro_batch,
@@ -160,11 +180,11 @@ def _configurations(options: Predict, inside: str, mixed: bool) -> "list[Configu
             jitter=options.jitter,
             cpus=options.cpus,
         ),
-        strategies=resolve_strategies(options.strategy, options.task),
+        strategies=strategies,
         workers=options.workers,
         networks=map(parse_network, options.network),
         batch_sizes=options.batch_size,
         per_host=options.per_host,
-        inside=inside,
+        inside=link_inside(profile, options.inside),
         mixed=mixed,
     )

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import product
+from pathlib import Path
 from typing import Any
 
 from manyhands.config.lists import check_combinations
@@ -11,6 +12,9 @@ from manyhands.experiment.heterogeneity import Even
 from manyhands.experiment.specification import Specification
 from manyhands.predict.networks import NetworkKind, in_hosts
 from manyhands.strategies import Single, Strategy
+from manyhands.tasks.partition import Iid, Partition
+from manyhands.tasks.registry import load_task, outline_task
+from manyhands.tasks.task import Task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,3 +104,8 @@ def grid(
         )
         configurations[str(one)] = one
     return list(configurations.values())
+
+
+def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task:
+    """A task for dry runs. Its data are only read if the partition depends on them."""
+    return outline_task(name) if isinstance(partition, Iid) else load_task(name, data_dir)

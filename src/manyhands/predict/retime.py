@@ -19,14 +19,13 @@ from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.recorder import write_ledger, write_trace
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
+from manyhands.predict.configurations import task_to_time
 from manyhands.predict.networks import NetworkKind
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import EarlyRow, timestamp
 from manyhands.runs.saved_model import copy_pretrained
 from manyhands.system import terminal
-from manyhands.tasks.partition import Iid, Partition
-from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Task
 
 _COPIED = ("partition.json", "evaluation.json", "model.safetensors", CLIENTS, WORKERS, EPISODE)
@@ -179,8 +178,3 @@ def _cluster(
     if network is not None:
         cluster = replace(cluster, bandwidth=network.bandwidth, latency=network.latency)
     return replace(cluster, profile=profile or cluster.profile)
-
-
-def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task:
-    """A task for dry runs. Its data are only read if the partition depends on them."""
-    return outline_task(name) if isinstance(partition, Iid) else load_task(name, data_dir)
