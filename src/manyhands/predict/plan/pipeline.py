@@ -14,23 +14,19 @@ SETTLED = 32
 """micro-batches, at least, after which the messages of a pipeline have found their rhythm"""
 
 
-class Load(NamedTuple):
+class Passes(NamedTuple):
     """What a micro-batch costs in a chunk."""
 
     forward: float
     """seconds"""
     backward: float
+    """with recomputation"""
     outputs: float
     """bytes that go to the next chunk; as many come back"""
-
-
-class PassEnds(NamedTuple):
-    """Seconds from the start of a step."""
-
-    ends: list[float]
-    """by stage, until it has its gradient"""
-    done: list[float]
-    """by micro-batch, until its last backward pass has ended"""
+    compute: float = 0.0
+    """the part of both passes in which the GPU computes"""
+    tensor: float = 0.0
+    """the part of both in which it communicates with those that split the same layers"""
 
 
 @dataclass(frozen=True)
@@ -38,7 +34,7 @@ class StageChain:
     """Stage s is host s of the network. The schedule is 1F1B, perhaps interleaved."""
 
     schedule: PipelineSchedule
-    loads: tuple[tuple[Load, ...], ...]
+    loads: tuple[tuple[Passes, ...], ...]
     """by stage and chunk"""
     network: Network
     tied: float = 0.0
@@ -55,15 +51,16 @@ class StageChain:
         few = watched + stages * min(2, self.schedule.chunks) + parts % stages
         if parts <= few:
             return self.simulate(parts).ends
-        ends, done = self.simulate(few)
-        first = watched // 2 // stages * stages
-        each = (done[watched] - done[first]) / (watched - first)
-        end = max(ends[0] + each * (parts - few), self.least(parts))
-        return [end + own - ends[0] for own in ends]
+        short, first = self.simulate(few), watched // 2 // stages * stages
+        each = (short.done[watched] - short.done[first]) / (watched - first)
+        end = max(short.ends[0] + each * (parts - few), self.least(parts))
+        return [end + own - short.ends[0] for own in short.ends]
 
-    def simulate(self, parts: int) -> PassEnds:
-        """From all passes and messages."""
-        return _Step(self, parts).run()
+    def simulate(self, parts: int) -> "PipelineStep":
+        """With all passes and messages."""
+        step = PipelineStep(self, parts)
+        step.run()
+        return step
 
     def least(self, parts: int) -> float:
         """A lower bound on the end of the first stage, which needs no simulation.
@@ -91,7 +88,7 @@ class StageChain:
         return max(bounds)
 
 
-class _Step:
+class PipelineStep:
     """The stages follow their schedule, as those of `manyhands.strategies.pipeline` do."""
 
     def __init__(self, pipeline: StageChain, parts: int) -> None:
@@ -101,14 +98,16 @@ class _Step:
         self._stages = [self._stage(stage, parts) for stage in range(self._count)]
         self._arrived: set[Hashable] = set()
         self._awaited: dict[int, Hashable] = {}
-        self._times = PassEnds([0.0] * self._count, [])
+        self.ends = [0.0] * self._count
+        """by stage, the seconds until it has its gradient"""
+        self.done: list[float] = []
+        """by micro-batch, the seconds until its last backward pass has ended"""
 
-    def run(self) -> PassEnds:
+    def run(self) -> None:
         for stage in range(self._count):
             self._resume(stage)
         self._queue.run(self._clock)
         assert not self._awaited, f"the stages of {self._pipeline.schedule} wait for each other"
-        return self._times
 
     async def _stage(self, stage: int, parts: int) -> None:
         pipeline, count = self._pipeline, self._count
@@ -126,11 +125,11 @@ class _Step:
                     stage, to % count, pipeline.loads[earlier % count][earlier // count].outputs, (kind, part, to)
                 )
             elif kind == "B":
-                self._times.done.append(self._clock.now / 1e9)
+                self.done.append(self._clock.now / 1e9)
         if pipeline.tied and stage in (0, count - 1):
             self._send(stage, count - 1 - stage, pipeline.tied, ("tied", count - 1 - stage))
             await self._receive(stage, ("tied", stage))
-        self._times.ends[stage] = self._clock.now / 1e9
+        self.ends[stage] = self._clock.now / 1e9
 
     def _send(self, stage: int, to: int, size: float, message: Hashable) -> None:
         self._channels.send(stage, to, size, self._deliver, to, message)

@@ -1,14 +1,15 @@
 """The time of one step of a layout.
 
-This is the simulation of a step, made short by symmetry. One GPU stands for all that do the same, and a pass through
-consecutive blocks is one event. Passes, collective operations and messages take their time from the same profile,
-`Fabric` and flows as in any dry run. The tests compare it with dry runs of the whole strategies.
+A search can try thousands of layouts, too many for dry runs. So this does not run the strategies' code, but
+repeats the order of its passes and exchanges: one GPU stands for all that do the same, and a pass through consecutive
+blocks is one event. Passes, collective operations and messages take their time from the same profile, `Fabric` and
+flows as in any dry run. The tests compare it with dry runs: if a strategy changes that order, change it here too.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from itertools import chain, repeat
+from itertools import chain
 from typing import NamedTuple
 
 from manyhands.clusters.simulated.network import Network
@@ -16,7 +17,7 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
-from manyhands.predict.plan.pipeline import Load, StageChain
+from manyhands.predict.plan.pipeline import Passes, StageChain
 from manyhands.predict.plan.stages import Chunk, Stage, stages_of, tied_share
 
 
@@ -40,18 +41,6 @@ class StepTime(NamedTuple):
         return sum(self)
 
 
-class Passes(NamedTuple):
-    """Seconds for a micro-batch in a chunk."""
-
-    forward: float
-    backward: float
-    """with recomputation"""
-    compute: float
-    """the part of both in which the GPU computes"""
-    tensor: float
-    """the part of both in which it communicates"""
-
-
 @dataclass(frozen=True, eq=False)
 class StepModel:
     """A step of a job in a layout."""
@@ -61,15 +50,15 @@ class StepModel:
 
     def time(self) -> StepTime:
         stages, passes = len(self._stages), [one for own in self._passes for one in own]
-        forward, backward, compute, tensor = (self._parts * sum(kind) / stages for kind in zip(*passes, strict=True))
-        busy = forward + backward
+        mean = Passes(*(self._parts * sum(kind) / stages for kind in zip(*passes, strict=True)))
+        busy = mean.forward + mean.backward
         update = sum(map(self._update, self._stages)) / stages
         computed, end = self._ends((1.0,) * stages)
         slowest = max((self._ends(factors)[1] for factors in self._slow_copies()), default=end)
         return StepTime(
-            compute=compute + update,
-            launch=max(0.0, busy - compute - tensor),
-            tensor=tensor,
+            compute=mean.compute + update,
+            launch=max(0.0, busy - mean.compute - mean.tensor),
+            tensor=mean.tensor,
             pipeline=max(0.0, computed - busy - update),
             data=end - computed,
             stragglers=max(0.0, slowest - end),
@@ -133,6 +122,7 @@ class StepModel:
         return Passes(
             forward=max(compute + tensor, launch + calls),
             backward=max(back_compute + back_tensor, longer * launch + calls + again[2] + again[3]),
+            outputs=chunk.blocks[-1].outputs * (self.layout.micro_batch * self.layout.itemsize),
             compute=compute + back_compute,
             tensor=tensor + back_tensor,
         )
@@ -184,14 +174,11 @@ class StepModel:
 
     def _pipelines(self, factors: Sequence[float]) -> list[StageChain]:
         """One for each way in which a copy lies in the hosts."""
-        layout, sample = self.layout, self.layout.micro_batch * self.layout.itemsize
-
-        def load(chunk: Chunk, passes: Passes, factor: float) -> Load:
-            forward, backward, *_ = passes if factor == 1 else self._passes_of(chunk, factor)
-            return Load(forward, backward, chunk.blocks[-1].outputs * sample)
-
-        stages = zip(self._stages, self._passes, factors, strict=True)
-        loads = tuple(tuple(map(load, stage, own, repeat(factor))) for stage, own, factor in stages)
+        layout, stages = self.layout, zip(self._stages, self._passes, factors, strict=True)
+        loads = tuple(
+            tuple(usual if factor == 1 else (self._passes_of(chunk, factor) for chunk in stage))
+            for stage, usual, factor in stages
+        )
         networks = _networks(self.job.machines, layout.pipeline, layout.pipeline_stride)
         return [StageChain(layout.schedule, loads, network, self._tied(0) * layout.itemsize) for network in networks]
 
