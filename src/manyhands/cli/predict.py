@@ -104,9 +104,8 @@ def run(argv: Sequence[str]) -> int:
 
     output = options.output
     configurations = configurations_of(options, resolve_strategies(options.strategy, options.task))
-    predictions = predictions_of(
-        options, configurations, task_to_time(options.task, options.partition, output.data_dir)
-    )
+    task = task_to_time(options.task, options.partition, output.data_dir)
+    predictions = predictions_of(options, configurations, task)
     content = predictions.to_json()
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "predict"), {"prediction.json": content})
     with terminal.bar("making pictures", None, ""):
