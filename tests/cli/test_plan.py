@@ -45,6 +45,46 @@ def test_a_layout_that_is_too_large_is_an_answer(capsys: pytest.CaptureFixture[s
     assert plan["memory"] > 16 * 8e9
 
 
+def test_the_answer_says_what_was_planned(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    layout = "pipeline=2,chunks=2,zero=3"  # a pipeline keeps its weights, so this is ZeRO 1
+    words = ["--hosts", "2", "--per-host", "2", "--slow", "1:1.5", "--layout", layout, "--out", str(tmp_path / "plan")]
+    assert main(["plan", *words]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert shown.startswith("ZeRO-1×2 + PP×2, interleaved, with ")
+    for part in ("PP×2 I*", "I: interleaved pipeline", "GPU 1 taking 1.5 times as long", "had faster networks"):
+        assert part in shown
+
+
+def test_nearly_full_memory_gets_a_warning(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    assert main(["plan", "--model", "llama-3.1-8b", "--layout", "zero=3", "--out", str(tmp_path / "plan")]) == 0
+    content = json.loads((tmp_path / "plan" / "plan.json").read_text())
+    (best,), other = content["plans"], content["with_room"]
+    assert (best["tight"], other["tight"]) == (True, False)
+    assert other["seconds"] > best["seconds"]
+    assert f"may run out; --layout {other['layout']} takes" in " ".join(capsys.readouterr().out.split())
+
+
+def test_ddp_is_offered_if_it_is_about_as_fast(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    assert main(["plan", "--model", "gpt2", "--per-host", "2", "--out", str(tmp_path / "plan")]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "plain DDP is simpler" in shown
+    assert "For the commands of DDP, add --layout data=2." in shown
+
+
+def test_several_small_losses_are_a_limit(capsys: pytest.CaptureFixture[str]) -> None:
+    words = "--hosts 2 --per-host 4 --network 10Gbit/s --batch 256 --layout tensor=4,zero=2"
+    (plan,) = planned(capsys, *words.split())["plans"]
+    assert plan["seconds_by_kind"]["compute"] < 0.85 * plan["seconds"]
+    assert plan["limit"] != "compute"
+
+
+def test_a_model_without_a_task_says_why_it_has_no_command(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(json.dumps(TINY | {"head_dim": 7}))
+    (plan,) = planned(capsys, "--model", str(tmp_path), "--layout", "data=8")["plans"]
+    assert plan["train"] is None
+    assert "a task of your own" in plan["why_not_train"]
+
+
 def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:
     task = "addition/gpt:layers=2,width=32,heads=2"
     plans = planned(
@@ -105,9 +145,11 @@ def test_train_accepts_what_plan_advises(
     [
         ("--gpu b200", "unknown GPU 'b200': choose from a100, a100-40gb, h100"),
         ("--model llama-9", "unknown model 'llama-9': choose from gpt2"),
-        ("--batch 100", "--batch 100 cannot be divided among 8 GPUs: use 96 or 104"),
+        ("--batch 100", "--batch 100 cannot be divided among 8 GPUs: use 96 or 104, or fewer copies of the"),
         ("--batch 64 --layout micro-batch=3", "with micro-batches of 3: use a multiple of 24"),
         ("--layout data=4", "needs data × tensor × pipeline = 4 GPUs, but there are 8"),
+        ("--layout tensor=3", "tensor × pipeline in --layout is 3, which does not divide the 8 GPUs"),
+        ("--slow 3", "error: --slow takes RANK:FACTOR"),
         ("--layout zero=4", "zero in --layout must be"),
         ("--layout tensor=0", "tensor in --layout must be at least 1"),
         ("--layout dp=8", "--layout cannot read 'dp=8'"),

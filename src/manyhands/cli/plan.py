@@ -107,7 +107,6 @@ def run(argv: Sequence[str]) -> int:
 def _job(options: Plan) -> "TrainingJob":
     from manyhands.clusters.simulated.gpus import GPUS, gpu_named
     from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.experiment.cluster import Simulated
     from manyhands.predict.networks import link_inside, parse_network
     from manyhands.predict.plan.catalogue import find_model
     from manyhands.predict.plan.job import TrainingJob
@@ -125,10 +124,19 @@ def _job(options: Plan) -> "TrainingJob":
         network=parse_network(options.network),
         sites=options.sites,
         uplink=parse_network(options.uplink) if options.uplink else None,
-        slow=Simulated(slow=slow_nodes(options.slow)).slow_factors(),
+        slow=_slow_gpus(options.slow),
     )
     model = find_model(options.model, options.context)
     return TrainingJob(model, machines, options.batch or SAMPLES * machines.size, options.optimizer or AdamW())
+
+
+def _slow_gpus(words: Sequence[str]) -> dict[int, float]:
+    from manyhands.experiment.cluster import Simulated
+
+    try:
+        return Simulated(slow=slow_nodes(words)).slow_factors()
+    except UserError as error:
+        raise UserError(str(error).replace("--cluster.slow", "--slow")) from None
 
 
 def _answer(options: Plan, job: "TrainingJob") -> "Answer":

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from pathlib import Path
 
 from manyhands.config.json_files import Json, read_json
@@ -18,12 +19,23 @@ from manyhands.system import terminal
 PLAN = "plan.json"
 SHOWN = 5
 """plans in the terminal, besides plain DDP"""
+CLOSE = 1.1
+"""plain DDP is a good choice if it takes at most so many times as long as the best plan"""
+FAST = 400e9 / 8
+"""bytes/s of a host; the published runs had faster networks than this"""
+MARKS = {"R": "with recomputation", "I": "interleaved pipeline", "F": "in float32"}
 LEARNING = "These change what the model learns, so they can need more steps:"
 
 
+def _marks(row: Json) -> list[str]:
+    marks = {"R": row["recompute"] == "full", "I": row["chunks"] > 1, "F": row["precision"] == "fp32"}
+    return [mark for mark, applies in (marks | {"*": row.get("why_not_train")}).items() if applies]
+
+
 def _name(row: Json) -> str:
-    marks = {"R": row["recompute"] == "full", "fp32": row["precision"] == "fp32", "*": row.get("why_not_train")}
-    return " ".join([row["name"], *(mark for mark, applies in marks.items() if applies)])
+    """Short enough for a table in 80 columns, also with three axes."""
+    name = row["name"].replace(" + ", "+") if row["name"].count("+") > 1 else row["name"]
+    return f"{name} {''.join(_marks(row))}".strip()
 
 
 def _three_digits(value: float) -> str:
@@ -53,13 +65,35 @@ def _sentence(content: Json) -> str:
     if not best["fits"]:
         has = numbers.size(content["cluster"]["memory"])
         return f"{best['name']} does not fit: it needs {numbers.size(best['memory'])} of {has}, and would take {step}."
-    plan = f"{best['name']} with micro-batches of {best['micro_batch']}"
+    plan = f"{best['name']}{', interleaved,' * (best['chunks'] > 1)} with micro-batches of {best['micro_batch']}"
     plan += " and recomputation" * (best["recompute"] == "full")
     said = f"Use {plan}: {step}" if len(content["plans"]) > 1 else f"{plan} takes {step}"
     if ddp and ddp["name"] != best["name"]:
-        ratio = ddp["seconds"] / best["seconds"]
-        said += f"; plain DDP {f'takes {ratio:.2f} times as long' if ddp['fits'] else 'does not fit'}"
+        takes = "is simpler, and takes only" if _ddp_will_do(content) else "takes"
+        longer = f"{takes} {ddp['seconds'] / best['seconds']:.2f} times as long"
+        said += f"; plain DDP {longer if ddp['fits'] else 'does not fit'}"
     return f"{said[0].upper()}{said[1:]}."
+
+
+def _ddp_will_do(content: Json) -> bool:
+    """Whether a search has found something else, which gains too little to be sure of it."""
+    (best, *others), ddp = content["plans"], content["ddp"]
+    if not (others and ddp and ddp["fits"]) or ddp["tight"]:
+        return False
+    return bool(ddp["name"] != best["name"] and ddp["seconds"] <= CLOSE * best["seconds"])
+
+
+def _warning(content: Json) -> str:
+    """If the first plan nearly fills the memory."""
+    best, other = content["plans"][0], content["with_room"]
+    if not best["tight"]:
+        return ""
+    share = numbers.percent(best["memory"] / content["cluster"]["memory"], 0)
+    tight = f"The plan fills {share} of the memory, which may run out"
+    if not other:
+        return f"{tight}; smaller micro-batches and recomputation leave too little room as well."
+    needs = f"{numbers.size(other['memory'])} and {numbers.duration(other['seconds'])}"
+    return f"{tight}; --layout {other['layout']} takes {needs}."
 
 
 def _whole_training(content: Json) -> str:
@@ -77,15 +111,18 @@ def _whole_training(content: Json) -> str:
 def _memory(content: Json) -> str:
     best, has = content["plans"][0], content["cluster"]["memory"]
     kinds = ", ".join(f"{kind} {numbers.size(size)}" for kind, size in best["memory_by_kind"].items())
-    return f"Memory of the fullest GPU{f', of {numbers.size(has)}' if has else ''}: {kinds}."
+    room = f", of {numbers.size(has)} ({has / 2**30:.3g} GiB)" if has else ""
+    return f"Memory of the fullest GPU{room}: {kinds}."
 
 
 def _job(content: Json) -> str:
     model, cluster = content["model"], content["cluster"]
     context = f" of {model['context']:,} tokens" if model["context"] else ""
-    links = [f"{format_rate(cluster['inside'])} within a host"] * (cluster["per_host"] > 1)
+    host = "a host" if cluster["hosts"] > 1 else "one host, without a network"
+    links = [f"{format_rate(cluster['inside'])} within {host}"] * (cluster["per_host"] > 1)
     links += [f"{format_rate(cluster['network'])} for each of {cluster['hosts']} hosts"] * (cluster["hosts"] > 1)
     links += [f"{format_rate(cluster['uplink'])} for each of {cluster['sites']} sites"] if cluster["uplink"] else []
+    links += [f"GPU {rank} taking {factor:g} times as long" for rank, factor in cluster["slow"].items()]
     return (
         f"{model['name']}, {model['parameters']:,} parameters, {numbers.count(content['batch'], 'sample')}{context} "
         f"per step, on {cluster['gpus']:,} × {', '.join([cluster['title'], *links])}."
@@ -95,7 +132,9 @@ def _job(content: Json) -> str:
 def _trust(content: Json) -> str:
     cluster = content["cluster"]
     if cluster["checked"]:
-        other = ", but not with such a model: the range is a guess" * content["model"]["traced"]
+        between = min(cluster["network"], cluster["uplink"] or inf) if cluster["hosts"] > 1 else inf
+        other = ", which had faster networks" * (between < FAST)
+        other += ", but not with such a model: the range is a guess" * content["model"]["traced"]
         return f"Predicted, not measured. {cluster['title']} was checked against {cluster['checked']}{other}."
     return f"Predicted, not measured. {cluster['title']} was not checked against measurements: the range is a guess."
 
@@ -120,10 +159,17 @@ def _commands(content: Json) -> Iterator[tuple[str, str]]:
 
 def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:
     """What the table of these plans needs explained, and what it does not show."""
+    marks = {mark for row in (*rows, *content["methods"]) for mark in _marks(row)}
     yield (
         "batches: samples in a micro-batch × micro-batches in a step. TP, PP, DP: tensor, pipeline, data parallelism."
-        + (" R: with recomputation." * any(row["recompute"] == "full" for row in (*rows, *content["methods"])))
+        + "".join(f" {mark}: {meaning}." for mark, meaning in MARKS.items() if mark in marks)
     )
+    if not content["plans"][0]["fits"]:
+        yield "Without --layout, manyhands plan searches for one that fits."
+    if (ddp := content["ddp"]) and ddp["fits"] and ddp["data"] > 1 and ddp["precision"] == "mixed":
+        yield "DDP sends 16-bit gradients here; in PyTorch, that needs a hook."
+    if _ddp_will_do(content):
+        yield f"For the commands of DDP, add --layout data={content['cluster']['gpus']}."
     if reasons := dict.fromkeys(row["why_not_train"] for row in rows if row["why_not_train"]):
         yield f"* Not with manyhands train: {'; '.join(reasons)}."
     if content["methods"]:
@@ -132,13 +178,15 @@ def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:
     if hidden := [row for row in content["plans"] if row not in rows]:
         slower = sum(row["fits"] for row in hidden)
         yield f"Not shown, but in --json: {slower} slower, {len(hidden) - slower} too large."
-    if impossible := content["impossible"]:
+    if len(content["plans"]) > 1:
+        yield "Not searched: hybrid sharding, context and expert parallelism, offloading."
+    if impossible := [row for row in content["impossible"] if row["name"] != "DDP"]:
         first = f"{impossible[0]['name']}: {impossible[0]['why']}"
-        yield f"Impossible: {first}{f'; and {len(impossible) - 1} more' * (len(impossible) > 1)}."
+        yield f"Skipped: {first}{f'; and {len(impossible) - 1} more' * (len(impossible) > 1)}."
     if not content["ddp"]:
         yield "Plain DDP is impossible: the batch cannot be divided among all GPUs."
     if content["cluster"]["float16"]:
-        yield "Mixed precision is float16 on this GPU. manyhands train does not have it, and will be slower."
+        yield "Mixed precision is float16 on this GPU. manyhands train uses float32, with more time and memory."
     yield _trust(content)
 
 
@@ -156,6 +204,7 @@ def terminal_plan(content: Json) -> None:
 
     rows = _with_ddp(content, [row for row in plans if row["fits"]][:SHOWN] or plans[:SHOWN])
     say(_sentence(content), "bold")
+    say(_warning(content))
     say(_whole_training(content))
     for title, shown in ((_job(content), rows), (LEARNING, content["methods"])):
         if shown:
@@ -192,32 +241,38 @@ def read_plan(folder: Path) -> Json:
 def plan_sheet(content: Json, name: str = "") -> Sheet:
     """All plans with their memory by kind, and the best plan by bandwidth."""
     columns = _columns(content) | {"range": _range}
-    for kind in content["plans"][0]["memory_by_kind"]:
-        columns[kind] = _size_of(kind)
     if content["tokens"]:
         columns["days"] = lambda row: _three_digits(row["days"])
     if content["price"] is not None:
         columns["cost"] = lambda row: _three_digits(row["cost"])
+    for kind in content["plans"][0]["memory_by_kind"]:
+        columns[kind] = _size_of(kind)
     rows, rates = _with_ddp(content, content["plans"]), content["by_bandwidth"]
     by_rate: dict[str, Callable[[Json], str]] = {
-        "bandwidth": lambda row: format_rate(row["bits_per_second"] / 8),
+        "bandwidth": lambda row: format_rate(row["bits_per_second"] / 8) + " (yours)" * row["own"],
         "plan": lambda row: row["name"],
+        "step": lambda row: "≥ " * ("best" in row["at_least"]) + numbers.duration(row["best"]),
         "--layout": lambda row: row["layout"],
-        "step": lambda row: numbers.duration(row["best"]),
     }
     why: dict[str, Callable[[Json], str]] = {"mesh": lambda row: row["name"], "why": lambda row: row["why"]}
     tables = [
-        _table("bandwidth", "The best plan by bandwidth", "Among the plans below and DDP.", by_rate, rates),
+        _table(
+            "bandwidth",
+            "The best plan by bandwidth",
+            "Among the plans below. Without a pipeline, micro-batches are chosen again.",
+            by_rate,
+            rates,
+        ),
         _table("plans", "Plans", "All of them take the same steps with the same samples.", columns, rows),
         _table("methods", "Other strategies", LEARNING, columns, content["methods"]),
-        _table("impossible", "Impossible", "", why, content["impossible"]),
+        _table("impossible", "Skipped", "", why, content["impossible"]),
     ]
     return Sheet(
         name=name,
         title=f"Plan for {content['model']['name']}",
         kind="Predicted, not measured",
         facts=[("job", _job(content)), ("layout", content["plans"][0]["layout"])],
-        sentences=list(filter(None, [_sentence(content), _whole_training(content), _memory(content)])),
+        sentences=list(filter(None, (said(content) for said in (_sentence, _warning, _whole_training, _memory)))),
         problems=[],
         notes=list(_notes(content, rows)),
         tables=[table for table in tables if table["rows"]],
@@ -251,6 +306,7 @@ def _bandwidth_figure(content: Json) -> Figure:
             name=name,
             points=[Point(row["bits_per_second"], row[key]) for row in content["by_bandwidth"]],
             colour=colour,
+            dash=int(key == "best"),  # it often lies on another line
         )
         for key, (name, colour) in series.items()
         if content["by_bandwidth"][0][key] and (key != "ddp" or advised != "DDP")
@@ -262,7 +318,11 @@ def _bandwidth_figure(content: Json) -> Figure:
         write=lambda rate: format_rate((numbers.mean(rate) or 0) / 8),
     )
     y = Axis(title="Time of a step", unit="s", scale="log", write=numbers.duration)
-    caption = "Where the lines meet, the choice of the plan does not matter. The table names the best one."
+    caption = "Where the dashed line is flat, a faster link gains nothing. The table names the best plan."
+    if any(row["at_least"] for row in content["by_bandwidth"]):
+        caption = (
+            "Except at your bandwidth, long pipelines show a lower bound. For their time, run manyhands plan again."
+        )
     return Figure(
         key="step_by_bandwidth",
         title="Time of a step",

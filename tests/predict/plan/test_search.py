@@ -11,7 +11,16 @@ from manyhands.predict.plan.answer import RATES, Answer
 from manyhands.predict.plan.layout import ParallelLayout, read_layout
 from manyhands.predict.plan.methods import predict_methods
 from manyhands.predict.plan.pipeline import StageChain
-from manyhands.predict.plan.search import PredictedPlan, SearchResult, best_with, divisors, search
+from manyhands.predict.plan.search import (
+    TIGHT,
+    PredictedPlan,
+    SearchResult,
+    best_with,
+    divisors,
+    search,
+    tuned,
+    with_room,
+)
 from manyhands.predict.plan.transformer import SHAPES
 from manyhands.strategies import parse_strategy
 
@@ -54,7 +63,30 @@ def test_the_chart_has_the_best_plan_of_each_rate_without_simulating_all(simulat
     for rate, row in zip(RATES, rows, strict=True):
         other = job_of(hosts=4, per_host=1, batch=8, network=f"{rate}Gbit/s,{job.machines.network.latency}")
         seconds = [PredictedPlan.of(other, layout).seconds for layout in layouts]
-        assert (row["advised"], row["best"]) == (seconds[0], min(*seconds, row["ddp"]))
+        assert row["advised"] == seconds[0]
+        assert row["best"] == min(*seconds, seconds[0] if row["own"] else tuned(other, layouts[0]).seconds)
+
+
+def test_the_chart_chooses_micro_batches_again() -> None:
+    """On a slow link, ZeRO 2 hides its traffic behind one large pass with recomputation. A fast link needs neither."""
+    job = job_of(network="7Gbit/s")
+    slow = best_with(job, job.complete({"zero": 2}))
+    rows = Answer(job=job, ranking=SearchResult([slow], []), ddp=None).by_bandwidth()
+    assert [(row["bits_per_second"], row["best"]) for row in rows if row["own"]] == [(7e9, slow.seconds)]
+    assert slow.layout.recompute == "full"
+    assert "recompute=none" in rows[-1]["layout"]
+
+
+def test_the_chart_does_not_simulate_a_long_pipeline_again(simulate: Mock) -> None:
+    job = job_of(SHAPES["llama-2-7b"].model("llama", 2048), hosts=8, network="100Gbit/s", batch=32)
+    plan = PredictedPlan.of(job, ParallelLayout(pipeline=32))
+    simulate.reset_mock()
+    rows = Answer(job=job, ranking=SearchResult([plan], []), ddp=None).by_bandwidth()
+    simulate.assert_not_called()
+    for row in rows:
+        assert row["at_least"] == ([] if row["own"] else ["best", "advised"])
+    exact = PredictedPlan.of(replace(job, machines=job_of(hosts=8, network="1Gbit/s").machines), plan.layout).seconds
+    assert 0.75 * exact < rows[RATES.index(1)]["best"] <= exact
 
 
 def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -> None:
@@ -64,6 +96,14 @@ def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -
     simulate.reset_mock()
     PredictedPlan.of(job, replace(layout, outer="pipeline"))
     simulate.assert_not_called()
+
+
+def test_the_plan_with_room_is_what_a_search_with_less_memory_finds() -> None:
+    job, given = job_of(SHAPES["llama-3.1-8b"].model("llama", 2048), hosts=1, per_host=8, batch=64), {"chunks": 1}
+    plans = search(job, given).plans
+    smaller = replace(job, machines=replace(job.machines, memory=TIGHT * job.machines.memory))
+    assert plans[0].needs > smaller.machines.memory
+    assert with_room(job, plans) == search(smaller, given).plans[0]
 
 
 def test_every_mesh_is_ranked_or_refused() -> None:
@@ -83,7 +123,9 @@ def test_a_pipeline_crosses_a_slow_link_once() -> None:
 def test_diloco_pays_for_one_exchange_in_a_period() -> None:
     job = job_of(network="100Mbit/s")
     ddp = best_with(job, job.complete({}))
-    strategies = [parse_strategy(text) for text in ("diloco:period=50,compression=bf16", "fedavg", "local-sgd")]
+    strategies = [
+        parse_strategy(text) for text in ("diloco:period=50,compression=bf16", "fedavg", "local-sgd", "all-reduce")
+    ]
     (diloco,), others = predict_methods(job, [ddp], strategies)
     assert diloco.plan.time.data == pytest.approx(2 * 7 / 8 * 2 * LLAMA.parameters / (0.95 * 1e8 / 8) / 50, rel=0.01)
     assert diloco.plan.memory["optimizer"] >= ddp.memory["optimizer"] + 7.9 * LLAMA.parameters

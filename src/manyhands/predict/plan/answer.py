@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
-from math import isfinite
+from math import inf, isfinite
 
 from manyhands.clusters.simulated.gpus import UNCHECKED
 from manyhands.config.json_files import Json
@@ -13,7 +13,7 @@ from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.methods import StrategyPlan
-from manyhands.predict.plan.search import PredictedPlan, SearchResult, fastest, plain_ddp
+from manyhands.predict.plan.search import TIGHT, PredictedPlan, SearchResult, fastest, tuned, with_room
 from manyhands.predict.plan.step import StepModel
 from manyhands.strategies import Strategy
 from manyhands.updates.compression import Uncompressed
@@ -27,9 +27,12 @@ LIMITS = {
 }
 """by the field of `StepTime`, what limits a plan that loses most of its time there"""
 NOTICEABLE = 0.15
-"""share of a step below which a loss does not count as a limit"""
+"""share of a step below which all losses together do not count as a limit"""
 RATES = (0.1, 0.3, 1, 3, 10, 30, 100, 400, 1600, 3200)
 """Gbit/s of the chart"""
+SHORT, SHORT_INTERLEAVED = 16, 7
+"""most stages of a pipeline that is simulated again for each of these rates; longer ones would take too long"""
+NO_TASK = "it has no model of this architecture, so you would need a task of your own"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +49,8 @@ class Answer:
     """of a GPU for an hour"""
 
     def to_json(self) -> Json:
-        model = self.job.model
+        model, plans = self.job.model, self.ranking.plans
+        roomy = with_room(self.job, plans) if self._is_tight(plans[0]) else None
         return {
             "model": {
                 "name": model.name,
@@ -59,12 +63,16 @@ class Answer:
             "batch": self.job.batch,
             "tokens": self.tokens,
             "price": self.price,
-            "plans": [self._plan(plan) for plan in self.ranking.plans],
+            "plans": [self._plan(plan) for plan in plans],
+            "with_room": self._plan(roomy) if roomy else None,
             "ddp": self._plan(self.ddp) if self.ddp else None,
             "methods": [self._method(method) for method in sorted(self.methods, key=lambda one: one.plan.seconds)],
             "impossible": [{"name": mesh.name, "why": why} for mesh, why in self.ranking.refused],
             "not_predicted": [{"name": str(strategy), "why": why} for strategy, why in self.not_predicted],
         }
+
+    def _is_tight(self, plan: PredictedPlan) -> bool:
+        return plan.fits and plan.needs > TIGHT * self.job.machines.memory
 
     def _plan(self, plan: PredictedPlan) -> Json:
         job, layout = self.job, plan.layout
@@ -75,7 +83,7 @@ class Answer:
         return self._figures(plan) | {
             "bytes_sent": round(StepModel(job, layout).bytes_sent),
             "train": commands.train_command(job, layout),
-            "why_not_train": commands.why_not_train(job, layout) or None,
+            "why_not_train": (commands.why_not_train(job, layout) or None) if job.model.task else NO_TASK,
             **{name: settings.words if settings else None for name, settings in others.items()},
             "remarks": {name: settings.remarks for name, settings in others.items() if settings},
         }
@@ -104,41 +112,64 @@ class Answer:
             "low": plan.time.compute / error + rest / UNCHECKED,
             "high": plan.time.compute * error + rest * UNCHECKED,
             "seconds_by_kind": plan.time._asdict(),
-            "limit": LIMITS[worst] if losses[worst] > NOTICEABLE * seconds else "compute",
+            "limit": LIMITS[worst] if sum(losses.values()) > NOTICEABLE * seconds else "compute",
             "samples_per_second": samples,
             "tokens_per_second": samples * job.model.tokens if job.model.tokens else None,
             "mfu": samples * job.model.flops / job.machines.size / gpu.peak if gpu else None,
             "memory": round(plan.needs),
             "memory_by_kind": {kind: round(size) for kind, size in plan.memory.items()},
             "fits": plan.fits,
+            "tight": self._is_tight(plan),
             "days": days,
             "cost": days * 24 * job.machines.size * self.price if days and self.price is not None else None,
         }
 
     def by_bandwidth(self) -> list[Json]:
-        """At other rates of the outermost links: the fastest of the plans that fit, the advised one, and plain DDP."""
-        fitting = [plan.layout for plan in self.ranking.plans if plan.fits]
-        layouts = dict.fromkeys(turned for layout in fitting for turned in _orders(layout))
+        """At rates of the outermost links, the job's among them: the fastest plan, the advised one, and plain DDP."""
+        fitting = [plan for plan in (*self.ranking.plans, self.ddp) if plan and plan.fits]
+        if self.job.machines.size == 1 or not self.ranking.plans[0].fits:
+            return []
+        own, ddp = _rate_of(self.job.machines), self.ddp.layout if self.ddp and self.ddp.fits else None
         rows = []
-        for rate in RATES if fitting and self.job.machines.size > 1 else ():
-            job = replace(self.job, machines=_at_rate(self.job.machines, f"{rate}Gbit/s"))
-            seconds = {plan.layout: plan.seconds for plan in (PredictedPlan.of(job, fitting[0]), fastest(job, layouts))}
-            if (ddp := plain_ddp(job, {})) and ddp.fits:  # its best micro-batches depend on the rate
-                seconds[ddp.layout] = ddp.seconds
-            best = min(seconds, key=seconds.__getitem__)
-            times = {
-                "best": seconds[best],
-                "advised": seconds[fitting[0]],
-                "ddp": seconds.get(ddp.layout) if ddp else None,
-            }
-            rows.append({"bits_per_second": rate * 1e9, "name": best.name, "layout": str(best), **times})
+        for rate in sorted({own, *(round(rate * 1e9) for rate in RATES)}):
+            job = replace(self.job, machines=_at_rate(self.job.machines, f"{rate}bit/s"))
+            seconds = {plan.layout: plan.seconds for plan in fitting} if rate == own else _seconds(job, fitting)
+            best, plain = min(seconds, key=seconds.__getitem__), ddp and tuned(job, ddp)
+            times = {"best": seconds[best], "advised": seconds[fitting[0].layout], "ddp": plain and plain.seconds}
+            bounds = [key for key, one in (("best", best), ("advised", fitting[0].layout)) if _is_long(one)]
+            row = {"bits_per_second": rate, "name": best.name, "layout": str(best), **times}
+            rows.append(row | {"own": rate == own, "at_least": [] if rate == own else bounds})
         return rows
+
+
+def _seconds(job: TrainingJob, plans: Sequence[PredictedPlan]) -> dict[ParallelLayout, float]:
+    """In a job with other links: of the first plan, and of those like the others that could be the fastest.
+
+    Without a pipeline, micro-batches and recomputation are chosen again. Long pipelines get a lower bound.
+    """
+    first, layouts = plans[0].layout, dict.fromkeys(turned for plan in plans for turned in _orders(plan.layout))
+    found = [tuned(job, layout) for layout in layouts if layout.pipeline == 1]
+    found += [] if _is_long(first) else [PredictedPlan.of(job, first)]
+    if short := [layout for layout in layouts if layout.pipeline > 1 and not _is_long(layout)]:
+        found.append(fastest(job, short, min((plan.seconds for plan in found), default=inf)))
+    bounds = {layout: StepModel(job, layout).least_seconds for layout in layouts if _is_long(layout)}
+    return {plan.layout: plan.seconds for plan in found} | bounds
+
+
+def _is_long(layout: ParallelLayout) -> bool:
+    return layout.pipeline > (SHORT_INTERLEAVED if layout.chunks > 1 else SHORT)
 
 
 def _orders(layout: ParallelLayout) -> Iterator[ParallelLayout]:
     yield layout
     if min(layout.data, layout.pipeline) > 1:
         yield replace(layout, outer="pipeline" if layout.outer == "data" else "data")
+
+
+def _rate_of(machines: Machines) -> int:
+    """Bits/s of the outermost links."""
+    between = machines.uplink or (machines.network if machines.hosts > 1 else None)
+    return round(8 * bytes_per_second(between.bandwidth if between else machines.inside))
 
 
 def _at_rate(machines: Machines, rate: str) -> Machines:

@@ -41,6 +41,8 @@ class TrainingJob:
         usual = {"data": max(1, size // holders), "tensor": 1, "pipeline": 1, "zero": 0, "chunks": 1}
         fields = usual | {"precision": "mixed" if self.machines.profile.gpu else "fp32"} | given
         layout = ParallelLayout(**fields)
+        if size % holders:
+            raise UserError(f"tensor × pipeline in --layout is {holders:,}, which does not divide the {size:,} GPUs")
         if layout.data * holders != size:
             raise UserError(
                 f"--layout needs data × tensor × pipeline = {layout.data * holders:,} GPUs, but there are {size:,}: "

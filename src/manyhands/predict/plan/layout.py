@@ -38,7 +38,7 @@ class ParallelLayout:
     @property
     def name(self) -> str:
         """In the field's words, such as ``FSDP×8 + TP×4``."""
-        return self.name_with(("DDP", "ZeRO-1", "ZeRO-2", "FSDP")[self.zero])
+        return self.name_with(("DDP", "ZeRO-1", "ZeRO-2", "FSDP")[self.sharded])
 
     def name_with(self, kind: str) -> str:
         """``kind``: how the copies train together."""

@@ -20,7 +20,7 @@ from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.search import PredictedPlan, best_with
 from manyhands.predict.plan.stages import stages_of
 from manyhands.predict.plan.step import StepModel
-from manyhands.strategies import Strategy
+from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.tasks.sources import Samples
@@ -71,6 +71,8 @@ def _predict(job: TrainingJob, plans: Sequence[PredictedPlan], strategy: Strateg
     """
     if isinstance(strategy, DividedModel) or strategy.unit == "round" or strategy.algorithm:
         raise UserError("it does not train copies of a model step by step: use --layout, or manyhands predict")
+    if isinstance(strategy, AllReduce) and isinstance(strategy.compression, Uncompressed):
+        raise UserError("without compression, it is the plan DDP")
     if isinstance(strategy, Periodic) and strategy.period == "epoch":
         raise UserError(f"a plan has no epochs: give a period in steps, as in {strategy.name}:period=100")
     suitable = [plan for plan in plans if plan.fits and _suits(job, plan.layout, strategy)]

@@ -5,7 +5,7 @@ orders of ranks that fits. A layout is skipped only if a lower bound shows that 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import product
 from math import inf, isqrt
 from typing import Any, NamedTuple
@@ -27,6 +27,9 @@ WORTH = 0.97
 """a layout that ``manyhands train`` cannot run is kept only if it takes less than this share of its twin's time"""
 HOPELESS = 2.0
 """if a mesh takes at least so many times as long as the best plan, only its most promising layout is simulated"""
+TIGHT = 0.8
+"""share of the memory above which many published runs ran out of it, although they were predicted to fit"""
+_TUNED = ("micro_batch", "recompute")
 Fields = Mapping[str, Any]
 """some fields of a `ParallelLayout`"""
 
@@ -67,7 +70,8 @@ def search(job: TrainingJob, given: Fields, show: Callable[[float], object] = la
     (meshes, refused), size = _meshes(job), job.machines.size
     if not meshes or (job.batch % size and size % job.batch):
         near = " or ".join(f"{count * size:,}" for count in (job.batch // size, job.batch // size + 1) if count)
-        raise UserError(f"--batch {job.batch:,} cannot be divided among {size:,} GPUs: use {near}")
+        fewer = f", or fewer copies of the model, as in --layout {_text(meshes[0])}" if meshes else ""
+        raise UserError(f"--batch {job.batch:,} cannot be divided among {size:,} GPUs: use {near}{fewer}")
     plans: list[PredictedPlan] = []
     for number, mesh in enumerate(sorted(meshes, key=lambda mesh: mesh.pipeline)):  # long pipelines take longest
         show(number / len(meshes))
@@ -80,6 +84,23 @@ def search(job: TrainingJob, given: Fields, show: Callable[[float], object] = la
 def best_with(job: TrainingJob, fields: Fields) -> PredictedPlan:
     """The fastest layout with these fields that fits, or else the smallest. They include the mesh and ZeRO."""
     return _plans(job, fields)[-1]
+
+
+def tuned(job: TrainingJob, layout: ParallelLayout) -> PredictedPlan:
+    """The same layout with the best micro-batches and recomputation."""
+    return best_with(job, {key: value for key, value in asdict(layout).items() if key not in _TUNED})
+
+
+def with_room(job: TrainingJob, plans: Sequence[PredictedPlan]) -> PredictedPlan | None:
+    """The fastest plan like these whose memory is not `TIGHT`; None if there is none. They are in the order of time."""
+    smaller, best = replace(job, machines=replace(job.machines, memory=TIGHT * job.machines.memory)), None
+    for plan in plans:
+        if not plan.fits or (best and best.seconds <= plan.seconds):
+            break
+        found = plan if plan.needs <= smaller.machines.memory else tuned(smaller, plan.layout)
+        if found.fits and (not best or found.seconds < best.seconds):
+            best = found
+    return best
 
 
 def plain_ddp(job: TrainingJob, given: Fields) -> PredictedPlan | None:
@@ -158,6 +179,10 @@ def _meshes(job: TrainingJob) -> tuple[list[ParallelLayout], list[tuple[Parallel
 
 def _fields(mesh: ParallelLayout) -> dict[str, Any]:
     return {"data": mesh.data, "tensor": mesh.tensor, "pipeline": mesh.pipeline}
+
+
+def _text(mesh: ParallelLayout) -> str:
+    return ",".join(f"{axis}={size}" for axis, size in _fields(mesh).items() if size > 1)
 
 
 def _stages_of_zero(mesh: ParallelLayout) -> list[int]:
