@@ -15,7 +15,7 @@ from manyhands.predict.plan.transformer import SHAPES
     ("zero", "words", "remark"),
     [
         (0, "--multi_gpu", "comm_hook=DDPCommunicationHookType.BF16"),
-        (2, "--zero_stage 2 --deepspeed_multinode_launcher standard", "gradient checkpointing"),
+        (2, "--gradient_accumulation_steps 32 --deepspeed_multinode_launcher standard", "gradient checkpointing"),
         (3, "--fsdp_activation_checkpointing true", "sync_each_batch=True"),
     ],
 )
@@ -25,6 +25,29 @@ def test_accelerate_on_several_hosts(zero: int, words: str, remark: str) -> None
     assert "--machine_rank RANK --main_process_ip FIRST_HOST" in settings.words
     assert words in settings.words
     assert remark in "; ".join(settings.remarks)
+
+
+@pytest.mark.parametrize("zero", [0, 3])
+def test_without_deepspeed_the_script_must_accumulate(zero: int) -> None:
+    """``accelerate launch`` would accept the option and ignore it, and the batch would be too small."""
+    settings = accelerate_settings(job_of(), ParallelLayout(data=8, zero=zero, micro_batch=8))
+    assert settings
+    assert "accumulation" not in settings.words
+    assert "set gradient_accumulation_steps=4" in settings.remarks
+
+
+def test_torchtitan_has_mixed_precision_only_in_bfloat16_and_with_copies() -> None:
+    alone = torchtitan_settings(job_of(), ParallelLayout(tensor=4, pipeline=2))
+    old = torchtitan_settings(job_of(gpu="v100"), ParallelLayout(data=8))
+    assert alone
+    assert old
+    assert "it computes in float32" in alone.remarks[0]
+    assert old.remarks == ["it has no float16"]
+
+
+def test_torchtitan_gets_no_sizes_that_it_refuses() -> None:
+    assert not torchtitan_settings(job_of(batch=4), ParallelLayout(pipeline=8))
+    assert not torchtitan_settings(job_of(SHAPES["llama-2-7b"].model("llama", 1000)), ParallelLayout(tensor=8))
 
 
 def test_torchtitan_has_ddp_only_for_whole_models() -> None:
@@ -43,7 +66,7 @@ def test_torchtitan_gets_only_chunks_that_it_can_form(chunks: int, given: bool) 
     """It cuts 18 blocks into 6 chunks of 3, but no number of layers gives 8."""
     settings = torchtitan_settings(job_of(hosts=1, per_host=2), ParallelLayout(pipeline=2, chunks=chunks))
     assert settings
-    assert ("layers_per_stage 3" in settings.words) == given != bool(settings.remarks)
+    assert ("layers_per_stage 3" in settings.words) == given != ("chunks" in settings.remarks[-1])
 
 
 def test_train_needs_room_for_whole_weights_in_float32() -> None:

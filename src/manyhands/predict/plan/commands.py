@@ -19,7 +19,7 @@ def why_not_train(job: TrainingJob, layout: ParallelLayout) -> str:
     if job.batch % job.machines.size:
         return "it needs a batch that is a multiple of the number of GPUs"
     if layout.outer == "pipeline" and min(layout.data, layout.pipeline) > 1:
-        return "it gives the stages of a pipeline consecutive ranks"
+        return "it has no pipeline as the outer axis"
     if layout.chunks > 1 and layout.sharded:
         return "it has no interleaved pipeline with ZeRO"
     if job.model.why_whole and (layout.sharded or layout.tensor * layout.pipeline > 1):
@@ -102,14 +102,16 @@ def accelerate_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSett
     remarks = [f"use a batch size of {layout.micro_batch}"]
     if machines.hosts > 1:
         words.append("--machine_rank RANK --main_process_ip FIRST_HOST --main_process_port 29500")
-    words.append(f"--mixed_precision {precision} --gradient_accumulation_steps {parts}")
+    words.append(f"--mixed_precision {precision}")
+    if parts > 1 and zero in (0, 3):  # the launcher passes its option for this to DeepSpeed only
+        remarks.append(f"set gradient_accumulation_steps={parts}")
     if zero == 3:
-        words.append("--use_fsdp --fsdp_version 2 --fsdp_auto_wrap_policy TRANSFORMER_BASED_WRAP")
-        words.append("--fsdp_reshard_after_forward true")
+        policy = "TRANSFORMER_BASED_WRAP" if job.model.tokens else "SIZE_BASED_WRAP --fsdp_min_num_params 1000000"
+        words.append(f"--use_fsdp --fsdp_version 2 --fsdp_auto_wrap_policy {policy} --fsdp_reshard_after_forward true")
         if parts > 1:
             remarks.append("set sync_each_batch=True, or each GPU keeps all gradients")
     elif zero:
-        words.append(f"--use_deepspeed --zero_stage {zero}")
+        words.append(f"--use_deepspeed --zero_stage {zero} --gradient_accumulation_steps {parts}")
         if machines.hosts > 1:
             words.append("--deepspeed_multinode_launcher standard")
     elif layout.data > 1:
@@ -124,18 +126,20 @@ def accelerate_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSett
 
 
 def torchtitan_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSettings | None:
-    """The options of its version 0.2. None unless it is a language model whose context can be divided.
+    """The options of its version 0.2. None unless it is a language model, and torchtitan accepts the sizes.
 
     ZeRO 1 and 2 are FSDP that keeps the gathered weights. So is DDP with a divided model, which torchtitan refuses.
     """
-    if not job.model.tokens or job.model.tokens % layout.tensor:
+    if not job.model.tokens or job.model.tokens % (2 * layout.tensor):
+        return None
+    if layout.chunks == 1 and layout.accumulate(job.batch) < layout.pipeline:  # PyTorch's 1F1B refuses that
         return None
     whole = not layout.sharded and layout.tensor * layout.pipeline == 1
     parallelism: dict[str, object] = {
         "data_parallel_replicate_degree": layout.data if whole else 1,
         "data_parallel_shard_degree": 1 if whole else layout.data,
     }
-    remarks = ["it sends gradients in float32"] * (layout.data > 1 and layout.precision == "mixed")
+    remarks = _float32_in_torchtitan(job, layout)
     if layout.data > 1 and not whole and layout.sharded < 3:
         parallelism["fsdp_reshard_after_forward"] = "never"
         if layout.pipeline == 1 and layout.accumulate(job.batch) > 1:
@@ -167,3 +171,16 @@ def torchtitan_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSett
     sections = {"parallelism": parallelism, "training": training, "activation_checkpoint": checkpoints}
     words = [f"--{name}.{key} {value}" for name, own in sections.items() for key, value in own.items()]
     return ProgramSettings(" ".join(words), remarks)
+
+
+def _float32_in_torchtitan(job: TrainingJob, layout: ParallelLayout) -> list[str]:
+    """Where it has wider numbers than the plan. A divided model gets mixed precision only from FSDP."""
+    gpu = job.machines.profile.gpu
+    if layout.precision == "fp32":
+        return []
+    if gpu and not gpu.bfloat16:
+        return ["it has no float16"]
+    if layout.data > 1:
+        return ["it sends gradients in float32"]
+    alone = "without data parallelism, it computes in float32; --training.dtype bfloat16 has 16 bits for everything"
+    return [alone] * (layout.tensor * layout.pipeline > 1)
