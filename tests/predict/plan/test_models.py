@@ -20,6 +20,7 @@ SIZES = {
     "llama-3.1-70b": 70_553_706_496,
     "llama-2-7b": 6_738_415_616,
     "mistralai/Mistral-7B-v0.3": 7_248_023_552,
+    "mistralai/Mistral-7B-Instruct-v0.1": 7_241_732_096,
     "qwen2.5-7b": 7_615_616_512,
     "gpt2": 124_439_808,
 }
@@ -30,6 +31,11 @@ SMALL = {"hidden_size": 256, "num_attention_heads": 4, "num_hidden_layers": 2, "
 @pytest.mark.parametrize("name", SIZES)
 def test_the_well_known_sizes(name: str) -> None:
     assert find_model(name, None).parameters == pytest.approx(SIZES[name], rel=1e-3)
+
+
+def test_only_the_first_mistral_has_a_sliding_window() -> None:
+    first, third = (find_model(f"mistralai/Mistral-7B-v0.{n}", 32_768).blocks[1].work.attention for n in (1, 3))
+    assert first / third == pytest.approx(1 - (7 / 8) ** 2)
 
 
 def test_a_shape_counts_as_its_task_computes() -> None:

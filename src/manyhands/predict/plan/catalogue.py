@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from math import log2
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from manyhands.tasks.registry import HUB, acts, outline_task, parse_name
 
 _OWNERS = ("", "meta-llama", "mistralai", "qwen", "openai-community")
 """of the well-known shapes on the hub"""
-_VARIANT = re.compile(r"^meta-|(-(instruct|chat|hf|v0\.\d))+$")
+_VARIANT = re.compile(r"^meta-|-(instruct|chat|hf|v0\.[23])\b")
 """what the name of a model on the hub has besides its shape"""
 
 
@@ -105,7 +106,7 @@ def _built(transformers: Any, config: Any, source: str, context: int | None) -> 
     if (module := on_meta(lambda: kind.from_config(config, dtype=torch.bfloat16))) is None:
         raise UserError("transformers cannot build it")
     longest = getattr(config, "max_position_embeddings", None)
-    tokens = context or min(USUAL_CONTEXT, longest or USUAL_CONTEXT)
+    tokens = context or min(USUAL_CONTEXT, 2 ** int(log2(longest or USUAL_CONTEXT)))  # RoBERTa has 514 for 512 tokens
     if is_masked and longest and tokens > longest:
         raise UserError(f"it has {longest:,} positions, so --context {tokens:,} is too long")
 

@@ -155,6 +155,7 @@ SHAPES = {
     "llama-3.1-70b": llama(80, 8192, 64, 8, 28_672, 128_256),
     "llama-3.1-405b": llama(126, 16_384, 128, 8, 53_248, 128_256),
     "mistral-7b": llama(32, 4096, 32, 8, 14_336, 32_768),
+    "mistral-7b-v0.1": replace(llama(32, 4096, 32, 8, 14_336, 32_000), window=4096),
     "qwen2.5-7b": llama(28, 3584, 28, 4, 18_944, 152_064),
 }
 SAME_SHAPES = {"llama-3-8b": "llama-3.1-8b", "llama-3-70b": "llama-3.1-70b", "llama-3.3-70b": "llama-3.1-70b"}
