@@ -82,7 +82,7 @@ def test_a_model_without_a_task_says_why_it_has_no_command(capsys: pytest.Captur
     (tmp_path / "config.json").write_text(json.dumps(TINY | {"head_dim": 7}))
     (plan,) = planned(capsys, "--model", str(tmp_path), "--layout", "data=8")["plans"]
     assert plan["train"] is None
-    assert "a task of your own" in plan["why_not_train"]
+    assert "plan a task, such as" in plan["why_not_train"]
 
 
 def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:

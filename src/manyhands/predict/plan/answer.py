@@ -32,7 +32,7 @@ RATES = (0.1, 0.3, 1, 3, 10, 30, 100, 400, 1600, 3200)
 """Gbit/s of the chart"""
 SHORT, SHORT_INTERLEAVED = 16, 7
 """most stages of a pipeline that is simulated again for each of these rates; longer ones would take too long"""
-NO_TASK = "it has no model of this architecture, so you would need a task of your own"
+NO_TASK = "it has no built-in model like this; plan a task, such as DATA/hf:MODEL or FILE.py:NAME"
 
 
 @dataclass(frozen=True, kw_only=True)
