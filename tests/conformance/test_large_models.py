@@ -39,7 +39,7 @@ def save_memory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sharing, "WORTH_SHARING", 0)
     patch.setattr(spill, "LEAST", 4)
     patch.setattr(spill, "BUSY", -1)
-    patch.setattr(simulation, "plan_memory", lambda _, folder, __: (None, spill.Spill(folder, room=0)))
+    patch.setattr(simulation, "plan_memory", lambda _, folder, __: (None, spill.Spill(folder, room=0, short=True)))
 
 
 @pytest.fixture

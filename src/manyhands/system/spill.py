@@ -36,6 +36,7 @@ class Spill:
     room: the bytes that may stay in memory; the others go to files in ``folder``.
     preferred: beyond these bytes, tensors go to files although there is room, until those have ``spare_disk`` bytes.
     ceiling: they also do if the whole process has these bytes, because freed memory leaves holes between them.
+    short: whether the vectors of all nodes may exceed the room. Then the run avoids copies, even if that takes time.
     """
 
     def __init__(
@@ -46,8 +47,10 @@ class Spill:
         preferred: float = inf,
         spare_disk: float = 0.0,
         ceiling: float = inf,
+        short: bool = False,
     ) -> None:
         self._folder, self._room, self._ceiling = folder, room, ceiling
+        self.short = short
         self._preferred, self._spare_disk = min(room, preferred), spare_disk
         self.in_memory = self.in_files = self.most_in_files = 0
         """bytes"""

@@ -18,6 +18,7 @@ from torch import nn
 from manyhands import compare, lab
 from manyhands.cli.main import main
 from manyhands.clusters.simulated import footprint
+from manyhands.clusters.simulated.executor import Executor
 from manyhands.clusters.simulated.footprint import Footprint, plan_memory
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
@@ -26,7 +27,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD, AdamW, State
 from manyhands.report.series import collect_series
 from manyhands.runs.reading import RunView, find_runs
-from manyhands.strategies import DiLoCo, FedAvg
+from manyhands.strategies import AllReduce, DiLoCo, FedAvg, Gossip
+from manyhands.strategies.base import Strategy
 from manyhands.system import spill
 from manyhands.tasks.task import Task
 
@@ -71,6 +73,32 @@ def test_the_state_of_your_own_optimizer_counts_as_it_is() -> None:
 def test_fewer_threads_compute_if_memory_is_short(tmp_path: Path) -> None:
     need = Footprint.of(runtime())
     assert plan_memory(runtime(f"{need.common + 3.5 * need.thread}B"), tmp_path, threads=16).threads == 3
+
+
+def test_a_budget_beyond_the_machine_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(footprint, "job_memory", lambda: 300_000)
+    with pytest.raises(UserError, match=r"but this machine has 300 kB: use a smaller model"):
+        plan_memory(runtime("64GB"), tmp_path, threads=1)
+
+
+@pytest.mark.parametrize("strategy", [AllReduce(), Gossip()], ids=str)
+def test_the_gradients_of_a_small_model_do_not_pile_up_if_memory_is_short(
+    strategy: Strategy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Workers of all-reduce ask for theirs at the same time, and those of gossip keep theirs while they wait."""
+    alive: weakref.WeakSet[torch.Tensor] = weakref.WeakSet()
+    counts, gradient = [], Executor._gradient
+
+    def counting(*arguments: Any) -> tuple[torch.Tensor, torch.Tensor]:
+        found = gradient(*arguments)
+        alive.add(found[0])
+        counts.append(len(alive))
+        return found
+
+    monkeypatch.setattr(Executor, "_gradient", counting)
+    lab.train(specify("1MB", strategy=strategy, epochs=1, optimizer=SGD()), task=TASK, out=tmp_path)
+    assert len(counts) == 16
+    assert max(counts) <= 3
 
 
 @pytest.mark.slow

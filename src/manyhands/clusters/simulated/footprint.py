@@ -22,6 +22,8 @@ from manyhands.training.trial import EVALUATED_BYTES
 
 SURE = 0.9
 """the share of a budget that is planned; the rest is for what the estimate misses"""
+PASSING = 6
+"""vectors of a worker besides its weights and optimizer; gossip in a ring needs about that many"""
 WAITING_CLIENTS = 2**28
 """by default, the bytes in memory for clients of a large model: each uses its state only once in a round"""
 LARGE_WEIGHTS = 2**24
@@ -40,6 +42,8 @@ class Footprint:
     """for each computation under way"""
     state: int
     """the weights and optimizers of all nodes, which can wait on disk; without messages and what strategies keep"""
+    passing: int
+    """the gradients, messages and other vectors of the workers, if all have them at the same time"""
 
     @classmethod
     def of(cls, runtime: Runtime) -> Self:
@@ -61,6 +65,7 @@ class Footprint:
             common=frozen + 5 * weights + optimizer - local,
             thread=max(step, weights + _evaluation_bytes(runtime)),
             state=state,
+            passing=PASSING * weights * strategy.cohort_size(specification.size),
         )
 
 
@@ -94,7 +99,10 @@ def plan_memory(runtime: Runtime, folder: Path, threads: int) -> MemoryBudget:
     if runtime.device.type != "cpu" or (weights + 4 * layout.frozen < spill.LEAST and not given):
         return MemoryBudget(None, spill.NO_SPILL)
     need = Footprint.of(runtime)
-    limit = bytes_of(given) if given else min((memory_gib() or inf) * 2**30, job_memory())
+    machine = min((memory_gib() or inf) * 2**30, job_memory())
+    if given and bytes_of(given) > machine:  # the command may come from a larger machine
+        given = ""
+    limit = bytes_of(given) if given else machine
     if used_memory() > limit / 4 or spill.has_files():  # what earlier runs have left must not count, or fill the disk
         gc.collect()
         return_freed_memory()
@@ -116,5 +124,6 @@ def plan_memory(runtime: Runtime, folder: Path, threads: int) -> MemoryBudget:
     spare_disk = disk / 4 if weights >= LARGE_WEIGHTS and is_on_local_disk(folder) else 0
     preferred = WAITING_CLIENTS if specification.strategy.unit == "round" and not given else inf
     ceiling = used + need.common + room
-    spilled = spill.Spill(folder, room=room, preferred=preferred, spare_disk=spare_disk, ceiling=ceiling)
+    short = need.state + need.passing > room
+    spilled = spill.Spill(folder, room=room, preferred=preferred, spare_disk=spare_disk, ceiling=ceiling, short=short)
     return MemoryBudget(fitting, spilled)
