@@ -1,4 +1,4 @@
-"""The methods that ``low_communication.py`` recommends, on a model with eleven times the parameters.
+"""The best methods of ``low_communication.py``, on a model with eleven times the parameters.
 
     manyhands compare --from studies/low_communication_large.py
 
@@ -6,7 +6,7 @@ This takes about 80 minutes on two cores.
 
 Every method first gets four whole trials on validation text. Two vary the outer learning rate and momentum, or the
 learning rate if the method has no outer step. Two more halve and double the learning rate of the better one. The trial
-with the lowest final loss wins, so the study has no target.
+with the lowest final loss wins, so the study sets no target: the report chooses one from the results.
 """
 
 from dataclasses import replace
@@ -19,10 +19,10 @@ from manyhands.studies.grid import Tuning
 
 NAME = f"{small.NAME}: a larger model"
 ABOUT = (
-    "The model has 348,000 parameters, and sees about 16 characters for each. Eight workers take 220 steps in an "
-    "epoch. Methods with local steps communicate every 20 steps, and streaming-diloco sends four bits per number. If "
-    "the workers' weights differ, their mean is tested. Speedup is over one worker with AdamW. All networks have a "
-    "latency of 50 µs. Long-distance links have much more."
+    "The model has 348,000 parameters, and reads 900,000 characters six times. Eight workers take 220 steps in an "
+    "epoch. Methods with local steps communicate every 20 steps. streaming-diloco uses Muon, and sends four bits per "
+    "number. If the workers' weights differ, their mean is tested. Speedup is over one worker with AdamW. All networks "
+    "have a latency of 50 µs. Long-distance links have much more."
 )
 NETWORKS = small.NETWORKS
 SEEDS = (0, 1)
