@@ -30,7 +30,8 @@ def permutation(values: np.ndarray, *keys: int | str) -> np.ndarray:
     """The same as ``stream(*keys).permutation(values)``. To make a generator takes longer than a short permutation."""
     generator = _REUSED.generator
     generator.bit_generator.state = _REUSED.unused | {"state": {"counter": (0,) * 4, "key": _words(entropy(*keys))}}
-    return generator.permutation(values)
+    generator.shuffle(shuffled := values.copy())
+    return shuffled
 
 
 class _Reused(threading.local):

@@ -167,6 +167,26 @@ def test_local_steps_are_those_of_pytorch(optimizer: Optimizer, terms: str) -> N
     torch.testing.assert_close(*results, rtol=1e-4, atol=1e-5)
 
 
+def test_it_does_not_matter_where_the_samples_of_local_steps_are():
+    task, order = make_task(*MODELS["odd"]), np.random.default_rng(0).permutation(60)
+    batches = [Batch(indices, number) for number, indices in enumerate(np.split(order, [3, 40]))]
+    whole, results = task.prepared(2**30), []
+    for prepared in (None, whole, whole.repeat_interleave(2, -1)[..., ::2]):
+        learner = make_learner(task)
+        learner.loader.prepared, weights = prepared, learner.initial_weights.clone()
+        results.append((learner.train(weights, batches, 0, SGD(), 0.01, None), weights.tolist()))
+    assert results[0] == results[1] == results[2]
+
+
+@pytest.mark.parametrize("index", [-1, 10**9])
+def test_the_kernels_read_no_sample_that_does_not_exist(index):
+    task = make_task(*MODELS["odd"])
+    learner = make_learner(task)
+    learner.loader.prepared = task.prepared(2**30)
+    with pytest.raises(IndexError, match="outside the training set"):
+        learner.train(learner.initial_weights.clone(), [Batch(np.array([0, index]), 0)], 0, SGD(), 0.01, None)
+
+
 def test_parts_of_a_batch_add_up() -> None:
     task, batch = make_task(*MODELS["odd"]), Batch(np.arange(50), 0)
     weights = make_learner(task).initial_weights

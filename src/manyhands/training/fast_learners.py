@@ -78,12 +78,11 @@ class NativeLearner(VectorLearner):
             return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
         parameters, batches = weights[: self.parameters], list(batches)
         state, losses = optimizer.init(parameters), list[float]()
-        most = max(1, FETCHED // max(1, len(batches[0]) * prod(self.task.input_shape))) if batches else 1
+        most = max(1, FETCHED // max(1, len(batches[0]) * prod(self._native.input_shape))) if batches else 1
         for start in range(0, len(batches), most):
             some = batches[start : start + most]
-            inputs, targets = self.loader.joined(some, rank)
-            sizes = [len(batch) for batch in some]
-            losses += self._native.train(parameters, inputs, targets, sizes, optimizer, state, lr, objective)
+            samples, sizes = self.loader.joined(some, rank), [len(batch) for batch in some]
+            losses += self._native.train(parameters, *samples, sizes, optimizer, state, lr, objective)
             if not isfinite(losses[-1]):
                 break
         return losses

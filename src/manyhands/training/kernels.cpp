@@ -120,13 +120,18 @@ static inline void dot(float *parts, i64 next, const float *d, i64 plane, i64 ro
 // to[i, sample] = from[sample, i]. The last samples repeat the first one: what they give has no weight in any sum, but
 // must be finite if that of the others is.
 static void samples_last(float *to, const float *from, i64 size, i64 count, i64 n) {
-  for (i64 start = 0; start < n; start += 16) {
-    const float *sample[16];
-    for (int s = 0; s < 16; s++) sample[s] = from + (start + s < count ? start + s : 0) * size;
-    for (i64 first = 0; first < size; first += 64)  // few samples at a time: they can compete for the same cache lines
-      for (int four = 0; four < 16; four += 4)
-        for (i64 i = first; i < smaller(first + 64, size); i++)
-          UNROLL for (int s = four; s < four + 4; s++) to[i * n + start + s] = sample[s][i];
+  for (i64 start = 0; start < n; start += LANES) {
+    const float *sample[LANES];
+    for (int s = 0; s < LANES; s++) sample[s] = from + (start + s < count ? start + s : 0) * size;
+    i64 i = 0;
+    for (; i + LANES <= size; i += LANES) {
+      V square[LANES];
+      UNROLL for (int s = 0; s < LANES; s++) square[s] = load(sample[s] + i);
+      transpose(square);
+      UNROLL for (int j = 0; j < LANES; j++) save(to + (i + j) * n + start, square[j]);
+    }
+    for (; i < size; i++)
+      for (int s = 0; s < LANES; s++) to[i * n + start + s] = sample[s][i];
   }
 }
 
@@ -360,19 +365,34 @@ static void descend(const Descent &by, float *weights, float *gradient, i64 size
   }
 }
 
-// Take a step on each of some batches, which follow each other in inputs and targets, until a loss is not finite.
-// Writes the losses and returns how many there are. The gradient must be 0. Dropout is impossible.
+struct Samples { float *inputs; i64 *targets, count; };
+
+// Copy the samples at some rows; false if one of these does not exist
+static bool gather(const Samples &to, const Samples &from, const i64 *rows, i64 count, i64 size) {
+  for (i64 s = 0; s < count; s++) {
+    if (rows[s] < 0 || rows[s] >= from.count) return false;
+    to.targets[s] = from.targets[rows[s]];
+  }
+  for (i64 start = 0; start < count; start += 16)  // several rows in turns, so that their waits for the memory overlap
+    for (i64 i = 0; i < size; i += LANES)
+      for (i64 s = start; s < smaller(start + 16, count); s++)
+        save(to.inputs + s * size + i, load(from.inputs + rows[s] * size + i, size - i), size - i);
+  return true;
+}
+
+// Take a step on each of some batches of `data`, whose rows follow each other, until a loss is not finite. Writes the
+// losses and returns how many there are, or 0 if a row does not exist. `batch` has room for the largest one. The
+// gradient must be 0. Dropout is impossible.
 extern "C" i64 manyhands_train(const Layer *layers, i64 depth, i64 numbers, float *model, float *gradient, i64 size,
-                               const float *inputs, const i64 *targets, const i64 *batches, i64 steps, float smoothing,
-                               const Descent *by, float *losses, float *arena, i64 together) {
-  for (i64 step = 0; step < steps; step++) {
-    const i64 samples = batches[step];
-    losses[step] = manyhands_gradient(layers, depth, numbers, model, gradient, inputs, targets, samples,
+                               const Samples *data, const Samples *batch, const i64 *rows, const i64 *sizes, i64 steps,
+                               float smoothing, const Descent *by, float *losses, float *arena, i64 together) {
+  for (i64 step = 0; step < steps; rows += sizes[step++]) {
+    const i64 samples = sizes[step];
+    if (!gather(*batch, *data, rows, samples, layers->inputs_size())) return 0;
+    losses[step] = manyhands_gradient(layers, depth, numbers, model, gradient, batch->inputs, batch->targets, samples,
                                       (float)(1.0 / (double)samples), smoothing, nullptr, arena, together);
     if (losses[step] - losses[step] != 0.0f) return step + 1;
     descend(*by, model, gradient, size);
-    inputs += samples * layers->inputs_size();
-    targets += samples;
   }
   return steps;
 }

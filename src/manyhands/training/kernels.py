@@ -13,6 +13,7 @@ from math import isfinite
 from pathlib import Path
 from typing import ClassVar, Self
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -169,6 +170,8 @@ class NativeGradient:
         self._memory, self._arena = _arena((2 * self._table.numbers + self._table.scratch) * TOGETHER)
         self._gradient: Tensor | None = None
         """zeros for `train`; each finished step clears them again"""
+        self._batch = _Samples()
+        """room for a batch of `train`"""
 
     def add(self, gradient: Tensor, weights: Tensor, inputs: Tensor, targets: Tensor, whole: int) -> Tensor:
         """Add the gradient of some samples to ``gradient``, float32 [T], and return their loss, a scalar.
@@ -196,6 +199,7 @@ class NativeGradient:
         weights: Tensor,
         inputs: Tensor,
         targets: Tensor,
+        rows: np.ndarray,
         sizes: Sequence[int],
         optimizer: Optimizer,
         state: Mapping[str, Tensor],
@@ -204,11 +208,13 @@ class NativeGradient:
     ) -> list[float]:
         """Make one step per batch, in one call; returns the losses, which end with the first that is not finite.
 
-        The batches have these sizes and follow each other in ``inputs`` float32 [s, …] and ``targets`` int64 [s].
-        Changes ``weights``, float32 [T], and the optimizer's ``state`` in place.
+        The batches have these sizes, and follow each other in ``rows`` int64 [s] of the contiguous ``inputs`` float32
+        [n, …] and ``targets`` int64 [n]. Changes ``weights``, float32 [T], and the optimizer's ``state`` in place.
         """
         assert isinstance(optimizer, SGD)
-        inputs, targets, steps = inputs.contiguous(), targets.contiguous(), len(sizes)
+        steps, data = len(sizes), _Samples.of(inputs, targets)
+        if self._batch.count < (largest := max(sizes)):
+            self._batch = _Samples.of(inputs.new_empty(largest, *self.input_shape), targets.new_empty(largest))
         gradient = torch.zeros_like(weights) if self._gradient is None else self._gradient
         losses, velocity, nesterov = (ctypes.c_float * steps)(), state.get("momentum"), optimizer.nesterov
         vectors = _addresses(objective.offset, objective.anchor if objective.pull else None, velocity)
@@ -216,10 +222,13 @@ class NativeGradient:
         shrink, push = lr * decay * (nesterov or velocity is None), lr * momentum * nesterov
         descent = ctypes.byref(_Descent(*vectors, objective.pull, lr, momentum, decay, shrink, push))
         model = *_addresses(weights, gradient), weights.numel()
-        batches = *_addresses(inputs, targets), (ctypes.c_int64 * steps)(*sizes), steps
+        batches = data, self._batch, rows.tobytes(), (ctypes.c_int64 * steps)(*sizes), steps
         done = self._library.manyhands_train(
             *self._network, *model, *batches, self._smoothing, descent, losses, self._arena, TOGETHER
         )
+        if not done:
+            self._gradient = None
+            raise IndexError(f"a batch names a sample outside the training set, which has {data.count:,}")
         found: list[float] = losses[:done]
         self._gradient = gradient if isfinite(found[-1]) else None
         return found
@@ -274,6 +283,19 @@ def _addresses(*tensors: Tensor | None) -> list[int | None]:
     return [None if tensor is None else tensor.data_ptr() for tensor in tensors]
 
 
+class _Samples(ctypes.Structure):
+    """``Samples`` in `kernels.cpp`."""
+
+    _fields_: ClassVar = [("inputs", ctypes.c_void_p), ("targets", ctypes.c_void_p), ("count", ctypes.c_int64)]
+
+    @classmethod
+    def of(cls, inputs: Tensor, targets: Tensor) -> Self:
+        """It keeps the tensors alive."""
+        samples = cls(inputs.data_ptr(), targets.data_ptr(), targets.numel())
+        samples.tensors = inputs, targets
+        return samples
+
+
 class _Descent(ctypes.Structure):
     """``Descent`` in `kernels.cpp`."""
 
@@ -313,7 +335,8 @@ def library() -> ctypes.CDLL:
     if not hasattr(library, "manyhands_gradient"):  # some compilers for Windows hide all functions
         raise NoKernel("the kernels cannot be loaded: their compiler has exported no functions")
     number, address, real = ctypes.c_int64, ctypes.c_void_p, ctypes.c_float
-    network, model, batches = (address, number, number), (address, address, number), (address, address, address, number)
+    network, model = (address, number, number), (address, address, number)
+    batches = ctypes.POINTER(_Samples), ctypes.POINTER(_Samples), address, address, number
     vectors, arena = (address, address, address, address), (address, number)
     library.manyhands_gradient.restype = real
     library.manyhands_gradient.argtypes = [*network, *vectors, number, real, real, address, *arena]

@@ -130,10 +130,13 @@ class BatchLoader:
         with self.precision.autocast(self.device):  # as in training, so that the probabilities are the same
             return replace(batch, tensors=batch.actor.data(self.module, batch))
 
-    def joined(self, batches: Sequence[Batch], rank: int) -> tuple[Tensor, Tensor]:
-        """The inputs and targets of several batches, one after another."""
-        in_memory = isinstance(self.task.train, Samples)
-        if self.task.augmentation or not in_memory or any(batch.tensors is not None for batch in batches):
+    def joined(self, batches: Sequence[Batch], rank: int) -> tuple[Tensor, Tensor, np.ndarray]:
+        """Contiguous inputs and targets, and the rows of several batches in them, one after another: int64 [s].
+
+        If the training set is ready in memory, nothing is copied.
+        """
+        train = self.task.train
+        if self.task.augmentation or not isinstance(train, Samples) or any(one.tensors is not None for one in batches):
             parts = []
             for batch in batches:
                 own = self.micro_batches(batch)
@@ -141,5 +144,8 @@ class BatchLoader:
                 parts += [self.inputs(part, rank) for part in own]
             inputs, targets = (torch.cat(tensors) for tensors in zip(*parts, strict=True))
         else:
-            inputs, targets = self.fetch(torch.from_numpy(np.concatenate([batch.indices for batch in batches])))
-        return inputs, targets
+            rows = np.concatenate([batch.indices for batch in batches], dtype=np.int64)
+            if self.prepared is not None and self.prepared.is_contiguous() and train.targets.is_contiguous():
+                return self.prepared, train.targets, rows
+            inputs, targets = self.fetch(torch.from_numpy(rows))
+        return inputs.contiguous(), targets.contiguous(), np.arange(len(targets), dtype=np.int64)

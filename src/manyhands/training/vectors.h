@@ -8,6 +8,7 @@
 typedef int64_t i64;
 
 // LANES: floats in a vector. SUMS: vectors that can stay in registers, such as those of TALL outputs and WIDE vectors.
+// zip: the numbers of a and b in turns, as two vectors.
 #if defined(__AVX512F__)
 #include <immintrin.h>
 enum { LANES = 16, TALL = 12, WIDE = 2, SUMS = 24 };
@@ -16,6 +17,11 @@ typedef int32_t M __attribute__((vector_size(64)));
 static inline V all(float a) { return (V)_mm512_set1_ps(a); }
 static inline V fma(V a, V b, V c) { return (V)_mm512_fmadd_ps((__m512)a, (__m512)b, (__m512)c); }
 static inline V sqrt(V a) { return (V)_mm512_sqrt_ps((__m512)a); }
+static inline void zip(V *to, V a, V b) {
+  const M first = {0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23};
+  to[0] = (V)_mm512_permutex2var_ps((__m512)a, (__m512i)first, (__m512)b);
+  to[1] = (V)_mm512_permutex2var_ps((__m512)a, (__m512i)(first + 8), (__m512)b);
+}
 #elif defined(__AVX2__) && defined(__FMA__)
 #include <immintrin.h>
 enum { LANES = 8, TALL = 6, WIDE = 2, SUMS = 12 };
@@ -24,6 +30,11 @@ typedef int32_t M __attribute__((vector_size(32)));
 static inline V all(float a) { return (V)_mm256_set1_ps(a); }
 static inline V fma(V a, V b, V c) { return (V)_mm256_fmadd_ps((__m256)a, (__m256)b, (__m256)c); }
 static inline V sqrt(V a) { return (V)_mm256_sqrt_ps((__m256)a); }
+static inline void zip(V *to, V a, V b) {
+  const __m256 low = _mm256_unpacklo_ps((__m256)a, (__m256)b), high = _mm256_unpackhi_ps((__m256)a, (__m256)b);
+  to[0] = (V)_mm256_permute2f128_ps(low, high, 0x20);
+  to[1] = (V)_mm256_permute2f128_ps(low, high, 0x31);
+}
 #elif defined(__aarch64__)
 #include <arm_neon.h>
 enum { LANES = 4, TALL = 6, WIDE = 4, SUMS = 24 };
@@ -32,6 +43,10 @@ typedef int32_t M __attribute__((vector_size(16)));
 static inline V all(float a) { return (V)vdupq_n_f32(a); }
 static inline V fma(V a, V b, V c) { return (V)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b); }
 static inline V sqrt(V a) { return (V)vsqrtq_f32((float32x4_t)a); }
+static inline void zip(V *to, V a, V b) {
+  to[0] = (V)vzip1q_f32((float32x4_t)a, (float32x4_t)b);
+  to[1] = (V)vzip2q_f32((float32x4_t)a, (float32x4_t)b);
+}
 #else
 #error "these kernels need AVX-512, AVX2 with FMA, or 64-bit ARM"
 #endif
@@ -53,6 +68,14 @@ static inline void save(float *to, V v, i64 count) {
 }
 static inline i64 smaller(i64 a, i64 b) { return a < b ? a : b; }
 static inline i64 larger(i64 a, i64 b) { return a > b ? a : b; }
+
+static inline void transpose(V *rows) {  // LANES of them
+  UNROLL for (int width = 1; width < LANES; width *= 2) {
+    V zipped[LANES];
+    UNROLL for (int i = 0; i < LANES / 2; i++) zip(zipped + 2 * i, rows[i], rows[i + LANES / 2]);
+    UNROLL for (int i = 0; i < LANES; i++) rows[i] = zipped[i];
+  }
+}
 
 static inline float total(float *parts) {  // of 16 numbers
   for (int half = 8; half; half /= 2)
