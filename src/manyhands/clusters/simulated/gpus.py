@@ -32,19 +32,19 @@ AMPERE = Efficiency(
     products=0.776,
     attention=0.274,
     memory=0.851,
-    call_seconds=414e-6,
-    copy_rate=1230e9,
+    call_seconds=413e-6,
+    copy_rate=1120e9,
     network_rate=259e9,
     hop_seconds=36e-6,
 )
 HOPPER = Efficiency(
-    products=0.609,
+    products=0.655,
     attention=0.274,
-    memory=0.734,
-    call_seconds=414e-6,
-    copy_rate=1230e9,
-    network_rate=326e9,
-    hop_seconds=52e-6,
+    memory=0.627,
+    call_seconds=413e-6,
+    copy_rate=1120e9,
+    network_rate=238e9,
+    hop_seconds=49e-6,
 )
 THROTTLED = replace(AMPERE, products=0.5, attention=0.2)
 """an assumption for cards of about 70 W, which cannot hold the clock rate of their data sheet"""
