@@ -57,6 +57,10 @@ def test_configurations_mean_what_transformers_builds(tmp_path: Path) -> None:
         shape = from_config(config.to_dict(), kind)
         assert shape
         assert shape.model(kind, None).parameters == pytest.approx(built.num_parameters(), rel=0.005), kind
+        sizes = SMALL | {"hidden_size": 512, "num_attention_heads": 64, "intermediate_size": 64}
+        if kind in (*GATED, "starcoder2"):
+            whole = transformers.AutoConfig.for_model(kind, **sizes).to_dict()
+            assert from_config(sizes | {"model_type": kind}, kind) == from_config(whole, kind), kind
     transformers.BertConfig().save_pretrained(tmp_path)
     bert = find_model(str(tmp_path), None)
     assert (bert.parameters, bert.tokens) == (109_514_298, 512)

@@ -127,6 +127,6 @@ def test_diloco_pays_for_one_exchange_in_a_period() -> None:
         parse_strategy(text) for text in ("diloco:period=50,compression=bf16", "fedavg", "local-sgd", "all-reduce")
     ]
     (diloco,), others = predict_methods(job, [ddp], strategies)
-    assert diloco.plan.time.data == pytest.approx(2 * 7 / 8 * 2 * LLAMA.parameters / (0.95 * 1e8 / 8) / 50, rel=0.01)
+    assert diloco.plan.time.data == pytest.approx(2 * LLAMA.parameters / (0.95 * 1e8 / 8) / 50, rel=0.01)
     assert diloco.plan.memory["optimizer"] >= ddp.memory["optimizer"] + 7.9 * LLAMA.parameters
     assert [strategy for strategy, _ in others] == strategies[1:]

@@ -41,6 +41,15 @@ def test_a_short_step_gives_a_long_one_and_the_bound_is_lower(chunks: int, size:
     assert 0.6 * whole[0] < pipeline.least(120) <= whole[0] + 1e-6
 
 
+@pytest.mark.parametrize(("hosts", "crossings"), [(2, 1.0), (4, 2 * 31 / 32)])
+def test_only_two_hosts_average_at_the_rate_of_their_link(hosts, crossings):
+    """As NCCL's authors explain in its issues 812 and 946. An all-gather is always a ring."""
+    fabric = job_of(LLAMA, hosts=hosts, per_host=8, network="10Gbit/s").machines.fabric
+    once, gpus = 1e9 / (0.95 * 10e9 / 8), 8 * hosts
+    assert fabric.all_reduce_seconds(gpus, 1, 1e9) == pytest.approx(crossings * once, rel=0.02)
+    assert fabric.gather_seconds(gpus, 1, 1e9) == pytest.approx((1 - 1 / gpus) * once, rel=0.02)
+
+
 def test_the_table_of_zero() -> None:
     """Rajbhandari et al. 2020, figure 1 and section 7, but with gradients in float32 as long as they are whole."""
     model = gpt(148, 2048, 16, vocabulary=1000).model("gpt", 16)
@@ -67,7 +76,7 @@ def test_a_slow_link_takes_as_long_as_its_bytes() -> None:
     rate = 0.95 * 1e8 / 8
     ring, shared = (
         PredictedPlan.of(job_of(network="100Mbit/s"), layout).time.data
-        for layout in (ParallelLayout(data=8), ParallelLayout(data=2, tensor=4))
+        for layout in (ParallelLayout(data=8, zero=1), ParallelLayout(data=2, tensor=4))
     )
     assert ring == pytest.approx(2 * 7 / 8 * 2 * LLAMA.parameters / rate, rel=0.01)
     assert shared == pytest.approx(2 * LLAMA.parameters / rate, rel=0.01)
@@ -76,9 +85,8 @@ def test_a_slow_link_takes_as_long_as_its_bytes() -> None:
 def test_the_link_between_sites_limits_like_a_network() -> None:
     sites = job_of(hosts=4, network="400Gbit/s", sites=2, uplink=parse_network("1Gbit/s,20ms"))
     hosts = job_of(hosts=2, per_host=8, network="1Gbit/s,20ms")
-    assert PredictedPlan.of(sites, ParallelLayout(data=16)).seconds == pytest.approx(
-        PredictedPlan.of(hosts, ParallelLayout(data=16)).seconds
-    )
+    rings = ParallelLayout(data=16, zero=1)
+    assert PredictedPlan.of(sites, rings).seconds == pytest.approx(PredictedPlan.of(hosts, rings).seconds)
 
 
 @pytest.mark.parametrize(

@@ -39,11 +39,18 @@ class Fabric:
 
     def gather_seconds(self, members: int, stride: int, size: float) -> float:
         """An all-gather or a reduce-scatter of ``size`` bytes in all, in groups whose ranks are ``stride`` apart."""
-        return self._phase(members, stride, size, steps=members - 1)
+        return self._phase(members, stride, size, steps=members - 1, parts=members)
 
     def all_reduce_seconds(self, members: int, stride: int, size: float) -> float:
-        """A reduce-scatter and an all-gather. NCCL changes to a tree where the steps of a ring would matter."""
-        return 2 * self._phase(members, stride, size, ceil(log2(members)) if self.profile.gpu else members - 1)
+        """A reduce-scatter and an all-gather. NCCL changes to a tree where the steps of a ring would matter.
+
+        It also does on two hosts, which then exchange their sums only once (https://github.com/NVIDIA/nccl/issues/946).
+        """
+        if not self.profile.gpu:
+            return 2 * self.gather_seconds(members, stride, size)
+        per_host = next((tier.workers for tier in self.tiers if tier.latency), self.workers)
+        parts = 2 if members * stride == 2 * per_host else members
+        return 2 * self._phase(members, stride, size, steps=ceil(log2(members)), parts=parts)
 
     def networks(self, members: int, stride: int) -> list[Network]:
         """For messages within such groups: a network of the members for each way in which a group lies in the units.
@@ -66,14 +73,15 @@ class Fabric:
         """Seconds for a byte of each of so many streams from consecutive workers."""
         return min(streams, tier.workers) / (self.profile.backend.efficiency * tier.bandwidth)
 
-    def _phase(self, members: int, stride: int, size: float, steps: int) -> float:
+    def _phase(self, members: int, stride: int, size: float, steps: int, parts: int) -> float:
+        """``parts``: into how many the bytes are cut between hosts; all but one of them cross the network."""
         if members == 1:
             return 0.0
         span = members * stride
         tiers = [tier for tier in self.tiers if tier.workers < self.workers and tier.workers % span]
         levels = {tier: max(1.0, log2(min(members, span / tier.workers))) for tier in tiers}  # of a tree of its units
-        sent = (members - 1) / members  # the software also copies a worker's own part
-        wire = size * max(sent * self._wire(tier, stride) + self._software(tier, levels[tier]) for tier in tiers)
+        sent = {tier: 1 - 1 / (parts if tier.latency else members) for tier in tiers}  # the software copies all parts
+        wire = size * max(sent[tier] * self._wire(tier, stride) + self._software(tier, levels[tier]) for tier in tiers)
         if not self.profile.gpu:  # Gloo pays the latency in every step
             return wire + steps * (max(tier.latency for tier in tiers) + self.profile.backend.collective_seconds)
         hop = self.profile.gpu.efficiency.hop_seconds if any(tier.latency for tier in tiers) else HOP_SECONDS

@@ -165,6 +165,16 @@ PLAIN = ("gpt2", "gpt_neox", "gptj", "gpt_bigcode", "opt", "mpt", "bloom", "phi"
 """the values of ``model_type`` that are such transformers"""
 _TIED = ("gemma", "gemma2", "smollm3", "gpt2", "gpt_bigcode", "opt", "mpt", "bloom", "starcoder2")
 """unless their configuration says otherwise"""
+_DEFAULTS = {
+    "mistral": {"num_key_value_heads": 8, "sliding_window": 4096},
+    "qwen2": {"num_key_value_heads": 32},
+    "qwen3": {"num_key_value_heads": 32, "head_dim": 128},
+    "gemma": {"num_key_value_heads": 16, "head_dim": 256},
+    "gemma2": {"num_key_value_heads": 4, "head_dim": 256},
+    "smollm3": {"num_key_value_heads": 4},
+    "starcoder2": {"num_key_value_heads": 2},
+}
+"""what transformers takes for missing keys, where that does not follow from the others"""
 _WITH_POSITIONS = ("gpt2", "gpt_bigcode", "opt")
 
 
@@ -173,6 +183,7 @@ def from_config(config: Mapping[str, Any], source: str) -> Transformer | None:
     kind = config.get("model_type")
     if kind not in (*GATED, *PLAIN):
         return None
+    config = {**_DEFAULTS.get(kind, {}), **config}
 
     def size(*keys: str, default: int | None = None) -> int:
         key = next((key for key in keys if config.get(key) is not None), keys[0])
