@@ -3,6 +3,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.config.units import (
+    bytes_of,
     bytes_per_second,
     format_rate,
     format_seconds,
@@ -142,3 +143,7 @@ def test_a_written_time_of_minutes_reads_back_to_its_last_unit(seconds: int) -> 
     units = {"h": 3600, "min": 60, "s": 1}
     assert int(small) < 60
     assert abs(int(large) * units[large_unit] + int(small) * units[small_unit] - seconds) <= units[small_unit] / 2
+
+
+def test_sizes_are_decimal_or_binary():
+    assert [bytes_of(text) for text in ("8GB", "8GiB", "1.5 KiB")] == [8e9, 2**33, 1536]

@@ -45,7 +45,7 @@ def test_the_fastest_layout_is_a_run(capsys: pytest.CaptureFixture[str], tmp_pat
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--memory", "80"], "'80' is not a size: write a number and one of B, kB, MB, GB, TB, e.g. 80GB or 512MB"),
+        (["--memory", "80"], "'80' is not a size: write a number and one of B, kB, MB, GB, TB, KiB"),
         (["--network", "fast"], "unknown network 'fast'"),
         (["--profile", "b200"], "unknown device profile 'b200'"),
         (["--task", "cartpole/mlp"], "the workers of cartpole/mlp need the whole model to choose their actions"),

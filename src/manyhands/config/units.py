@@ -1,6 +1,6 @@
 """Rates and times as text: read ``1Gbit/s`` and ``50us``, write ``1 Gbit/s`` and ``12.3 ms``.
 
-Units are decimal (SI) and case-sensitive: ``M`` is mega and ``m`` is milli, and ``B`` is a byte.
+Units are case-sensitive, and decimal (SI) except ``GiB`` and its like. ``M`` is mega, ``m`` milli, and ``B`` a byte.
 """
 
 import math
@@ -15,6 +15,7 @@ _BITS_PER_SECOND = {f"{prefix}bit/s": scale for prefix, scale in _PREFIXES.items
 _BYTES_PER_SECOND = {f"{prefix}B/s": scale for prefix, scale in _PREFIXES.items()}
 _RATES = {unit: scale / 8 for unit, scale in _BITS_PER_SECOND.items()} | _BYTES_PER_SECOND
 _SIZES = {f"{prefix}B": scale for prefix, scale in _PREFIXES.items()}
+_BINARY_SIZES = {f"{prefix}iB": 1024.0**power for power, prefix in enumerate("KMGT", 1)}
 _SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0}
 _NANOSECONDS = {"ns": 1.0, "us": 1e3, "ms": 1e6, "s": 1e9}
 
@@ -27,8 +28,8 @@ def bytes_per_second(text: str) -> float:
 
 
 def bytes_of(text: str) -> float:
-    """Read a size such as ``80GB``; raises UserError unless it is positive."""
-    return _read(text, "size", _SIZES, "80GB or 512MB")
+    """Read a size such as ``80GB`` or ``8GiB``; raises UserError unless it is positive."""
+    return _read(text, "size", _SIZES | _BINARY_SIZES, "80GB or 512MB")
 
 
 def nanoseconds(text: str) -> int:
