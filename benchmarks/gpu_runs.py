@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from zlib import crc32
 
@@ -27,6 +28,7 @@ from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.machines import Machines
 from manyhands.predict.plan.model import Model
+from manyhands.predict.plan.search import TIGHT
 from manyhands.predict.plan.stages import memory_of
 from manyhands.predict.plan.step import StepModel
 from manyhands.predict.plan.transformer import SHAPES, Transformer, gpt, llama
@@ -100,10 +102,14 @@ class Run:
         return self.predicted() / self.seconds - 1
 
     @property
+    def fullness(self) -> float:
+        """The predicted share of the memory for tensors."""
+        return sum(memory_of(self._job(), self.layout).values()) / (USABLE * GPUS[self.gpu].memory)
+
+    @property
     def fits(self) -> bool:
         """By the prediction."""
-        memory = memory_of(self._job(), self.layout)
-        return sum(memory.values()) <= USABLE * GPUS[self.gpu].memory
+        return self.fullness <= 1
 
     def __str__(self) -> str:
         return f"{self.name}, context {self.context}, {self.gpus} × {self.gpu}, {self.layout}"
@@ -335,6 +341,10 @@ def print_errors(title: str, runs: Sequence[Run]) -> None:
 
 def print_tables(foundry: Sequence[Run], nanotron: Sequence[Run]) -> None:
     every_layout = layouts_of(nanotron)  # advice needs all candidates
+    by_fullness = {
+        (least, most): [run for run in nanotron if least < run.fullness <= most]
+        for least, most in pairwise((0, 0.6, TIGHT, 1))
+    }
     foundry, nanotron = ([run for run in runs if run.held_out] for runs in (foundry, nanotron))
     print_errors("llm-foundry", foundry)
     print_errors("llm-foundry, context 16,384 or more", [run for run in foundry if run.context >= 16_384])
@@ -348,6 +358,9 @@ def print_tables(foundry: Sequence[Run], nanotron: Sequence[Run]) -> None:
     for title, ran in {"ran": True, "ran out of memory": False}.items():
         runs = [run for run in (*foundry, *nanotron) if bool(run.seconds) == ran]
         print(f"{title}: {len(runs)} runs, of which {sum(run.fits for run in runs)} are predicted to fit")
+    for (least, most), runs in by_fullness.items():
+        failed = sum(not run.seconds for run in runs)
+        print(f"nanotron, both halves, {least:.0%} to {most:.0%} full: {len(runs)} runs, {failed} out of memory")
     for source, runs in other_runs().items():
         print(source)
         for run in runs:
