@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from functools import partial
 
 import torch
 import torch.nn.functional as F
@@ -10,6 +11,7 @@ from torch import Tensor, nn
 from manyhands.errors import UserError
 from manyhands.measures import LOSS
 from manyhands.tasks.datasets.texts import IGNORED
+from manyhands.tasks.models.logits import by_token
 from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.models.shares import columns, rows
 from manyhands.tasks.task import Metric
@@ -129,8 +131,8 @@ BUILDERS: dict[str, Callable[..., nn.Sequential]] = {"gpt": gpt, "lstm": lstm}
 
 def next_character(outputs: Tensor, targets: Tensor) -> Tensor:
     """Cross-entropy in nats per character, a mean for each text: logits [b, t, characters], targets int64 [b, t]."""
-    losses = F.cross_entropy(outputs.flatten(0, 1).float(), targets.flatten(), ignore_index=IGNORED, reduction="none")
-    return losses.view(targets.shape).sum(1) / (targets != IGNORED).sum(1)
+    losses = by_token(partial(F.cross_entropy, ignore_index=IGNORED, reduction="none"), outputs, targets)
+    return losses.sum(1) / (targets != IGNORED).sum(1)
 
 
 def all_right(outputs: Tensor, targets: Tensor) -> Tensor:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from manyhands.errors import UserError
 from manyhands.system.tensors import shard
 from manyhands.tasks.datasets.texts import IGNORED
+from manyhands.tasks.models.logits import by_token
 
 
 class TokenEmbedding(nn.Embedding):
@@ -67,12 +68,16 @@ class HeadShare(_Rows):
     """
 
     def forward(self, vectors: Tensor, targets: Tensor | None = None) -> Tensor:
-        logits = F.linear(vectors, self.weight).float()
+        logits = F.linear(vectors, self.weight)
         if targets is None:
             targets = logits.new_zeros(logits.shape[:2], dtype=torch.int64)
         rows, here = self.find(targets.masked_fill(targets == IGNORED, 0))
-        normaliser = F.pad(logits.logsumexp(2, keepdim=True), (self.place, self.ways - 1 - self.place))
-        return torch.cat([normaliser, logits.gather(2, rows[..., None]) * here[..., None]], dim=2)
+        normaliser, wanted = by_token(_normaliser_and_logit, logits, rows).split(1, dim=2)
+        return torch.cat([F.pad(normaliser, (self.place, self.ways - 1 - self.place)), wanted * here[..., None]], dim=2)
+
+
+def _normaliser_and_logit(logits: Tensor, targets: Tensor) -> Tensor:
+    return torch.cat([logits.logsumexp(1, keepdim=True), logits.gather(1, targets[:, None])], dim=1)
 
 
 def next_token_of_shares(sums: Tensor, targets: Tensor) -> Tensor:
