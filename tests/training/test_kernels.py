@@ -187,6 +187,15 @@ def test_the_kernels_read_no_sample_that_does_not_exist(index):
         learner.train(learner.initial_weights.clone(), [Batch(np.array([0, index]), 0)], 0, SGD(), 0.01, None)
 
 
+@pytest.mark.parametrize("augmentation", [lambda images, _: images[..., :4, :4], lambda images, _: images.double()])
+def test_the_kernels_refuse_inputs_that_an_augmentation_has_changed(augmentation):
+    learner, batch = make_learner(make_task(*MODELS["wide"], augmentation=augmentation)), Batch(np.arange(8), 0)
+    with pytest.raises(UserError, match="use --kernels torch"):
+        learner.gradient(learner.initial_weights, batch, 0)
+    with pytest.raises(UserError, match="use --kernels torch"):
+        learner.train(learner.initial_weights.clone(), [batch], 0, SGD(), 0.01, None)
+
+
 def test_parts_of_a_batch_add_up() -> None:
     task, batch = make_task(*MODELS["odd"]), Batch(np.arange(50), 0)
     weights = make_learner(task).initial_weights

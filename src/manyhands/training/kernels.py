@@ -180,6 +180,7 @@ class NativeGradient:
         ``inputs`` float32 [b, …] and ``targets`` int64 [b].
         """
         assert gradient.stride() == weights.stride() == (1,)
+        self._check(inputs, targets)
         inputs, targets, samples = inputs.contiguous(), targets.contiguous(), len(targets)
         masks = [dropout.mask(torch.empty(samples, *shape)) for dropout, shape in self._table.dropouts]
         vectors = _addresses(weights, gradient, inputs, targets)
@@ -188,6 +189,15 @@ class NativeGradient:
             *self._network, *vectors, samples, 1 / whole, self._smoothing, dropped, self._arena, TOGETHER
         )
         return torch.tensor(loss)
+
+    def _check(self, inputs: Tensor, targets: Tensor) -> None:
+        """The kernels get only addresses, and would read beyond other data."""
+        shape = (targets.numel(), *self.input_shape)
+        if inputs.shape != shape or inputs.dtype != torch.float32 or targets.dtype != torch.int64:
+            raise UserError(
+                f"a batch has inputs {list(inputs.shape)} of {inputs.dtype} and targets of {targets.dtype}, but native "
+                f"kernels need {list(shape)} of torch.float32, and torch.int64: use --kernels torch"
+            )
 
     def takes(self, optimizer: Optimizer) -> bool:
         """Whether `train` can make the steps of this optimizer."""
@@ -212,6 +222,7 @@ class NativeGradient:
         [n, …] and ``targets`` int64 [n]. Changes ``weights``, float32 [T], and the optimizer's ``state`` in place.
         """
         assert isinstance(optimizer, SGD)
+        self._check(inputs, targets)
         steps, data = len(sizes), _Samples.of(inputs, targets)
         if self._batch.count < (largest := max(sizes)):
             self._batch = _Samples.of(inputs.new_empty(largest, *self.input_shape), targets.new_empty(largest))
