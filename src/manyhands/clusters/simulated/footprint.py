@@ -15,7 +15,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.evaluator import AT_ONCE
 from manyhands.experiment.runtime import Runtime
-from manyhands.system import spill
+from manyhands.system import spill, terminal
 from manyhands.system.files import is_on_local_disk
 from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, return_freed_memory, used_memory
 from manyhands.training.trial import EVALUATED_BYTES
@@ -101,6 +101,7 @@ def plan_memory(runtime: Runtime, folder: Path, threads: int) -> MemoryBudget:
     need = Footprint.of(runtime)
     machine = min((memory_gib() or inf) * 2**30, job_memory())
     if given and bytes_of(given) > machine:  # the command may come from a larger machine
+        terminal.warn([f"--memory is {given}, but this machine has {format_size(machine)}: using half of what is free"])
         given = ""
     limit = bytes_of(given) if given else machine
     if used_memory() > limit / 4 or spill.has_files():  # what earlier runs have left must not count, or fill the disk
