@@ -324,7 +324,7 @@ def rankings(runs: Sequence[Run]) -> dict[str, tuple[float, float]]:
     found = {}
     for group in grouped(sorted(runs, key=lambda run: run.job), lambda run: run.job):
         if len(group) >= 5:
-            advised = min(filter(lambda run: run.fits, group), key=Run.predicted)
+            advised = min(group, key=lambda run: (not run.fits, run.fullness > TIGHT, run.predicted()))
             job = f"{advised.name} on {advised.gpus} GPUs, {len(group)} layouts"
             found[job] = tau_of(group), advised.seconds / fastest(group).seconds - 1
     return found

@@ -61,7 +61,23 @@ def test_nearly_full_memory_gets_a_warning(capsys: pytest.CaptureFixture[str], t
     (best,), other = content["plans"], content["with_room"]
     assert (best["tight"], other["tight"]) == (True, False)
     assert other["seconds"] > best["seconds"]
-    assert f"may run out; --layout {other['layout']} takes" in " ".join(capsys.readouterr().out.split())
+    assert f"may run out. Safer: --layout {other['layout']}" in " ".join(capsys.readouterr().out.split())
+    assert content["advised"] == best
+
+
+def test_a_search_advises_a_plan_with_room(capsys, tmp_path):
+    words = "--model llama-3.2-1b --hosts 2 --per-host 4 --network 10Gbit/s --batch 256 --strategy all-reduce"
+    assert main(["plan", *words.split(), "--out", str(tmp_path / "plan")]) == 0
+    content, shown = (
+        json.loads((tmp_path / "plan" / "plan.json").read_text()),
+        " ".join(capsys.readouterr().out.split()),
+    )
+    fastest, advised = content["plans"][0], content["advised"]
+    assert (fastest["tight"], advised["tight"]) == (True, False)
+    assert advised["train"] in shown
+    assert fastest["train"] not in shown
+    assert f"--layout {fastest['layout']} takes" in shown
+    assert ["fused" in " ".join(plan["remarks"]["accelerate"]) for plan in (fastest, advised)] == [True, False]
 
 
 def test_ddp_is_offered_if_it_is_about_as_fast(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

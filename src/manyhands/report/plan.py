@@ -23,13 +23,13 @@ CLOSE = 1.1
 """plain DDP is a good choice if it takes at most so many times as long as the best plan"""
 FAST = 400e9 / 8
 """bytes/s of a host; the published runs had faster networks than this"""
-MARKS = {"R": "with recomputation", "I": "interleaved pipeline", "F": "in float32"}
+MARKS = {"R": "with recomputation", "I": "interleaved pipeline", "F": "in float32", "!": "nearly fills the memory"}
 LEARNING = "These change what the model learns, so they can need more steps:"
 
 
 def _marks(row: Json) -> list[str]:
     marks = {"R": row["recompute"] == "full", "I": row["chunks"] > 1, "F": row["precision"] == "fp32"}
-    return [mark for mark, applies in (marks | {"*": row.get("why_not_train")}).items() if applies]
+    return [mark for mark, applies in (marks | {"!": row["tight"], "*": row.get("why_not_train")}).items() if applies]
 
 
 def _name(row: Json) -> str:
@@ -60,7 +60,7 @@ def _range(row: Json) -> str:
 
 
 def _sentence(content: Json) -> str:
-    best, ddp = content["plans"][0], content["ddp"]
+    best, ddp = content["advised"], content["ddp"]
     step = f"{numbers.duration(best['seconds'])} per step ({_range(best)})"
     if not best["fits"]:
         has = numbers.size(content["cluster"]["memory"])
@@ -77,27 +77,29 @@ def _sentence(content: Json) -> str:
 
 def _ddp_will_do(content: Json) -> bool:
     """Whether a search has found something else, which gains too little to be sure of it."""
-    (best, *others), ddp = content["plans"], content["ddp"]
-    if not (others and ddp and ddp["fits"]) or ddp["tight"]:
+    best, ddp = content["advised"], content["ddp"]
+    if not (len(content["plans"]) > 1 and ddp and ddp["fits"]) or ddp["tight"]:
         return False
     return bool(ddp["name"] != best["name"] and ddp["seconds"] <= CLOSE * best["seconds"])
 
 
 def _warning(content: Json) -> str:
-    """If the first plan nearly fills the memory."""
-    best, other = content["plans"][0], content["with_room"]
-    if not best["tight"]:
+    """If the fastest plan nearly fills the memory."""
+    first, other = content["plans"][0], content["with_room"]
+    if not first["tight"]:
         return ""
-    share = numbers.percent(best["memory"] / content["cluster"]["memory"], 0)
-    tight = f"The plan fills {share} of the memory, which may run out"
+    share = numbers.percent(first["memory"] / content["cluster"]["memory"], 0)
+    risk = f"fills {share} of the memory, so it may run out"
     if not other:
-        return f"{tight}; smaller micro-batches and recomputation leave too little room as well."
+        return f"The plan {risk}. Smaller micro-batches and recomputation do not free enough."
+    if other == content["advised"]:
+        return f"--layout {first['layout']} takes {numbers.duration(first['seconds'])}, but {risk}."
     needs = f"{numbers.size(other['memory'])} and {numbers.duration(other['seconds'])}"
-    return f"{tight}; --layout {other['layout']} takes {needs}."
+    return f"The plan {risk}. Safer: --layout {other['layout']}, with {needs}."
 
 
 def _whole_training(content: Json) -> str:
-    best = content["plans"][0]
+    best = content["advised"]
     if not best["days"]:
         return ""
     unit = "tokens" if content["model"]["context"] else "samples"
@@ -109,7 +111,7 @@ def _whole_training(content: Json) -> str:
 
 
 def _memory(content: Json) -> str:
-    best, has = content["plans"][0], content["cluster"]["memory"]
+    best, has = content["advised"], content["cluster"]["memory"]
     kinds = ", ".join(f"{kind} {numbers.size(size)}" for kind, size in best["memory_by_kind"].items())
     room = f", of {numbers.size(has)} ({has / 2**30:.3g} GiB)" if has else ""
     return f"Memory of the fullest GPU{room}: {kinds}."
@@ -140,11 +142,11 @@ def _trust(content: Json) -> str:
 
 
 def _commands(content: Json) -> Iterator[tuple[str, str]]:
-    """How to run the first plan: a heading and a command for each way."""
-    best, model = content["plans"][0], content["model"]
+    """How to run the advised plan: a heading and a command for each way."""
+    best, model = content["advised"], content["model"]
     if not best["fits"]:
         return
-    runnable = next((row for row in content["plans"] if row["fits"] and row["train"]), None)
+    runnable = next((row for row in (best, *content["plans"]) if row["fits"] and row["train"]), None)
     if runnable:
         other = f"{runnable['name']} ({numbers.duration(runnable['seconds'])})"
         data = "" if model["task"] == model["name"] else "your data and "
@@ -164,7 +166,7 @@ def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:
         "batches: samples in a micro-batch × micro-batches in a step. TP, PP, DP: tensor, pipeline, data parallelism."
         + "".join(f" {mark}: {meaning}." for mark, meaning in MARKS.items() if mark in marks)
     )
-    if not content["plans"][0]["fits"]:
+    if not content["advised"]["fits"]:
         yield "Without --layout, manyhands plan searches for one that fits."
     if (ddp := content["ddp"]) and ddp["fits"] and ddp["data"] > 1 and ddp["precision"] == "mixed":
         yield "DDP sends 16-bit gradients here; in PyTorch, that needs a hook."
@@ -190,19 +192,24 @@ def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:
     yield _trust(content)
 
 
-def _with_ddp(content: Json, rows: Sequence[Json]) -> list[Json]:
-    return [*rows, content["ddp"]] if content["ddp"] and content["ddp"] not in rows else list(rows)
+def _completed(content: Json, rows: Sequence[Json]) -> list[Json]:
+    """With the advised plan and plain DDP."""
+    found = list(rows)
+    for row in (content["advised"], content["ddp"]):
+        if row and row not in found:
+            found.append(row)
+    return sorted(found, key=lambda row: (not row["fits"], row["seconds"]))
 
 
 def terminal_plan(content: Json) -> None:
-    """Print the advice, the fastest plans, how to run the first, and notes."""
+    """Print the advice, the fastest plans, how to run the advised one, and notes."""
     console, columns, plans = terminal.console(), _columns(content), content["plans"]
 
     def say(text: str, style: str = "") -> None:
         if text:
             console.print(terminal.wrapped(text), style=style, markup=False, highlight=False)
 
-    rows = _with_ddp(content, [row for row in plans if row["fits"]][:SHOWN] or plans[:SHOWN])
+    rows = _completed(content, [row for row in plans if row["fits"]][:SHOWN] or plans[:SHOWN])
     say(_sentence(content), "bold")
     say(_warning(content))
     say(_whole_training(content))
@@ -245,9 +252,9 @@ def plan_sheet(content: Json, name: str = "") -> Sheet:
         columns["days"] = lambda row: _three_digits(row["days"])
     if content["price"] is not None:
         columns["cost"] = lambda row: _three_digits(row["cost"])
-    for kind in content["plans"][0]["memory_by_kind"]:
+    for kind in content["advised"]["memory_by_kind"]:
         columns[kind] = _size_of(kind)
-    rows, rates = _with_ddp(content, content["plans"]), content["by_bandwidth"]
+    rows, rates = _completed(content, content["plans"]), content["by_bandwidth"]
     by_rate: dict[str, Callable[[Json], str]] = {
         "bandwidth": lambda row: format_rate(row["bits_per_second"] / 8) + " (yours)" * row["own"],
         "plan": lambda row: row["name"],
@@ -271,7 +278,7 @@ def plan_sheet(content: Json, name: str = "") -> Sheet:
         name=name,
         title=f"Plan for {content['model']['name']}",
         kind="Predicted, not measured",
-        facts=[("job", _job(content)), ("layout", content["plans"][0]["layout"])],
+        facts=[("job", _job(content)), ("layout", content["advised"]["layout"])],
         sentences=list(filter(None, (said(content) for said in (_sentence, _warning, _whole_training, _memory)))),
         problems=[],
         notes=list(_notes(content, rows)),
@@ -298,7 +305,7 @@ def _table(key: str, title: str, words: str, columns: dict[str, Callable[[Json],
 
 
 def _bandwidth_figure(content: Json) -> Figure:
-    cluster, advised = content["cluster"], content["plans"][0]["name"]
+    cluster, advised = content["cluster"], content["advised"]["name"]
     link = "a site" if cluster["uplink"] else "a host" if cluster["hosts"] > 1 else "a GPU"
     series = {"ddp": ("DDP", GREY), "advised": (advised, RED), "best": ("best plan", BLUE)}
     drawn = [

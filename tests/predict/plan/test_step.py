@@ -50,6 +50,12 @@ def test_only_two_hosts_average_at_the_rate_of_their_link(hosts, crossings):
     assert fabric.gather_seconds(gpus, 1, 1e9) == pytest.approx((1 - 1 / gpus) * once, rel=0.02)
 
 
+def test_two_hosts_need_not_be_full():
+    full = job_of(LLAMA, hosts=2, per_host=8, network="10Gbit/s").machines
+    seconds = [replace(full, size=gpus).fabric.all_reduce_seconds(gpus, 1, 1e9) for gpus in (12, 16)]
+    assert seconds[0] == pytest.approx(seconds[1], rel=0.01)
+
+
 def test_the_table_of_zero() -> None:
     """Rajbhandari et al. 2020, figure 1 and section 7, but with gradients in float32 as long as they are whole."""
     model = gpt(148, 2048, 16, vocabulary=1000).model("gpt", 16)

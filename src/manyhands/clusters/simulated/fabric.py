@@ -49,7 +49,7 @@ class Fabric:
         if not self.profile.gpu:
             return 2 * self.gather_seconds(members, stride, size)
         per_host = next((tier.workers for tier in self.tiers if tier.latency), self.workers)
-        parts = 2 if members * stride == 2 * per_host else members
+        parts = 2 if _most_hosts(self.workers, members, stride, per_host) == 2 else members
         return 2 * self._phase(members, stride, size, steps=ceil(log2(members)), parts=parts)
 
     def networks(self, members: int, stride: int) -> list[Network]:
@@ -58,8 +58,7 @@ class Fabric:
         All groups that leave a unit get equal shares of its link. The same links give the same network, also in another
         fabric, so callers can cache what happens on it.
         """
-        firsts = [rank for rank in range(self.workers) if rank // stride % members == 0]
-        groups = [range(first, first + members * stride, stride) for first in firsts]
+        groups = _groups(self.workers, members, stride)
         (own, *above), backend, networks = self.tiers, self.profile.backend, []
         for places in dict.fromkeys(zip(*[_places(groups, tier) for tier in self.tiers], strict=True)):
             network = _star(members, own.bandwidth * backend.efficiency, own.latency + backend.message_seconds)
@@ -93,6 +92,17 @@ class Fabric:
             return 0.0
         efficiency = self.profile.gpu.efficiency
         return levels / efficiency.network_rate if tier.latency else 1 / efficiency.copy_rate
+
+
+def _groups(workers: int, members: int, stride: int) -> list[range]:
+    firsts = [rank for rank in range(workers) if rank // stride % members == 0]
+    return [range(first, first + members * stride, stride) for first in firsts]
+
+
+@lru_cache(maxsize=1024)
+def _most_hosts(workers: int, members: int, stride: int, per_host: int) -> int:
+    """On which the members of one group are."""
+    return max(len({rank // per_host for rank in group}) for group in _groups(workers, members, stride))
 
 
 @lru_cache(maxsize=256)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from math import inf, isfinite
 
 from manyhands.clusters.simulated.gpus import UNCHECKED
@@ -50,7 +51,6 @@ class Answer:
 
     def to_json(self) -> Json:
         model, plans = self.job.model, self.ranking.plans
-        roomy = with_room(self.job, plans) if self._is_tight(plans[0]) else None
         return {
             "model": {
                 "name": model.name,
@@ -64,12 +64,24 @@ class Answer:
             "tokens": self.tokens,
             "price": self.price,
             "plans": [self._plan(plan) for plan in plans],
-            "with_room": self._plan(roomy) if roomy else None,
+            "advised": self._plan(self._advised),
+            "with_room": self._plan(self._with_room) if self._with_room else None,
             "ddp": self._plan(self.ddp) if self.ddp else None,
             "methods": [self._method(method) for method in sorted(self.methods, key=lambda one: one.plan.seconds)],
             "impossible": [{"name": mesh.name, "why": why} for mesh, why in self.ranking.refused],
             "not_predicted": [{"name": str(strategy), "why": why} for strategy, why in self.not_predicted],
         }
+
+    @cached_property
+    def _with_room(self) -> PredictedPlan | None:
+        plans = self.ranking.plans
+        return with_room(self.job, plans) if self._is_tight(plans[0]) else None
+
+    @property
+    def _advised(self) -> PredictedPlan:
+        """The only plan that was asked for, or else the fastest that leaves room in the memory, if any does."""
+        first, *others = self.ranking.plans
+        return self._with_room if others and self._with_room else first
 
     def _is_tight(self, plan: PredictedPlan) -> bool:
         return plan.fits and plan.needs > TIGHT * self.job.machines.memory
@@ -126,7 +138,7 @@ class Answer:
 
     def by_bandwidth(self) -> list[Json]:
         """At rates of the outermost links, the job's among them: the fastest plan, the advised one, and plain DDP."""
-        fitting = [plan for plan in (*self.ranking.plans, self.ddp) if plan and plan.fits]
+        fitting = [plan for plan in (self._advised, *self.ranking.plans, self.ddp) if plan and plan.fits]
         if self.job.machines.size == 1 or not self.ranking.plans[0].fits:
             return []
         own, ddp = _rate_of(self.job.machines), self.ddp.layout if self.ddp and self.ddp.fits else None
@@ -134,7 +146,7 @@ class Answer:
         for rate in sorted({own, *(round(rate * 1e9) for rate in RATES)}):
             job = replace(self.job, machines=_at_rate(self.job.machines, f"{rate}bit/s"))
             seconds = {plan.layout: plan.seconds for plan in fitting} if rate == own else _seconds(job, fitting)
-            best, plain = min(seconds, key=seconds.__getitem__), ddp and tuned(job, ddp)
+            best, plain = min(seconds, key=seconds.__getitem__), tuned(job, ddp) if ddp else None
             times = {"best": seconds[best], "advised": seconds[fitting[0].layout], "ddp": plain and plain.seconds}
             bounds = [key for key, one in (("best", best), ("advised", fitting[0].layout)) if _is_long(one)]
             row = {"bits_per_second": rate, "name": best.name, "layout": str(best), **times}

@@ -7,6 +7,7 @@ from manyhands.config.options import options_of
 from manyhands.optim.optimizers import Optimizer
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
+from manyhands.predict.plan.model import LOSS_KEEPS
 from manyhands.predict.plan.stages import memory_of
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.pipeline import Pipeline
@@ -92,6 +93,12 @@ class ProgramSettings(NamedTuple):
     """what else the user must do to get the plan, and where the program differs from it"""
 
 
+def _has_large_loss(job: TrainingJob, layout: ParallelLayout) -> bool:
+    """Whether a plain cross-entropy, which needs twice what plans count, would exceed the memory."""
+    counted = LOSS_KEEPS * job.model.blocks[-1].outputs * layout.micro_batch * layout.itemsize
+    return sum(memory_of(job, layout).values()) + counted > job.machines.memory
+
+
 def accelerate_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSettings | None:
     """The command that starts a script. None for a divided model."""
     if layout.tensor * layout.pipeline > 1:
@@ -100,6 +107,8 @@ def accelerate_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSett
     precision = "no" if layout.precision == "fp32" else "fp16" if gpu and not gpu.bfloat16 else "bf16"
     words = [f"accelerate launch --num_machines {machines.hosts} --num_processes {machines.size}"]
     remarks = [f"use a batch size of {layout.micro_batch}"]
+    if _has_large_loss(job, layout):
+        remarks.append("use a chunked or fused cross-entropy, or it needs more memory")
     if machines.hosts > 1:
         words.append("--machine_rank RANK --main_process_ip FIRST_HOST --main_process_port 29500")
     words.append(f"--mixed_precision {precision}")

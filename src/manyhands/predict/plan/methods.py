@@ -17,7 +17,7 @@ from manyhands.errors import RunError, UserError
 from manyhands.experiment.specification import Specification
 from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
-from manyhands.predict.plan.search import PredictedPlan, best_with
+from manyhands.predict.plan.search import TIGHT, PredictedPlan, best_with
 from manyhands.predict.plan.stages import stages_of
 from manyhands.predict.plan.step import StepModel
 from manyhands.strategies import AllReduce, Strategy
@@ -91,7 +91,7 @@ def _without_others(plan: PredictedPlan) -> float:
 def _for_itself(job: TrainingJob, layout: ParallelLayout) -> PredictedPlan:
     """The same mesh with what is fastest for one copy, which has no all-reduce to hide, and with room for `KEPT`."""
     holders = layout.tensor * layout.pipeline
-    room = job.machines.memory - KEPT * job.model.parameters / holders
+    room = TIGHT * job.machines.memory - KEPT * job.model.parameters / holders
     machines = replace(job.machines, size=holders, memory=room, sites=1, uplink=None, slow={})
     fields = {"data": 1, "tensor": layout.tensor, "pipeline": layout.pipeline, "zero": 0, "chunks": 1}
     best = best_with(replace(job, machines=machines, batch=job.batch // layout.data), fields)
