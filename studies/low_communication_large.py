@@ -2,7 +2,7 @@
 
     manyhands compare --from studies/low_communication_large.py
 
-This takes about 80 minutes on two cores.
+This takes about 95 minutes on two cores.
 
 Every method first gets four whole trials on validation text. Two vary the outer learning rate and momentum, or the
 learning rate if the method has no outer step. Two more halve and double the learning rate of the better one. The trial
@@ -25,7 +25,7 @@ ABOUT = (
     "have a latency of 50 µs. Long-distance links have much more."
 )
 NETWORKS = small.NETWORKS
-SEEDS = (0, 1)
+SEEDS = (0, 1, 2)
 TASK = "shakespeare/gpt:layers=3,width=96,heads=3,context=32"
 
 
