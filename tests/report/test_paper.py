@@ -90,6 +90,12 @@ def test_texts_have_eight_points_and_both_axes_a_title(files: list[list[Figure]]
     assert {">Test accuracy<", ">epoch<"} <= set(re.findall(r">[\w ]+<", svg))
 
 
+def test_every_viewer_gets_a_font_as_wide_as_that_of_the_layout(files: list[list[Figure]]) -> None:
+    (figure,) = choose(files, ["accuracy_by_epoch"])
+    (fonts,) = set(re.findall(r'font-family="([^"]+)"', draw(figure, read_width("7in"))))
+    assert fonts.startswith("'Liberation Sans', Arial")
+
+
 def test_lines_differ_without_colour(files: list[list[Figure]]) -> None:
     spec = paper._for_paper(choose(files, ["accuracy_by_epoch"])[0], 326, low=True)
     drawn = {row["series"]: row["dash"] for row in spec["datasets"]["lines"] if row["width"] > 1}  # not the target

@@ -73,7 +73,8 @@ def axis(field: str, metric: Axis, ends: tuple[float, float], values: Iterable[f
     options = ({"tickCount": 5} if ticks is None else {"values": ticks}) | options
     options |= {"tickMinStep": 1} if metric.whole else {}
     scale = {"type": "log" if log else "linear", "domain": list(ends), "nice": False}
-    text = {"labelExpr": _TICKS.get(metric.unit, _TICKS[""]), "labelOverlap": True}
+    overlap = "greedy" if metric.scale == "steps" else "parity"  # uneven ticks lose a label only where crowded
+    text = {"labelExpr": _TICKS.get(metric.unit, _TICKS[""]), "labelOverlap": overlap}
     title = metric.title or None
     return {"field": field, "type": "quantitative", "title": title, "scale": scale, "axis": text | options}
 
