@@ -22,6 +22,7 @@ everywhere_the_same = settings(derandomize=True, deadline=None)
         ("100Mbit/s", 12.5e6),
         ("1Gbit/s", 125e6),
         ("1 Gbit/s", 125e6),
+        ("10Gbps", 1.25e9),
         ("0.4Tbit/s", 50e9),
         ("1e3bit/s", 125.0),
         ("7B/s", 7.0),
@@ -53,7 +54,7 @@ def test_a_time_is_read_in_whole_nanoseconds(text: str, time: int) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *("", "fast", "10", "Gbit/s", "1Gb/s", "1gbit/s", "1Gbit", "50us"),
+        *("", "fast", "10", "Gbit/s", "1Gb/s", "1gbit/s", "1Gbit", "1GBps", "50us"),
         *("0Gbit/s", "0.0MB/s", "-1Gbit/s", "1e999MB/s", "infMB/s", "nanMB/s"),
         *("1_000MB/s", "1,5MB/s", "１MB/s", "1MB/s!"),
     ],

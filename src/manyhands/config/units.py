@@ -23,8 +23,8 @@ _QUANTITY = re.compile(r"\s*(-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)\s*([A-Za
 
 
 def bytes_per_second(text: str) -> float:
-    """Read a rate such as ``1Gbit/s`` or ``100 MB/s``; raises UserError unless it is a positive rate."""
-    return _read(text, "rate", _RATES, "1Gbit/s or 100MB/s")
+    """Read a rate such as ``1Gbit/s``, ``1Gbps`` or ``100 MB/s``; raises UserError unless it is a positive rate."""
+    return _read(re.sub(r"(?<=[kMGT])bps\b", "bit/s", text), "rate", _RATES, "1Gbit/s or 100MB/s")
 
 
 def bytes_of(text: str) -> float:
