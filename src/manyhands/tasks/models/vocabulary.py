@@ -72,7 +72,7 @@ class HeadShare(_Rows):
         if targets is None:
             targets = logits.new_zeros(logits.shape[:2], dtype=torch.int64)
         rows, here = self.find(targets.masked_fill(targets == IGNORED, 0))
-        normaliser, wanted = by_token(_normaliser_and_logit, logits, rows).split(1, dim=2)
+        normaliser, wanted = by_token(_normaliser_and_logit, logits, rows).chunk(2, dim=2)
         return torch.cat([F.pad(normaliser, (self.place, self.ways - 1 - self.place)), wanted * here[..., None]], dim=2)
 
 
