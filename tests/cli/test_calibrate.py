@@ -1,10 +1,12 @@
 """``manyhands calibrate``: a profile in a file, a table, and one line for what cannot be."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from manyhands import Processes, Specification, lab
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.predict import calibrate, probes
@@ -44,23 +46,19 @@ def test_a_profile_is_written_shown_and_used(
     monkeypatch.setattr(calibrate, "ROUNDS", 1)
     monkeypatch.setattr(calibrate, "REPEATS", 3)
     monkeypatch.setattr(probes, "BLOCK", 0.05)
-    assert main(["calibrate", "--batch-size", "8", "32", "--out", "mine.json"]) == 0
-    text = capsys.readouterr().out
-    assert text.splitlines()[-1] == "mine.json"
-    assert DeviceProfile.load("mine.json").digest in text
+    told: list[object] = []
+    monkeypatch.setattr("manyhands.progress.counting", lambda *_: nullcontext(told.append))
+    assert main(["calibrate", "--batch-size", "8", "32", "--out", "profiles/mine.json"]) == 0
+    assert told == calibrate.stages()
+    text, path = capsys.readouterr().out, Path("profiles/mine.json")
+    assert text.splitlines()[-1] == str(path)
+    profile = DeviceProfile.load(str(path))
+    assert profile.digest in text
+    assert json.loads(path.read_text())["hardware"]["cores"] >= 1
     assert "κ" in text
     assert max(map(len, text.splitlines())) <= 80
-    words = [
-        "predict",
-        "--profile",
-        "mine.json",
-        "--strategy",
-        "all-reduce",
-        "--workers",
-        "2",
-        "--out",
-        "p",
-        "--json",
-    ]
-    assert main(words) == 0
+    assert main(f"predict --profile {path} --strategy all-reduce --workers 2 --out p --json".split()) == 0
     assert json.loads(capsys.readouterr().out)["predictions"]
+    cluster = calibrate.as_simulated(path, profile, Processes())
+    result = lab.dry_run(Specification(task="mnist-mini/lenet5", workers=3, epochs=1, cluster=cluster))
+    assert all(ledger.compute > 0 for ledger in result.ledgers.values())

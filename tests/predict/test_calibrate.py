@@ -1,8 +1,6 @@
 """From what processes saw to a profile: with numbers of which the right answer is known."""
 
-import json
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,7 +15,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
-from manyhands.predict import calibrate, probes
+from manyhands.predict import calibrate
 from manyhands.predict.calibrate import MESSAGES
 from manyhands.predict.probes import LinkSpeed, fit_limits, fit_line, fit_speeds
 from manyhands.training.cost import measure_cost
@@ -151,25 +149,3 @@ def test_how_uneven_cores_are_is_found_again() -> None:
 def test_one_batch_size_tells_nothing(sizes: tuple[int, ...]) -> None:
     with pytest.raises(UserError, match="--batch-size needs two sizes or more"):
         calibrate.calibrate("mnist-mini/lenet5", Processes(), batch_sizes=sizes)
-
-
-@pytest.mark.slow
-def test_two_real_processes_are_measured_and_their_profile_drives_a_simulation(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(calibrate, "ROUNDS", 1)
-    monkeypatch.setattr(calibrate, "REPEATS", 3)
-    monkeypatch.setattr(probes, "BLOCK", 0.05)
-    told: list[object] = []
-    profile = calibrate.calibrate("mnist-mini/lenet5", Processes(threads=1), batch_sizes=(8, 32), progress=told.append)
-    assert told == calibrate.stages()
-    path = tmp_path / "profiles" / "lenet.json"
-    calibrate.write_profile(profile, path)
-    assert DeviceProfile.load(str(path)) == profile
-    assert json.loads(path.read_text())["hardware"]["cores"] >= 1
-    specification = Specification(
-        task="mnist-mini/lenet5", workers=3, epochs=1, cluster=calibrate.as_simulated(path, profile, Processes())
-    )
-    result = lab.dry_run(specification)
-    assert result.seconds > 0
-    assert all(ledger.compute > 0 for ledger in result.ledgers.values())
