@@ -46,8 +46,9 @@ def tab(browser: Any) -> Any:
 
 @pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if "compression" not in one or "," in one])
 def test_the_page_and_the_package_agree(variant: str, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    if ":" in variant:  # recording many workers takes most of the time: once for each strategy
-        monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", COMPARED)
+    if ":" in variant:  # recording many workers takes most of the time: once for each strategy and graph
+        others = COMPARED if "topology" in variant or "collective" in variant else COMPARED[:1]
+        monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", others)
     task, specification = task_of(variant, Normed, 192), specify(variant, workers=4, optimizer=craft(variant))
     check(task, specification, tab)
 
@@ -69,6 +70,12 @@ def test_they_agree_on_the_options_of_large_models(strategy: str, tab: Any) -> N
 def test_the_page_does_not_play_collectives_in_the_background() -> None:
     outline = lab.outline(specify("zero:overlap=true", 2), llama_task(layers=1))
     assert "while they compute" in record_operations(outline, ModelInfo.of(outline))["unplayable"]
+
+
+def test_a_run_is_not_playable_if_only_fewer_workers_can_be_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("manyhands.clusters.simulated.operations.MOST", 1)
+    outline = lab.outline(specify("fedavg:fraction=0.5", 8), task_of("fedavg"))
+    assert record_operations(outline, ModelInfo.of(outline)).keys() == {"unplayable"}
 
 
 def conditions(workers: int, trained: int) -> list[tuple[str, str, tuple[str, ...]]]:

@@ -150,6 +150,19 @@ def test_a_damaged_recording_is_ignored(
     assert play.others[NOT_RECORDED] == ["gossip"]
 
 
+def test_a_recording_of_other_numbers_of_workers_is_ignored(
+    runs: Path, rows_of: Callable[[Path], list[Row]], tmp_path: Path
+) -> None:
+    copy = shutil.copytree(runs, tmp_path / "runs")
+    file = copy / "gossip" / "operations.json"
+    content = json.loads(file.read_text())
+    del content["workers"]["4"]
+    file.write_text(json.dumps(content))
+    play = playable(rows_of(copy))
+    assert play is not None
+    assert play.others[NOT_RECORDED] == ["gossip"]
+
+
 def test_a_network_that_cannot_be_is_replaced(runs: Path, tmp_path: Path) -> None:
     shutil.copytree(runs / "gossip", tmp_path / "run")
     file = tmp_path / "run" / "run.json"

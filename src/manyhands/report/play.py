@@ -57,6 +57,8 @@ def playable(rows: Sequence[Row]) -> Play | None:
             others[NOT_RECORDED].append(series.label)
         elif "unplayable" in operations:
             others[str(operations["unplayable"])].append(series.label)
+        elif str(series.workers) not in operations["workers"]:
+            others[NOT_RECORDED].append(series.label)
         elif len(runs) == MOST:
             others[f"there are more than {MOST}"].append(series.label)
         else:

@@ -223,7 +223,7 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
         except (UserError, RunError) as error:
             if workers == size:
                 return {"unplayable": str(error)}
-            if isinstance(error, RunError):  # it will not be less with more workers
+            if workers > size and isinstance(error, RunError):  # it will not be less with more workers
                 break
     return {
         "backend": _backend(DeviceProfile.load(_steady(specification).profile).backend),
