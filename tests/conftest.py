@@ -182,7 +182,7 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture(scope="module")
 def ray_cluster() -> Iterator[Any]:
-    """A Ray cluster of three nodes on this machine, each with a core. Its processes end with the module."""
+    """A Ray cluster of two nodes on this machine, each with a core. Its processes end with the module."""
     import ray
     from ray.cluster_utils import Cluster
 
@@ -191,8 +191,7 @@ def ray_cluster() -> Iterator[Any]:
     alert = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 200, "health_check_failure_threshold": 10}
     head = room | {"include_dashboard": False, "_system_config": alert}
     cluster = Cluster(initialize_head=True, head_node_args=head)
-    for _ in range(2):
-        cluster.add_node(**room)
+    cluster.add_node(**room)
     ray.init(address=cluster.address, log_to_driver=False)
     cluster.wait_for_nodes()
     yield cluster

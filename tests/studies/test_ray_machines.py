@@ -1,4 +1,4 @@
-"""A study on a Ray cluster of three nodes, which are all on this machine."""
+"""A study on a Ray cluster of two nodes, which are both on this machine."""
 
 import json
 from pathlib import Path
@@ -43,5 +43,5 @@ def test_a_study_file_can_be_shared_and_failures_of_machines_are_shown(
     Path("mine.py").write_text(STUDY, encoding="utf-8")
     assert main(["compare", "--from", "mine.py", "--ray"]) == 0
     failures = [line for line in capsys.readouterr().err.splitlines() if "the command has failed on" in line]
-    assert len(failures) == 3
+    assert len(failures) == 2
     assert all("unknown command 'unknown'" in line for line in failures)

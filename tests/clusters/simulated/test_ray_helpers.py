@@ -1,4 +1,4 @@
-"""Clients that a Ray cluster of three nodes computes; all nodes are on this machine."""
+"""Clients that a Ray cluster of two nodes computes; both are on this machine."""
 
 from dataclasses import replace
 from pathlib import Path
