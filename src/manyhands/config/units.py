@@ -13,7 +13,8 @@ from manyhands.errors import UserError
 _PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 _BITS_PER_SECOND = {f"{prefix}bit/s": scale for prefix, scale in _PREFIXES.items()}
 _BYTES_PER_SECOND = {f"{prefix}B/s": scale for prefix, scale in _PREFIXES.items()}
-_RATES = {unit: scale / 8 for unit, scale in _BITS_PER_SECOND.items()} | _BYTES_PER_SECOND
+_BPS = {f"{prefix}bps": scale for prefix, scale in _PREFIXES.items() if prefix}
+_RATES = {unit: scale / 8 for unit, scale in (_BITS_PER_SECOND | _BPS).items()} | _BYTES_PER_SECOND
 _SIZES = {f"{prefix}B": scale for prefix, scale in _PREFIXES.items()}
 _BINARY_SIZES = {f"{prefix}iB": 1024.0**power for power, prefix in enumerate("KMGT", 1)}
 _SECONDS = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0}
@@ -24,7 +25,7 @@ _QUANTITY = re.compile(r"\s*(-?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?)\s*([A-Za
 
 def bytes_per_second(text: str) -> float:
     """Read a rate such as ``1Gbit/s``, ``1Gbps`` or ``100 MB/s``; raises UserError unless it is a positive rate."""
-    return _read(re.sub(r"(?<=[kMGT])bps\b", "bit/s", text), "rate", _RATES, "1Gbit/s or 100MB/s")
+    return _read(text, "rate", _RATES, "1Gbit/s or 100MB/s")
 
 
 def bytes_of(text: str) -> float:
