@@ -3,6 +3,7 @@
 import json
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,11 +49,13 @@ def test_a_profile_is_written_shown_and_used(
     monkeypatch.setattr(probes, "BLOCK", 0.05)
     told: list[object] = []
     monkeypatch.setattr("manyhands.progress.counting", lambda *_: nullcontext(told.append))
+    monkeypatch.setattr(calibrate, "write_profile", write := Mock(wraps=calibrate.write_profile))
     assert main(["calibrate", "--batch-size", "8", "32", "--out", "profiles/mine.json"]) == 0
     assert told == calibrate.stages()
     text, path = capsys.readouterr().out, Path("profiles/mine.json")
     assert text.splitlines()[-1] == str(path)
     profile = DeviceProfile.load(str(path))
+    assert profile == write.call_args.args[0]
     assert profile.digest in text
     assert json.loads(path.read_text())["hardware"]["cores"] >= 1
     assert "κ" in text
@@ -61,4 +64,5 @@ def test_a_profile_is_written_shown_and_used(
     assert json.loads(capsys.readouterr().out)["predictions"]
     cluster = calibrate.as_simulated(path, profile, Processes())
     result = lab.dry_run(Specification(task="mnist-mini/lenet5", workers=3, epochs=1, cluster=cluster))
+    assert result.seconds > 0
     assert all(ledger.compute > 0 for ledger in result.ledgers.values())
