@@ -90,7 +90,7 @@ def test_texts_have_eight_points_and_both_axes_a_title(files: list[list[Figure]]
     assert {">Test accuracy<", ">epoch<"} <= set(re.findall(r">[\w ]+<", svg))
 
 
-def test_every_viewer_gets_a_font_as_wide_as_that_of_the_layout(files: list[list[Figure]]) -> None:
+def test_a_figure_asks_for_the_font_of_its_layout(files: list[list[Figure]]) -> None:
     (figure,) = choose(files, ["accuracy_by_epoch"])
     (fonts,) = set(re.findall(r'font-family="([^"]+)"', draw(figure, read_width("7in"))))
     assert fonts.startswith("'Liberation Sans', Arial")

@@ -79,7 +79,7 @@ _LETTER, _SAMPLE, _MARGIN, _ROW = 5.6, 30, 40, 14
 _SIZE = re.compile(r'width="([\d.]+)(?:pt)?" height="([\d.]+)(?:pt)?"')
 _LOOKS = (INK, *COLOURS)
 _CONFIG: Json = THEME | {
-    "font": "'Liberation Sans', Arial, Helvetica, sans-serif",  # equally wide, so that no viewer cuts off a name
+    "font": "'Liberation Sans', Arial, Helvetica, sans-serif",  # as wide as the layout assumes
     "axis": THEME["axis"] | {"labelOpacity": 1, "titleOpacity": 1, "gridOpacity": 0.15, "domainOpacity": 0.6},
     "axisQuantitative": {"labelSeparation": 6},
     "line": {"strokeJoin": "round"},  # round caps would fill the gaps of the patterns
