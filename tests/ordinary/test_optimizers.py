@@ -184,3 +184,27 @@ def test_a_prediction_has_the_time_of_the_run(tmp_path):
 def test_what_cannot_work_is_refused(strategy, fields, message):
     with pytest.raises(UserError, match=message):
         lab.prepare(specify(strategy), Task(model=mlp, **DATA, **fields))
+
+
+class Curious(optim.SGD):
+    """Looks at the values of its gradients."""
+
+    def step(self):
+        if all(one.grad.isfinite().all() for one in self.param_groups[0]["params"]):
+            super().step()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("operations")
+@pytest.mark.parametrize("kind", [optim.RMSprop, Curious])
+@pytest.mark.parametrize("width", [990, 1000], ids=["small", "large"])
+def test_a_model_of_any_size_is_trained_recorded_and_predicted(width, kind, tmp_path):
+    def model():
+        return nn.Sequential(nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3))
+
+    task = Task(model=model, optimizer=lambda net: kind(net.parameters(), lr=1e-5), **DATA)
+    specification = specify("all-reduce", epochs=1)
+    run = RunView.read(train(specification, task=task, out=tmp_path / "run"))
+    assert run.status == "finished"
+    assert "workers" in run.operations
+    assert lab.dry_run(specification, task=task).seconds == pytest.approx(run.history[-1]["seconds"])

@@ -6,8 +6,6 @@ from functools import cached_property, partial
 from math import ceil
 from typing import Any
 
-import torch
-
 from manyhands import seeds
 from manyhands.experiment.members import Members
 from manyhands.experiment.placement import Architecture, Placement, place_model
@@ -203,12 +201,14 @@ class Experiment:
         if not isinstance(chosen, FromTask):
             return chosen
         by_epoch = task.scheduler_interval == "epoch"
-        flat = FlatOptimizer(task, self._optimized_model(), self.plan.total * (1 if by_epoch else self._steps_in_unit))
+        flat = self._flat_optimizer(self.plan.total * (1 if by_epoch else self._steps_in_unit))
         return TorchOptimizer(clip_norm=chosen.clip_norm, flat=flat, by_epoch=by_epoch)
 
-    def _optimized_model(self) -> torch.nn.Module:
+    def _flat_optimizer(self, steps: int) -> FlatOptimizer:
+        """The task's optimizer, with a scheduler that steps so often."""
         with seeds.seeded(0):
-            return self.planned(self.task).model()
+            model = self.planned(self.task).model()
+        return FlatOptimizer(self.task, model, steps)
 
     def observe(self, scores: Sequence[float]) -> None:
         """Tell a scheduler that follows the validation all its results so far (`Recorder.scores`)."""

@@ -82,11 +82,8 @@ def counting_flops(count: Count) -> Iterator[None]:
 
 
 def tensors_in(value: Any) -> list[Tensor]:
-    """The tensors in nested mappings and sequences.
-
-    Unlike `manyhands.tasks.batches.tensors_in`, it opens no dataclass: torch's functions also get half-copied ones.
-    """
-    if isinstance(value, Mapping):
+    """The tensors among the arguments or results of one of torch's functions."""
+    if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, tuple | list):
         return [tensor for one in value for tensor in tensors_in(one)]
@@ -106,6 +103,8 @@ class _Functions(TorchFunctionMode):
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
+        if function is Tensor.__deepcopy__:  # its second argument has objects that are only half copied
+            return function(*arguments)
         count, tensors = self.count, tensors_in([arguments, options])
         if getattr(function, "__name__", "") not in ("__get__", "size", "dim", "numel"):  # these only describe a tensor
             count.use(tensors)

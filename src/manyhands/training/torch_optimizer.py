@@ -127,7 +127,8 @@ class FlatOptimizer:
         return state | {POSITION: torch.zeros((), dtype=torch.int64)}
 
     def step(self, parameters: Tensor, gradient: Tensor, state: State, lr: float) -> None:
-        unused = without_gradient(gradient, [one.shape for one in self._parameters])
+        shapes = [one.shape for one in self._parameters]
+        unused = [False] * len(shapes) if gradient.is_meta else without_gradient(gradient, shapes)
         pairs = zip(cut(parameters, self._parameters), cut(gradient.clone(), self._parameters), unused, strict=True)
         with self._lock:
             for (parameter, values), (_, part), skipped in pairs:

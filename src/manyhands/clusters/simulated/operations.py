@@ -22,6 +22,7 @@ from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
+from manyhands.config.own_code import in_one_line
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.checks import check_batches, check_strategy
 from manyhands.experiment.cluster import Simulated
@@ -192,9 +193,12 @@ class RecordingNode(SimulatedNode):
 
 
 def write_operations(folder: RunFolder, experiment: Experiment, model: ModelInfo) -> None:
-    """Write ``operations.json``."""
-    content = json.dumps(record_operations(experiment, model), separators=(",", ":"))
-    folder.write_bytes(OPERATIONS, content.encode())
+    """Write ``operations.json``. Only the report needs it, so it says what went wrong instead of failing the run."""
+    try:
+        content = record_operations(experiment, model)
+    except Exception as error:
+        content = {"unplayable": f"its operations could not be recorded ({in_one_line(error)})"}
+    folder.write_bytes(OPERATIONS, json.dumps(content, separators=(",", ":")).encode())
 
 
 def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any]:
@@ -215,6 +219,7 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
         try:
             there = replace(specification, workers=workers, batch_size=batch_size, cluster=_steady(specification))
             outline = Outline(there, experiment.task, model.learner.precision, counts_activations=False)
+            outline.use_optimizer_of(experiment)
             check_strategy(outline)
             check_batches(outline)
             if workers not in (outline.mesh.copies, outline.mesh.pipeline, outline.mesh.tensor):

@@ -1,6 +1,7 @@
 """An experiment without values: sizes in place of samples, and shapes in place of weights. Dry runs use it."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from math import lcm
@@ -11,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
+from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU
 from manyhands.experiment.placement import Architecture
@@ -30,6 +32,7 @@ from manyhands.training.precision import Precision
 from manyhands.training.recomputation import BlockCost, Recomputation
 from manyhands.training.stage import Of, Stage
 from manyhands.training.step import StepOutput
+from manyhands.training.torch_optimizer import FlatOptimizer
 from manyhands.training.traced_division import TracedDivision
 from manyhands.training.traced_stage import cut_of
 from manyhands.training.trial import device_of, skeleton
@@ -102,8 +105,11 @@ class Outline(Experiment):
         """What computes each part of a copy of the model, as far as it was needed."""
         return {}
 
-    def _optimized_model(self) -> nn.Module:
-        return skeleton(self.task.model)
+    def _flat_optimizer(self, steps: int) -> FlatOptimizer:
+        """A large model stays without weights, unless the optimizer looks at their values."""
+        with suppress(UserError):
+            return FlatOptimizer(self.task, skeleton(self.planned(self.task).model), steps)
+        return super()._flat_optimizer(steps)
 
     # ---- similar outlines, which share what takes a while to find out
 
@@ -121,6 +127,10 @@ class Outline(Experiment):
         It shows memory and what is possible. Its times are too short where the missing workers would share links.
         """
         return self._share(replace(self, specification=specification, alike=True), "architecture")
+
+    def use_optimizer_of(self, experiment: Experiment) -> None:
+        """Of an experiment with the same task. A dry run takes no step with it."""
+        vars(self)["optimizer"] = experiment.optimizer
 
     def _share(self, other: "Outline", *cached: str) -> "Outline":
         vars(other).update({name: getattr(self, name) for name in cached})
