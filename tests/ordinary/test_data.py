@@ -331,3 +331,19 @@ def test_bad_data_take_one_line(data, message, tmp_path):
     with pytest.raises(UserError, match=message):
         train(specify(), task=Task(model=mlp, train=data, test=DATA["test"]), out=tmp_path / "run")
     assert not (tmp_path / "run" / "model.safetensors").exists()
+
+
+@pytest.mark.usefixtures("operations")
+@pytest.mark.parametrize(
+    "record",
+    [
+        "clusters.simulated.operations.record_operations",
+        "experiment.evaluator.Evaluator.confused",
+        "experiment.evaluator.Evaluator.episode",
+    ],
+)
+def test_what_only_the_report_needs_cannot_fail_a_run(record, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(f"manyhands.{record}", lambda *_: 1 / 0)
+    run = RunView.read(train(specify(), task=Task(model=mlp, **DATA), out=tmp_path / "run"))
+    assert run.status == "finished"
+    assert "ZeroDivisionError" in run.operations.get("unplayable", capsys.readouterr().err)

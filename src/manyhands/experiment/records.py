@@ -1,13 +1,18 @@
 """What a run records of its data before it begins."""
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
+from manyhands.config.own_code import in_one_line
 from manyhands.experiment.experiment import Experiment
+from manyhands.system import terminal
 from manyhands.tasks.images import sample_images
 from manyhands.tasks.partition import class_counts
 
 ALL_SAMPLES = "samples"
 """instead of classes, in ``partition.json`` of tasks that have none"""
+
+T = TypeVar("T")
 
 
 def partition_json(experiment: Experiment) -> dict[str, Any]:
@@ -26,5 +31,15 @@ def partition_json(experiment: Experiment) -> dict[str, Any]:
     if task.clients:
         content["clients"] = list(task.clients)
     if partition.skews:
-        content["sample_images"] = sample_images(experiment.split.changed_task.train.in_memory.inputs, targets, parts)
+        inputs = experiment.split.changed_task.train.in_memory.inputs
+        content["sample_images"] = for_the_report("sample images", lambda: sample_images(inputs, targets, parts)) or []
     return content
+
+
+def for_the_report(what: str, make: Callable[[], T]) -> T | None:
+    """Something that only the report needs. If it cannot be made, a line says so, and the run goes on without it."""
+    try:
+        return make()
+    except Exception as error:
+        terminal.warn([f"the report will have no {what}: {in_one_line(error)}"])
+        return None

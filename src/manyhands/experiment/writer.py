@@ -13,6 +13,7 @@ from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.early import EarlyRows, Snapshot, position
 from manyhands.experiment.evaluator import AtClient, Evaluator
 from manyhands.experiment.recorder import Observer, Recorder
+from manyhands.experiment.records import for_the_report
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.node import Node
@@ -224,8 +225,8 @@ class RunWriter:
             accounts,
             seconds=now / 1e9,
             save_model=partial(save_model, self._tester, weights),
-            confused=self.evaluator.confused(evaluation),
-            episode=self.evaluator.episode(self._tester, weights),
+            confused=for_the_report("pictures of mistakes", partial(self.evaluator.confused, evaluation)) or [],
+            episode=for_the_report("episode", partial(self.evaluator.episode, self._tester, weights)),
         )
         self.write_own_results()
 
