@@ -1,28 +1,22 @@
 """Train a specification, and resume, replay, predict or evaluate a run, or join one as a site."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
-
-from torch import Size, Tensor
-from torch.nn import Module
+from typing import TYPE_CHECKING
 
 from manyhands.clusters.backend import Backend, backend_of
 from manyhands.clusters.run import as_chosen, check_same, check_source, command_for, run_experiment
 from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
-from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.sites.checks import check_specification
 from manyhands.clusters.sites.experiments import (
     SitesExperiment,
     in_order_of,
     of_client,
     with_names,
     with_stand_ins,
-    without_data,
 )
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.privacy import is_private
@@ -30,7 +24,6 @@ from manyhands.clusters.sites.site import Site
 from manyhands.clusters.sites.transport import Connect, require_libraries
 from manyhands.config.json_files import read_json
 from manyhands.errors import UserError
-from manyhands.experiment import checks
 from manyhands.experiment.cluster import Processes, Simulated, Sites
 from manyhands.experiment.evaluator import part_size
 from manyhands.experiment.experiment import Experiment
@@ -39,34 +32,22 @@ from manyhands.experiment.members import as_happened
 from manyhands.experiment.recorder import Observer
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import QUICKLY_TESTED, Specification, read_specification
-from manyhands.nodes.faults import Crash, LabelFlip
-from manyhands.optim.optimizers import FromTask
+from manyhands.experiment.specification import Specification, read_specification
+from manyhands.nodes.faults import Crash
+from manyhands.preparation import outline as outline
+from manyhands.preparation import prepare as prepare
+from manyhands.preparation import prepare_as
 from manyhands.runs.folder import ORDER, SITES, RunFolder
 from manyhands.runs.format import OrderRow, SitesRecord
 from manyhands.runs.migrations import changed_messages
-from manyhands.strategies.base import DividedModel
 from manyhands.system import terminal
-from manyhands.system.capacity import check_processes
 from manyhands.system.device import read_device, repeatable
-from manyhands.system.machine_memory import check_memory
-from manyhands.tasks.acting.task import learning_by
-from manyhands.tasks.models.shapes import without_weights
-from manyhands.tasks.partition import Groups, Iid
-from manyhands.tasks.registry import load_task, outline_task
-from manyhands.tasks.sources import Items
-from manyhands.tasks.task import Metric, Task, Traits
-from manyhands.training.adoption import adopt, build, made_once
+from manyhands.tasks.registry import load_task
+from manyhands.tasks.task import Task
 from manyhands.training.evaluation import Evaluation
-from manyhands.training.reader import holds_open_files
-from manyhands.training.recomputation import blocks_to_recompute
-from manyhands.training.torch_optimizer import base_lr, optimizer_for
-from manyhands.training.trial import examine
 
 if TYPE_CHECKING:
     from manyhands.clusters.processes.pool import ProcessPool
-
-AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
 
 
 def train(
@@ -253,7 +234,7 @@ def take_part(
         if specification.augment and isinstance(task, str):
             used = replace(own, augmentation=load_task(task, data_dir, augment=True).augmentation)
         kind: Callable[..., Experiment] = Experiment if options.part else partial(SitesExperiment, rank=rank)
-        experiment = _prepare(kind, specification, used, data_dir, trains=False)
+        experiment = prepare_as(kind, specification, used, data_dir, trains=False)
         return replace(experiment, task=with_names(experiment.task, own))
 
     return Site(name, prepare_site, options.state or Path(f"{name}.site"), options).run(connect)
@@ -285,7 +266,7 @@ def evaluate(
     run = RunFolder(Path(folder))
     specification = read_specification(run, trust=trust, trained=False)
     specification = replace(as_chosen(run, specification), kernels="torch")  # the others compute only gradients
-    experiment = _prepare(Experiment, specification, task, data_dir, trains=False)
+    experiment = prepare_as(Experiment, specification, task, data_dir, trains=False)
     runtime = Runtime(experiment, choose_hardware(experiment))
     learner = runtime.make_learner()
     try:
@@ -299,175 +280,3 @@ def evaluate(
             progress(number / len(parts))
             evaluations.append(learner.evaluate(weights, part, first=number * size))
     return Evaluation.merge(evaluations)
-
-
-def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
-    """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
-    if isinstance(specification.cluster, Sites):
-        experiment = _prepare_server(specification, task or outline_task(specification.task))
-    else:
-        experiment = _prepare(Experiment, specification, task, data_dir)
-    _check_memory(experiment)
-    return experiment
-
-
-def outline(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Outline:
-    """As `prepare`, for a dry run, which does not need the partition of the samples."""
-    return _prepare(Outline, specification, task, data_dir)
-
-
-def _prepare_server(specification: Specification, given: Task) -> Experiment:
-    """The experiment of a server of sites, which never looks at data. The checks that need samples are the sites'."""
-    check_specification(specification)
-    task, _ = _adapted(without_data(given), specification)
-    lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
-    task = replace(task, traits=Traits(lr=lr))
-    specification = replace(_for_task(specification, task), evaluate_untrained=True)
-    experiment = SitesExperiment(specification, task, clients=given.clients)
-    checks.check_server(experiment)
-    backend_of(specification.cluster).check(experiment)
-    return experiment
-
-
-def _prepare(
-    kind: Callable[..., AnyExperiment],
-    specification: Specification,
-    task: Task | None,
-    data_dir: Path | None,
-    trains: bool = True,
-) -> AnyExperiment:
-    backend = backend_of(specification.cluster)
-    if backend.starts_processes:
-        check_processes(specification.nodes)
-    task = task or load_task(specification.task, data_dir, augment=specification.augment)
-    if not task.has_data:
-        raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
-    task = _with_data(task, specification)
-    task = _for_other_processes(task) if backend.starts_processes else task
-    task = _with_model(task, specification, predicts=kind is Outline)
-    specification = _for_task(specification, task)
-    task = replace(task, notes=(*task.notes, *_notes(specification, task)))
-    if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
-        specification = replace(specification, evaluate_untrained=True)  # so there is a checkpoint from the start
-    experiment = kind(specification, task)
-    checks.check_task(experiment)
-    members = experiment.members  # they need the split of the samples, whose errors come first
-    checks.check_strategy(experiment)
-    members.check()
-    if trains:
-        checks.check_batches(experiment)
-    backend.check(experiment)
-    if specification.device != "auto":
-        read_device(specification.device)
-    return experiment
-
-
-def _with_data(task: Task, specification: Specification) -> Task:
-    """The task with the samples that the run uses."""
-    if task.acting:
-        if specification.validation:
-            raise UserError(f"--validation splits a dataset, but the workers of {task.name} make their own data")
-        task = learning_by(task, specification.strategy.algorithm) if specification.strategy.algorithm else task
-    task = task.without_streams(specification.samples, specification.test_samples)
-    if (samples := specification.samples) and not task.acting:
-        if samples > len(task.train):
-            raise UserError(f"--samples {samples} is more than the {len(task.train)} training samples of {task.name}")
-        task = task.first(samples)
-    if samples := specification.test_samples:
-        if samples > len(task.test):
-            raise UserError(f"--test-samples {samples} is more than the {len(task.test)} test samples of {task.name}")
-        task = task.first_tests(samples)
-    if specification.validation and task.validation is not None:
-        raise UserError(f"{task.name} has validation data already: remove --validation")
-    if specification.validation:
-        task = task.with_validation(specification.validation)
-    return task
-
-
-def _for_other_processes(task: Task) -> Task:
-    """The task without the open files of its Datasets, which cannot be sent."""
-    for part in (task.train, task.validation, task.test):
-        if isinstance(part, Items):
-            part.example(2)  # it may open its files only now
-    return task.without_open_files(partial(holds_open_files, when_sent=True))
-
-
-def _with_model(task: Task, specification: Specification, predicts: bool) -> Task:
-    """The task with the model that the run trains, after its trial."""
-    task, adopted = _adapted(task, specification)
-    return examine(task, saved_as=adopted, predicts=predicts)
-
-
-def _adapted(task: Task, specification: Specification) -> tuple[Task, Task]:
-    """The task with the model that the run trains, and with the one that loads what the run saves."""
-    adopted, loads = adopt(task)
-    task = adopted
-    if specification.pretrained:
-        task = _pretrained(task, RunFolder(Path(specification.pretrained)))
-    if specification.lora:
-        task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
-    return made_once(task, specification.seed) if loads else task, adopted
-
-
-def _for_task(specification: Specification, task: Task) -> Specification:
-    """The specification with the defaults that the task has."""
-    optimizer = specification.optimizer or (FromTask() if callable(task.optimizer) else task.optimizer)
-    lr = specification.lr or (task.traits.lr if task.traits and isinstance(optimizer, FromTask) else None)
-    partition, strategy = specification.partition, specification.strategy
-    if task.clients and isinstance(partition, Iid) and specification.size > 1 and not strategy.pools_data:
-        partition = Groups()
-        whole = not (isinstance(strategy, DividedModel) or specification.mesh)
-        if whole and specification.size > (clients := len(task.clients)):
-            if specification.size != specification.cluster.default_workers:
-                raise UserError(f"{task.name} has {clients} clients, not {specification.size}: use --workers {clients}")
-            specification = replace(specification, workers=clients)
-    return replace(specification, task=task.name, optimizer=optimizer, lr=lr, partition=partition).resolved()
-
-
-def _notes(specification: Specification, task: Task) -> Iterator[str]:
-    """What else the run does differently from the user's own loop."""
-    if task.loader and (replaced := task.loader.replaced(specification.batch_size)):
-        yield replaced
-    if callable(task.optimizer) and not isinstance(specification.optimizer, FromTask):
-        own = "optimizer and scheduler" if task.scheduler else "optimizer"
-        yield f"the run uses --optimizer {specification.optimizer} instead of the task's {own} (--optimizer torch)"
-    if 1 < specification.size < len(task.clients):
-        yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
-    if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
-        yield f"reports assume that a higher '{first.name}' is better; if not, write Metric(…, higher_is_better=False)"
-    splits = specification.strategy.divided_axis == "tensor" or (specification.mesh and specification.mesh.tensor > 1)
-    if specification.recompute == "full" and not splits and not blocks_to_recompute(without_weights(task.model)):
-        yield "--recompute full saves nothing, because the model has no list of blocks with several layers each"
-    flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
-    if isinstance(task.train, Items) and (specification.partition.skews or flips):
-        yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"
-
-
-def _pretrained(task: Task, run: RunFolder) -> Task:
-    """The task with a model that starts with the final weights of a run."""
-    run.read_run()  # raises UserError if there is none
-    state = run.read_model()
-
-    def shapes(tensors: Mapping[str, Tensor]) -> dict[str, Size]:
-        return {name: tensor.shape for name, tensor in tensors.items()}
-
-    if shapes(state) != shapes(without_weights(task.model).state_dict()):
-        raise UserError(
-            f"--pretrained {run.path} has a different model from {task.name}: choose a run of the same model"
-        )
-    return task.with_model(partial(_load, state=state))
-
-
-def _load(model: Module, state: Mapping[str, Tensor]) -> Module:
-    if not any(tensor.is_meta for tensor in model.state_dict().values()):
-        model.load_state_dict(state)
-    return model
-
-
-def _check_memory(experiment: Experiment) -> None:
-    """Raise UserError if the weights and a gradient alone need more memory than this machine has."""
-    layout, specification = experiment.layout, experiment.specification
-    numbers = layout.parameters + layout.buffers + layout.frozen
-    nodes = specification.nodes if backend_of(specification.cluster).starts_processes else 1
-    purpose = f"{experiment.task.name} has {numbers:,} weights. Training needs at least"
-    check_memory(4 * (2 * numbers - layout.frozen) * nodes, purpose, "model")
