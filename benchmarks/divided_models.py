@@ -37,7 +37,7 @@ from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.splitting import modules_of
+from manyhands.training.parallel.splitting import modules_of
 
 PROCESSES, LR, CONTEXT, CHARACTERS, MICRO_BATCHES, WARM_UP = 2, 0.1, 64, 65, 8, 3
 

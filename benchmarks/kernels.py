@@ -25,7 +25,7 @@ from manyhands.tasks.models import SIMPLE, build
 from manyhands.tasks.models.text import next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.fast_learners import learner_for
+from manyhands.training.fast.learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import loss_of
 from manyhands.training.precision import Precision

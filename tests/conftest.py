@@ -22,7 +22,7 @@ from manyhands.experiment.cluster import CLUSTERS
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
-from manyhands.training import rehearsal
+from manyhands.training.inspection import behaviour
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # two test processes would wait for each other's threads
 sys.path.insert(0, str(Path(__file__).parent))
@@ -138,7 +138,7 @@ def own_classes_are_forgotten() -> Iterator[None]:
 def trials_are_short(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The trial of a small model takes as few steps as that of a large one, except in the tests of users' models."""
     if not request.node.nodeid.startswith(("tests/ordinary/", "tests/tasks/", "tests/docs/")):
-        monkeypatch.setattr(rehearsal, "STEPS", rehearsal.FEW_STEPS)
+        monkeypatch.setattr(behaviour, "STEPS", behaviour.FEW_STEPS)
 
 
 @pytest.fixture(scope="session")

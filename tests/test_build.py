@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from packaging.tags import mac_platforms
 
-from manyhands.training import kernels
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast import native
 
 ROOT = Path(__file__).parents[1]
 
@@ -36,8 +37,8 @@ def test_the_package_finds_what_the_build_compiles(build: Any, tmp_path: Path, m
     (tmp_path / "kernels-avx2-old.so").touch()
     build.for_this_machine()
     try:
-        expected = kernels.library_file().name
-    except kernels.NoKernel as reason:
+        expected = native.library_file().name
+    except Unsupported as reason:
         pytest.skip(str(reason))
     found = {file.name for file in tmp_path.glob("*.so")}
     assert expected in found

@@ -6,8 +6,9 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from torch import Size, Tensor
+from torch import Tensor
 from torch.nn import Module
+from torch.nn.parameter import is_lazy
 
 from manyhands.clusters.backend import backend_of
 from manyhands.clusters.simulated.outline import Outline
@@ -29,16 +30,17 @@ from manyhands.system.capacity import check_processes
 from manyhands.system.device import read_device
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
-from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.partition import Groups, Iid
+from manyhands.tasks.profile import Traits
 from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.sources import Items
-from manyhands.tasks.task import Metric, Task, Traits
-from manyhands.training.adoption import adopt, build, made_once
+from manyhands.tasks.task import Metric, Task
+from manyhands.training.inspection.adoption import Adopted, adopt, build, made_once
+from manyhands.training.inspection.examination import examine
+from manyhands.training.inspection.models import structure
+from manyhands.training.parallel.recomputation import blocks_to_recompute
 from manyhands.training.reader import holds_open_files
-from manyhands.training.recomputation import blocks_to_recompute
 from manyhands.training.torch_optimizer import base_lr, optimizer_for
-from manyhands.training.trial import examine
 
 AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
 
@@ -61,7 +63,7 @@ def outline(specification: Specification, task: Task | None = None, data_dir: Pa
 def _prepare_server(specification: Specification, given: Task) -> Experiment:
     """The experiment of a server of sites, which never looks at data. The checks that need samples are the sites'."""
     check_specification(specification)
-    task, _ = _adapted(without_data(given), specification)
+    task = _adapted(adopt(without_data(given)), specification)
     lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
     task = replace(task, traits=Traits(lr=lr))
     specification = replace(_for_task(specification, task), evaluate_untrained=True)
@@ -87,7 +89,10 @@ def prepare_as(
         raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
     task = _with_data(task, specification)
     task = _for_other_processes(task) if backend.starts_processes else task
-    task = _with_model(task, specification, predicts=kind is Outline)
+    adopted = adopt(task)
+    task = examine(
+        _adapted(adopted, specification), adopted, batch_size=specification.batch_size, predicts=kind is Outline
+    )
     specification = _for_task(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
@@ -135,21 +140,14 @@ def _for_other_processes(task: Task) -> Task:
     return task.without_open_files(partial(holds_open_files, when_sent=True))
 
 
-def _with_model(task: Task, specification: Specification, predicts: bool) -> Task:
-    """The task with the model that the run trains, after its trial."""
-    task, adopted = _adapted(task, specification)
-    return examine(task, saved_as=adopted, predicts=predicts)
-
-
-def _adapted(task: Task, specification: Specification) -> tuple[Task, Task]:
-    """The task with the model that the run trains, and with the one that loads what the run saves."""
-    adopted, loads = adopt(task)
-    task = adopted
+def _adapted(adopted: Adopted, specification: Specification) -> Task:
+    """The task with the model that the run trains."""
+    task = adopted.task
     if specification.pretrained:
-        task = _pretrained(task, RunFolder(Path(specification.pretrained)))
+        task = _pretrained(adopted, RunFolder(Path(specification.pretrained)))
     if specification.lora:
         task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
-    return made_once(task, specification.seed) if loads else task, adopted
+    return made_once(task, specification.seed) if adopted.loads else task
 
 
 def _for_task(specification: Specification, task: Task) -> Specification:
@@ -179,22 +177,24 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
         yield f"reports assume that a higher '{first.name}' is better; if not, write Metric(…, higher_is_better=False)"
     splits = specification.strategy.divided_axis == "tensor" or (specification.mesh and specification.mesh.tensor > 1)
-    if specification.recompute == "full" and not splits and not blocks_to_recompute(without_weights(task.model)):
+    if specification.recompute == "full" and not splits and not blocks_to_recompute(structure(task)):
         yield "--recompute full saves nothing, because the model has no list of blocks with several layers each"
+    if task.profile and specification.cluster.clock == "simulated" and (why := task.profile.passes.typical.uncounted):
+        yield f"the simulated time is too low, because some operations cannot be counted: {why}"
     flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
     if isinstance(task.train, Items) and (specification.partition.skews or flips):
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"
 
 
-def _pretrained(task: Task, run: RunFolder) -> Task:
+def _pretrained(adopted: Adopted, run: RunFolder) -> Task:
     """The task with a model that starts with the final weights of a run."""
     run.read_run()  # raises UserError if there is none
-    state = run.read_model()
+    task, state = adopted.task, run.read_model()
 
-    def shapes(tensors: Mapping[str, Tensor]) -> dict[str, Size]:
-        return {name: tensor.shape for name, tensor in tensors.items()}
-
-    if shapes(state) != shapes(without_weights(task.model).state_dict()):
+    own = adopted.outline.state_dict(keep_vars=True)
+    if own.keys() != state.keys() or any(
+        not is_lazy(one) and one.shape != state[name].shape for name, one in own.items()
+    ):
         raise UserError(
             f"--pretrained {run.path} has a different model from {task.name}: choose a run of the same model"
         )

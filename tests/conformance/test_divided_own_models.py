@@ -22,7 +22,7 @@ from manyhands.errors import RunError, UserError
 from manyhands.experiment.placement import Architecture
 from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
 from manyhands.optim.optimizers import SGD, AdamW
-from manyhands.training import trial
+from manyhands.training.inspection import models
 from manyhands.training.mesh import Mesh
 
 SAMPLES = 24
@@ -519,7 +519,7 @@ def test_a_pipeline_of_a_model_that_is_tried_without_its_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then nothing shows that the frequencies of Llama's positions, which all stages need, are constant."""
-    monkeypatch.setattr(trial, "LARGE", 0)
+    monkeypatch.setattr(models, "LARGE", 0)
     model, specification = transformer("LlamaForCausalLM"), DIVIDED["late gradients"]
     task = Task(model=model, train={"input_ids": TOKENS, "labels": LABELS}, test=TEXTS)
     wanted = plain_loop(model, lambda model, rows: model(TOKENS[rows], labels=LABELS[rows]).loss, specification, 1)

@@ -18,7 +18,7 @@ from manyhands.experiment import kernel_choice
 from manyhands.experiment.cluster import Simulated
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
-from manyhands.training import compiled
+from manyhands.training.fast import compiled
 
 pytestmark = pytest.mark.slow
 
@@ -129,8 +129,8 @@ class Hiding(Plain):
         (Dropped, "random numbers"),
         (Spared, "does not use all parameters"),
         (Curious, "depends on the values in tensors"),
-        (Counting, "changes its own attributes"),
-        (Hiding, "other gradients than with eager PyTorch"),
+        (Counting, "remembers something"),
+        (Hiding, "the gradient of 'layers.2.bias' would not be that of eager PyTorch"),
     ],
 )
 def test_other_models_get_one_line_and_the_bits_of_eager_pytorch(

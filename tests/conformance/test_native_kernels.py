@@ -12,10 +12,11 @@ from torch import nn
 from toys import toy
 
 from manyhands import lab
+from manyhands.experiment import kernel_choice
 from manyhands.experiment.cluster import Simulated
 from manyhands.tasks.registry import load_task
-from manyhands.training import kernels
-from manyhands.training.kernels import NoKernel, library
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast.native import library
 
 GetPool = Callable[[int], ProcessPool]
 
@@ -24,7 +25,7 @@ GetPool = Callable[[int], ProcessPool]
 def compiled() -> None:
     try:
         library()
-    except NoKernel as reason:
+    except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
 
 
@@ -74,6 +75,6 @@ def test_a_run_that_goes_on_without_them_says_so(
     task = replace(toy(samples=16), model=lambda: nn.Linear(6, 3))
     with pytest.raises(KeyboardInterrupt):
         train(specify("single", 1), task, tmp_path, observer=Interrupt(1))
-    monkeypatch.setattr(kernels, "MOST_THREADS", 0)
+    monkeypatch.setattr(kernel_choice, "MOST_THREADS", 0)
     lab.resume(tmp_path, task=task)
     assert "goes on without its native kernels, and rounds differently (auto: each process" in capsys.readouterr().err

@@ -22,7 +22,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.tasks.models import build
 from manyhands.tasks.models.simple import Dropout
 from manyhands.training.mesh import Mesh
-from manyhands.training.recomputation import BlockCost, Recomputation, blocks_to_recompute
+from manyhands.training.parallel.recomputation import BlockCost, Recomputation, blocks_to_recompute
 
 
 class Block(nn.Module):
@@ -172,7 +172,7 @@ class Warming(nn.Module):
 
 def test_the_second_pass_sees_the_attributes_of_the_first_and_changes_none() -> None:
     usual = nn.Sequential(block := Warming())
-    again = Recomputation(blocks={"0": BlockCost()}, share=1, kept=0, draws=False).apply(deepcopy(usual))
+    again = Recomputation(blocks={"0": BlockCost()}, share=1, saved=0, draws=False).apply(deepcopy(usual))
     for model in (usual, again, usual, again):
         model(torch.ones(2, 6)).sum().backward()
     assert again[0].steps == block.steps == 2

@@ -69,12 +69,12 @@ def test_another_model_object_is_another_run(tmp_path):
         train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
 
 
-def test_a_large_model_is_rehearsed_unless_it_is_only_predicted(monkeypatch):
-    monkeypatch.setattr("manyhands.training.trial.LARGE", 10)
+def test_a_prediction_without_weights_knows_which_buffers_are_constant(monkeypatch):
+    monkeypatch.setattr("manyhands.training.inspection.models.LARGE", 10)
     task = Task(model=partial(of_parts, [Masked]), **DATA)
     assert [
         Layout.of(make(specify(), task).architecture.meta_module).buffers for make in (lab.prepare, lab.outline)
-    ] == [0, 6]
+    ] == [0, 0]
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -263,7 +263,7 @@ def test_torchmetrics_agree_with_scikit_learn(tmp_path):
 
 
 def test_evaluation_takes_batches_that_fit(monkeypatch):
-    monkeypatch.setattr("manyhands.training.trial.EVALUATED_BYTES", 3 * 4 * 7 * 10)
+    monkeypatch.setattr("manyhands.training.inspection.outputs.EVALUATED_BYTES", 3 * 4 * 7 * 10)
     experiment, sizes = lab.prepare(specify(), Task(model=tagger, **TEXT)), []
     learner = Runtime(experiment).make_learner()
     learner.module.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))

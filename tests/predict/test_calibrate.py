@@ -18,7 +18,7 @@ from manyhands.experiment.specification import Specification
 from manyhands.predict import calibrate
 from manyhands.predict.calibrate import MESSAGES
 from manyhands.predict.probes import LinkSpeed, fit_limits, fit_line, fit_speeds
-from manyhands.training.cost import measure_cost
+from measured import measure_cost
 
 LINK = LinkSpeed(nominal=1.25e8, payload=1.2e8, latency=2e-5)
 

@@ -16,7 +16,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, DataParallel, FedAvg, Moon, Single, Strategy
 from manyhands.tasks.partition import Iid, Noise
 from manyhands.tasks.task import Augmentation, Samples
-from manyhands.training.cost import measure_cost
+from measured import measure_cost
 
 GENERATOR = torch.Generator().manual_seed(0)
 IMAGES = torch.randint(0, 256, (320, 1, 4, 4), generator=GENERATOR, dtype=torch.uint8)

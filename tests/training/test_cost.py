@@ -12,9 +12,11 @@ from torch.nn.functional import scaled_dot_product_attention as attend
 from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
+from manyhands.tasks.cost import Cost, buckets
 from manyhands.tasks.models import build
 from manyhands.training.adapters import adapt
-from manyhands.training.cost import Cost, buckets, measure_cost
+from manyhands.training.parallel.passes import flops_of
+from measured import measure_cost
 
 MIB = 2**20
 
@@ -38,7 +40,7 @@ def test_lenet5_by_hand() -> None:
 @pytest.mark.parametrize("model", ["logistic", "mlp", "cnn", "lenet5", "resnet18", "resnet50"])
 def test_it_counts_what_torch_counts(model: str) -> None:
     example = torch.zeros(1, 3, 32, 32)
-    module = build(model, (3, 32, 32), 10).eval()
+    module = build(model, (3, 32, 32), 10)
     with FlopCounterMode(display=False) as counter, torch.no_grad():
         module(example)
     assert measure_cost(module, example).forward_flops == counter.get_total_flops()
@@ -219,9 +221,12 @@ def test_counting_does_not_import_the_compiler() -> None:
     program = """
 import sys, torch
 from manyhands.tasks.models import build
-from manyhands.training.cost import measure_cost
-measure_cost(build("lenet5", (1, 28, 28), 10), torch.zeros(1, 1, 28, 28))
-measure_cost(build("gpt", (8,), 10), torch.zeros(1, 8, dtype=torch.int64))
+from manyhands.tasks.task import Task
+from manyhands.training.inspection.examination import examine
+images, texts = torch.zeros(4, 1, 28, 28), torch.zeros(4, 8, dtype=torch.int64)
+for name, data in {"lenet5": (images, texts[:, 0]), "gpt": (texts, texts)}.items():
+    task = examine(Task(model=lambda: build(name, data[0].shape[1:], 10), train=data, test=data))
+    assert task.profile.passes.typical.cost.forward_flops
 assert "torch._dynamo" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True)
@@ -231,14 +236,14 @@ def test_the_module_is_left_as_it_was() -> None:
     module = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.BatchNorm1d(4))
     module[2].eval()  # frozen for good
     before = {name: tensor.clone() for name, tensor in module.state_dict().items()}
-    measure_cost(module, torch.ones(1, 4))
+    assert flops_of(module, torch.ones(2, 4)) == 32
     assert [part.training for part in module] == [True, True, False]
     assert all(torch.equal(before[name], tensor) for name, tensor in module.state_dict().items())
     assert not any(part._forward_hooks for part in module.modules())
 
 
 def test_a_model_without_operations_is_ready_at_the_end() -> None:
-    cost = measure_cost(nn.BatchNorm1d(4), torch.zeros(1, 4))
+    cost = measure_cost(nn.BatchNorm1d(4), torch.zeros(2, 4))
     assert cost.forward_flops == 0
     assert {share for _, share in cost.ready} == {1.0}
 

@@ -11,17 +11,18 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from emulated_gpu import Graph, emulated_gpu
+from manyhands import Specification, lab
 from manyhands.errors import UserError
+from manyhands.experiment.kernel_choice import kernels_for
 from manyhands.optim.optimizers import SGD
 from manyhands.tasks.models import build
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training.cuda_graph import MOST, WARM_UP, CudaGraph
-from manyhands.training.fast_learners import LEARNERS
-from manyhands.training.kernels import choose_kernels
-from manyhands.training.loss import CrossEntropy, OwnLoss
+from manyhands.training.fast.cuda_graph import MOST, WARM_UP, CudaGraph
+from manyhands.training.fast.learners import LEARNERS
+from manyhands.training.inspection.examination import examine
+from manyhands.training.loss import CrossEntropy
 from manyhands.training.precision import Precision
-from manyhands.training.trial import examine
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
 FP32 = Precision(name="fp32", why="")
@@ -76,7 +77,7 @@ def test_micro_batches_weigh_as_many_tokens_as_count_in_them() -> None:
     text = torch.randint(7, (60, 8), generator=torch.Generator().manual_seed(0))
     samples = text, text.masked_fill(torch.arange(8) < torch.arange(60)[:, None] % 8, -100)
     task = Task(model=partial(nn.Embedding, 7, 7), train=samples, test=samples)
-    task = examine(task, task)
+    task = examine(task)
     with emulated_gpu():
         (expected, _), (weights, _) = train(task, "torch"), train(task, "cuda-graph", micro_batch=4)
     assert torch.allclose(weights, expected, atol=1e-6)
@@ -181,20 +182,20 @@ def own_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(outputs, targets, reduction="none")
 
 
+def chosen(model, wanted="auto", device=CUDA, **options):
+    experiment = lab.prepare(Specification(workers=1, kernels=wanted), make_task(model, **options))
+    with emulated_gpu():
+        return kernels_for(experiment, FP32, device).name
+
+
 def test_auto_records_only_models_that_do_the_same_in_each_step() -> None:
-    def chosen(model: str | Callable[[], nn.Module], loss: object = CrossEntropy(), wanted: str = "auto") -> str:
-        return choose_kernels(wanted, make_task(model), loss, FP32, CUDA).name
-
-    assert chosen("resnet18") == "cuda-graph"
+    assert chosen("resnet18") == chosen("lenet5", loss=own_loss) == "cuda-graph"
     assert chosen("pfl-cnn") == "torch", "it has dropout"
-    assert chosen(Counted) == "torch"
-    assert chosen(Counted, wanted="cuda-graph") == "cuda-graph"
-    assert chosen("lenet5", OwnLoss(own_loss)) == "torch"
-    assert chosen("lenet5", wanted="torch") == "torch"
+    assert chosen(Counted) == chosen("lenet5", wanted="torch") == "torch"
 
 
-def test_what_cannot_be_recorded_is_refused() -> None:
+def test_what_cannot_be_recorded_is_refused(capsys) -> None:
     with pytest.raises(UserError, match=r"--kernels cuda-graph cannot train .*: only a CUDA GPU can record"):
-        choose_kernels("cuda-graph", make_task("lenet5"), CrossEntropy(), FP32, CPU)
-    with pytest.raises(UserError, match=r"a model with dropout draws .*; use --kernels torch"):
-        choose_kernels("cuda-graph", make_task("pfl-cnn"), CrossEntropy(), FP32, CUDA)
+        chosen("lenet5", "cuda-graph", CPU)
+    assert chosen("pfl-cnn", "cuda-graph") == "torch"
+    assert "training steps are not recorded for the GPU: a model with dropout draws" in capsys.readouterr().err

@@ -4,8 +4,9 @@ from torch import nn
 
 from manyhands.errors import UserError
 from manyhands.tasks.models.text import gpt
-from manyhands.training.division import Division, divide
+from manyhands.training.inspection.measurement import measure
 from manyhands.training.mesh import Mesh
+from manyhands.training.parallel.division import Division, divide
 
 PARAMETERS, STATISTICS = 105, 12
 
@@ -15,7 +16,8 @@ def dense() -> nn.Module:
 
 
 def division(mesh: Mesh, **options: int) -> Division:
-    return Division(dense(), torch.zeros(1, 4), mesh, **options)
+    model = dense()
+    return Division(model, measure(model, lambda: model(torch.zeros(2, 4)), 2), mesh, **options)
 
 
 @pytest.mark.parametrize(
@@ -60,9 +62,9 @@ def test_what_cannot_be_divided_is_refused() -> None:
         UserError, match="5 workers cannot form a pipeline, because the model has 4 blocks with weights"
     ):
         division(Mesh(data=1, pipeline=5))
+    text = gpt(4, 5, layers=1, width=8)
+    forward = measure(text, lambda: text(torch.zeros(1, 4).long()), 1)
     with pytest.raises(UserError, match="4 attention heads cannot be divided equally among 3 workers"):
-        Division(gpt(4, 5, layers=1, width=8), torch.zeros(1, 4).long(), Mesh(data=1, tensor=3)).part(
-            gpt(4, 5, layers=1, width=8), 0
-        )
+        Division(text, forward, Mesh(data=1, tensor=3)).part(text, 0)
     with pytest.raises(UserError, match="a dense layer with 6 outputs cannot be shared by 7 workers"):
         division(Mesh(data=1, tensor=7)).part(dense(), 0)

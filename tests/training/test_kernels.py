@@ -13,16 +13,19 @@ from torch.nn.utils.parametrizations import weight_norm
 
 from manyhands import Specification, lab
 from manyhands.errors import UserError
+from manyhands.experiment.kernel_choice import Kernels, kernels_for
 from manyhands.optim.optimizers import LARS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.models import build
 from manyhands.tasks.models.simple import Dropout, MaxPool2x2
+from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.training import kernels
-from manyhands.training.adapters import adapt
-from manyhands.training.fast_learners import LEARNERS
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast import native as kernels
+from manyhands.training.fast.learners import LEARNERS
 from manyhands.training.learner import Learner
+from manyhands.training.lora import Lora
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
 from manyhands.training.precision import Precision
 
@@ -36,7 +39,7 @@ def compiled(request: pytest.FixtureRequest) -> None:
         return
     try:
         kernels.library()
-    except kernels.NoKernel as reason:
+    except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
 
 
@@ -259,25 +262,25 @@ def test_training_stops_at_a_loss_that_is_not_finite() -> None:
 # ---- which models have kernels
 
 
-def choice(model: Callable[[], nn.Module], wanted: str = "auto", **options: object) -> kernels.Kernels:
-    shape = (2, 11, 9)
-    return kernels.choose_kernels(wanted, make_task(model, shape, **options), CrossEntropy(), FP32, CPU)
+def choice(model, wanted="auto", *, precision=FP32, device=CPU, threads=1, **options):
+    specification = Specification(workers=1, kernels=wanted)
+    experiment = lab.prepare(specification, make_task(model, (2, 11, 9), **options))
+    return kernels_for(experiment, precision, device, threads)
 
 
 def test_auto_uses_the_kernels_for_small_models() -> None:
     assert choice(odd).name == "native"
-    assert choice(odd, "torch") == kernels.Kernels(name="torch", why="asked for")
-    assert choice(odd, "native") == kernels.Kernels(name="native", why="asked for")
+    assert choice(odd, "torch") == Kernels(name="torch", why="asked for")
+    assert choice(odd, "native") == Kernels(name="native", why="asked for")
 
     def large() -> nn.Module:
         return nn.Sequential(nn.Flatten(), nn.Linear(198, 3000), nn.Linear(3000, CLASSES))
 
     assert choice(large).why == "auto: as fast for models with more than 500,000 weights"
     assert choice(large, "native").name == "native"
-    busy = kernels.choose_kernels("auto", make_task(odd, (2, 11, 9)), CrossEntropy(), FP32, CPU, threads=8)
-    divided = kernels.choose_kernels("auto", make_task(odd, (2, 11, 9)), CrossEntropy(), FP32, CPU, obstacle="no model")
-    assert divided == kernels.Kernels(name="torch", why="auto: no model")
-    assert busy == kernels.Kernels(name="torch", why="auto: each process has 8 threads, and the kernels use only one")
+    assert choice(odd, threads=8).why == "auto: each process has 8 threads, and the kernels use only one"
+    divided = lab.prepare(Specification(strategy=STRATEGIES["zero"](), workers=2), make_task(odd, (2, 11, 9)))
+    assert kernels_for(divided) == Kernels(name="torch", why="auto: no worker has the whole model")
 
 
 class Written(nn.Module):
@@ -348,7 +351,7 @@ class Skipping(nn.Sequential):
     def forward(self, x: Tensor) -> Tensor:
         self.steps += 1
         x = self[0](x)
-        return self[1](x) if self.steps % 2 else x  # type: ignore[no-any-return]
+        return self[1](x) if self.steps < 1000 else x  # type: ignore[no-any-return]
 
 
 class Cut(nn.Sequential):
@@ -367,6 +370,10 @@ def flat(*layers: nn.Module) -> nn.Module:
     return nn.Sequential(nn.Flatten(), *layers)
 
 
+def ending(layer):
+    return nn.Sequential(layer, nn.Flatten(), nn.LazyLinear(CLASSES))
+
+
 SQUARE = "there are kernels only for {} with square windows and no other options"
 
 
@@ -374,36 +381,34 @@ SQUARE = "there are kernels only for {} with square windows and no other options
     ("model", "reason"),
     [
         (lambda: nn.Sequential(odd(), nn.Tanh()), "there is no kernel for tanh"),
-        (lambda: nn.Sequential(nn.Conv2d(2, 3, 3, stride=2)), SQUARE.format("convolutions")),
-        (lambda: nn.Sequential(nn.Conv2d(2, 4, 3, groups=2)), SQUARE.format("convolutions")),
-        (lambda: nn.Sequential(nn.Conv2d(2, 4, (1, 3))), SQUARE.format("convolutions")),
-        (lambda: nn.Sequential(nn.MaxPool2d(2, 1)), SQUARE.format("pooling")),
-        (lambda: nn.Sequential(nn.Linear(9, 9)), "there are kernels only for dense layers on vectors"),
+        (lambda: ending(nn.Conv2d(2, 3, 3, stride=2)), SQUARE.format("convolutions")),
+        (lambda: ending(nn.Conv2d(2, 4, 3, groups=2)), SQUARE.format("convolutions")),
+        (lambda: ending(nn.Conv2d(2, 4, (1, 3))), SQUARE.format("convolutions")),
+        (lambda: ending(nn.MaxPool2d(2, 1)), SQUARE.format("pooling")),
+        (lambda: ending(nn.Linear(9, 9)), "there are kernels only for dense layers on vectors"),
         (lambda: flat(weight_norm(nn.Linear(198, CLASSES))), "there is no kernel for _weight_norm"),
-        (lambda: flat(nn.Dropout(0.5), nn.Linear(198, CLASSES)), "there is no kernel for dropout"),
+        (lambda: ending(nn.Dropout3d(0.5)), "there is no kernel for dropout3d"),
         (lambda: Residual(odd(), odd()), "the layers do not simply follow each other"),
-        (lambda: Hooked(odd()), "there is no kernel for register_hook"),
-        (lambda: Curious(odd()), "there is no kernel for max"),
+        (lambda: Hooked(odd()), Feature.HOOKS.value),
+        (lambda: Curious(odd()), Feature.READS_VALUES.value),
         (
             lambda: Skipping(flat(nn.Linear(198, CLASSES)), nn.Linear(CLASSES, CLASSES)),
-            "the model has code with conditions, which may do something else in another step",
+            Feature.REMEMBERS.value,
         ),
         (OneBias, "there are kernels only for biases with one number per output"),
         (
             lambda: HalfTrained(flat(nn.Linear(198, 9)), nn.Linear(9, CLASSES)),
-            "a part of the model computes without gradients",
+            Feature.UNUSED.value,
         ),
         (lambda: Cut(odd()), "there is no kernel for __setitem__"),
         (lambda: Deep(nn.Linear(198, CLASSES)), "there are kernels only for images and vectors"),
-        (lambda: nn.Sequential(odd(), nn.Linear(CLASSES, 20)), "the model does not end with one number for each class"),
-        (lambda: odd().requires_grad_(False), "some weights are fixed or computed"),
-        (lambda: odd().double(), "some weights are not float32"),
+        (lambda: ending(odd().requires_grad_(False)), "some weights are fixed or computed"),
+        (lambda: odd().bfloat16(), Feature.OWN_STEP.value),
         (hooked, "the model has hooks"),
-        (lambda: adapt(odd(), rank=1, scale=1.0), "there is no kernel for the adapters of --lora"),
     ],
 )
 def test_pytorch_computes_what_has_no_kernel(model: Callable[[], nn.Module], reason: str) -> None:
-    assert choice(model) == kernels.Kernels(name="torch", why=f"auto: {reason}")
+    assert choice(model) == Kernels(name="torch", why=f"auto: {reason}")
     with pytest.raises(UserError, match="--kernels native cannot train custom/"):
         choice(model, "native")
 
@@ -420,28 +425,26 @@ def test_layers_can_share_their_weights() -> None:
 
 
 def test_other_losses_and_numbers_have_no_kernels() -> None:
-    task = make_task(odd, (2, 11, 9))
-    assert (
-        kernels.choose_kernels("auto", task, F.nll_loss, FP32, CPU).why
-        == "auto: there is a kernel only for the cross-entropy"
-    )
-    bf16 = Precision(name="bf16", why="")
-    assert kernels.choose_kernels("auto", task, CrossEntropy(), bf16, CPU).why == "auto: the run computes in bf16"
-    gpu = torch.device("mps")
-    assert kernels.choose_kernels("auto", task, CrossEntropy(), FP32, gpu).why == "auto: the run uses a GPU"
+    assert choice(odd, loss=F.nll_loss).why == "auto: there is no kernel for nll_loss"
+    for loss in (nn.CrossEntropyLoss(torch.arange(1.0, 8)), nn.CrossEntropyLoss(ignore_index=3)):
+        assert choice(odd, loss=loss).why == "auto: there is a kernel only for the cross-entropy, without class weights"
+    assert choice(odd, precision=Precision(name="bf16", why="")).why == "auto: the run computes in bf16"
+    assert choice(odd, device=torch.device("mps")).why == "auto: the run uses a GPU"
+    adapted = lab.prepare(Specification(lora=Lora(rank=1)), make_task(odd, (2, 11, 9)))
+    assert kernels_for(adapted).why == "auto: the model has the adapters of --lora"
 
 
 @pytest.fixture
 def without_library(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing() -> None:
-        raise kernels.NoKernel("they are missing")
+        raise Unsupported("they are missing")
 
     monkeypatch.setattr(kernels, "library", missing)
 
 
 @pytest.mark.usefixtures("without_library")
 def test_pytorch_computes_if_the_kernels_are_not_compiled() -> None:
-    assert choice(odd) == kernels.Kernels(name="torch", why="auto: they are missing")
+    assert choice(odd) == Kernels(name="torch", why="auto: they are missing")
 
 
 @pytest.mark.parametrize("strategy", ["single", "data-parallel", "fedavg"])

@@ -14,6 +14,7 @@ from manyhands.optim.optimizers import LARS, SGD
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
+from manyhands.training.inspection.examination import examine
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy, Objective
 from manyhands.training.precision import Precision
@@ -195,8 +196,8 @@ def test_dropout_depends_on_seed_worker_and_batch_number_alone(
     dropout: Callable[[float], nn.Module], shared: bool
 ) -> None:
     learner = make_learner(lambda: nn.Sequential(nn.Flatten(), dropout(0.5), nn.Linear(36, 3)))
-    assert learner.stochastic == shared, "one of our own needs no generator that threads share"
-    assert not make_learner().stochastic
+    assert examine(learner.task).traits.draws == shared, "one of our own needs no generator that threads share"
+    assert not examine(make_learner().task).traits.draws
     weights = learner.initial_weights
 
     def gradient(rank: int, number: int) -> Tensor:

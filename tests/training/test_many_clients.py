@@ -16,10 +16,10 @@ from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import adapt
-from manyhands.training.fast_learners import LEARNERS
+from manyhands.training.fast.learners import LEARNERS
+from manyhands.training.fast.many_clients import ManyClients
 from manyhands.training.learner import ClientSteps, Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
-from manyhands.training.many_clients import ManyClients
 from manyhands.training.precision import Precision
 
 CUDA = torch.device("cuda")
@@ -193,12 +193,15 @@ def normed() -> nn.Module:
 
 
 FAULTS: dict[str, tuple[str, Callable[..., tuple[Tensor, Tensor]]]] = {
-    "all get the first weights": ("gradients", lambda right, own, *rest: right(own[:1].expand_as(own), *rest)),
-    "no gradients": ("gradients", lambda right, own, *rest: (torch.zeros_like(own), right(own, *rest)[1])),
-    "NaN": ("gradients", lambda right, own, *rest: (own * float("nan"), right(own, *rest)[1])),
-    "others' samples": ("gradients", lambda right, *rest: right(*rest[:-1], rest[-1].roll(1, 0))),
-    "statistics stay": ("statistics", lambda right, *given: right(*map(torch.clone, given))),
-    "wrong losses": ("losses", lambda right, *given: (right(*given)[0], given[0][:, 0])),
+    "all get the first weights": (
+        "gradient of '1.weight'",
+        lambda right, own, *rest: right(own[:1].expand_as(own), *rest),
+    ),
+    "no gradients": ("gradient of '1.weight'", lambda right, own, *rest: (torch.zeros_like(own), right(own, *rest)[1])),
+    "NaN": ("gradient of '1.weight'", lambda right, own, *rest: (own * float("nan"), right(own, *rest)[1])),
+    "others' samples": ("loss", lambda right, *rest: right(*rest[:-1], rest[-1].roll(1, 0))),
+    "statistics stay": ("change of '1.running_mean'", lambda right, *given: right(*map(torch.clone, given))),
+    "wrong losses": ("loss", lambda right, *given: (right(*given)[0], given[0][:, 0])),
 }
 
 
@@ -207,9 +210,9 @@ def test_wrong_results_are_not_used(
     fault: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     what, wrong = FAULTS[fault]
-    monkeypatch.setattr("manyhands.training.many_clients.vmap", lambda one: partial(wrong, torch.func.vmap(one)))
+    monkeypatch.setattr("manyhands.training.fast.many_clients.vmap", lambda one: partial(wrong, torch.func.vmap(one)))
     with emulated_gpu():
-        assert falls_back(make_learner(normed), capsys) == f"together, they get other {what} than with eager PyTorch"
+        assert falls_back(make_learner(normed), capsys) == f"the {what} would not be that of eager PyTorch"
 
 
 def test_rounding_is_not_taken_for_a_fault() -> None:

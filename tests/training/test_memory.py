@@ -4,9 +4,9 @@ from torch import nn
 
 from manyhands import Task
 from manyhands.tasks.models.text import Attention
-from manyhands.training.memory import activation_bytes, counting
-from manyhands.training.precision import Precision
-from manyhands.training.trial import SMALL
+from manyhands.training.inspection.activations import saved_activations, total_bytes
+from manyhands.training.inspection.examination import profile_of
+from manyhands.training.inspection.models import SMALL
 
 
 def test_a_forward_pass_keeps_its_inputs_and_what_changes_them_but_not_weights() -> None:
@@ -14,10 +14,10 @@ def test_a_forward_pass_keeps_its_inputs_and_what_changes_them_but_not_weights()
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh())
     for tensor in (*model.parameters(), *model.buffers()):
         tensor.data = torch.ones(1000, dtype=tensor.dtype)[: tensor.numel()].view(tensor.shape)
-    with counting(model) as kept:
+    with saved_activations(model) as kept:
         model(torch.randn(10, 4))
     inputs, normalised, statistics, outputs = 10 * 4, 10 * 8, 2 * 8, 10 * 8
-    assert sum(kept.values()) == 4 * (inputs + normalised + statistics + outputs)
+    assert total_bytes(kept) == 4 * (inputs + normalised + statistics + outputs)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -26,9 +26,9 @@ def test_attention_keeps_as_much_without_values(dtype: torch.dtype) -> None:
     kept = []
     for device in ("cpu", "meta"):
         model = Attention(16, 2).to(device=device, dtype=dtype)
-        with counting(model) as found:
+        with saved_activations(model) as found:
             model(torch.zeros(2, 100, 16, device=device, dtype=dtype))
-        kept.append(sum(found.values()))
+        kept.append(total_bytes(found))
     assert kept[0] == kept[1]
 
 
@@ -46,4 +46,4 @@ class Choosy(nn.Module):
 def test_models_may_look_at_the_values_of_their_inputs() -> None:
     samples = torch.ones(8, 10), torch.arange(8) % 2
     task = Task(model=Choosy, train=samples, test=samples)
-    assert activation_bytes(task, 4, Precision(name="fp32", why="")) == 4 * 4 * (10 + SMALL // 10)
+    assert profile_of(task).passes.activation_bytes(4) == 4 * 4 * (10 + SMALL // 10)

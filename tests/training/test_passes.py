@@ -6,9 +6,9 @@ from torch import nn
 
 from manyhands.tasks.models import build
 from manyhands.tasks.models.shapes import without_weights
-from manyhands.training.cost import measure_cost
-from manyhands.training.memory import counting
-from manyhands.training.passes import try_pass
+from manyhands.training.inspection.activations import saved_activations, total_bytes
+from manyhands.training.parallel.passes import try_pass
+from measured import measure_cost
 
 
 def own() -> nn.Module:
@@ -35,10 +35,10 @@ def test_blocks_and_the_whole(name: str, trained: bool) -> None:
     model = make()
     if trained and inputs.is_floating_point():
         inputs = inputs.clone().requires_grad_()
-    with counting(model) as found:
+    with saved_activations(model) as found:
         outputs = model(inputs)
     one = try_pass(model, inputs)
-    assert sum(one.kept.values()) == sum(found.values())
+    assert sum(one.saved.values()) == total_bytes(found)
     assert (one.outputs.shape, one.outputs.dtype) == (outputs.shape, outputs.dtype)
     assert one.flops == measure_cost(model, inputs[:1].detach()).forward_flops
 

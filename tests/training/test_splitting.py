@@ -13,7 +13,7 @@ from manyhands.tasks.datasets.texts import IGNORED
 from manyhands.tasks.models.llama import Gated, TransformerLayer, llama
 from manyhands.tasks.models.text import Residual, gpt
 from manyhands.tasks.models.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
-from manyhands.training.splitting import Splitting, divides_positions, ends_of
+from manyhands.training.parallel.splitting import Splitting, divides_positions, ends_of
 
 Change = Callable[[nn.Module], object]
 

@@ -9,9 +9,9 @@ from torch import nn
 from manyhands.system.device import CPU
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task, Traits
-from manyhands.training.passes import FP32
-from manyhands.training.splitting import Layer
-from manyhands.training.stage import Stage
+from manyhands.training.parallel.splitting import Layer
+from manyhands.training.parallel.stage import Stage
+from manyhands.training.precision import FP32
 from manyhands.training.step import TaskStep
 
 

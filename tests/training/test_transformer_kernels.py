@@ -11,16 +11,19 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands import Specification, lab
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.kernel_choice import kernels_for
 from manyhands.tasks.models.text import gpt, lstm, next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training import kernels
-from manyhands.training.fast_learners import learner_for
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast import native as kernels
+from manyhands.training.fast.learners import learner_for
+from manyhands.training.inspection.examination import examine
 from manyhands.training.learner import Learner
 from manyhands.training.loss import CrossEntropy, loss_of
 from manyhands.training.precision import FP32
-from manyhands.training.trial import examine
 
 CPU, TOKENS = torch.device("cpu"), 11
 
@@ -29,7 +32,7 @@ CPU, TOKENS = torch.device("cpu"), 11
 def compiled() -> None:
     try:
         kernels.library()
-    except kernels.NoKernel as reason:
+    except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
 
 
@@ -108,7 +111,7 @@ def test_gradients_are_those_of_exact_arithmetic(name: str, loss: Any, smoothing
 def test_micro_batches_in_which_no_target_counts_add_nothing() -> None:
     task = make_task(*MODELS["small"], None)
     task.train.targets[12:16] = -100
-    learner = make_learner(examine(task, task), micro_batch=2)
+    learner = make_learner(examine(task), micro_batch=2)
     gradient, loss = learner.gradient(trained(learner), Batch(np.arange(12, 16), 0), 0)
     assert (loss.item(), gradient.abs().max().item()) == (0, 0)
 
@@ -156,11 +159,9 @@ def test_pytorch_computes_texts_of_another_length() -> None:
 # ---- which models have kernels
 
 
-def choice(
-    model: Callable[[], nn.Module], wanted: str = "auto", steps: int = 200, context: int = 24
-) -> kernels.Kernels:
-    task = make_task(model, context)
-    return kernels.choose_kernels(wanted, task, loss_of(task), FP32, CPU, steps=steps)
+def choice(model, wanted="auto", steps=200, context=24):
+    specification = Specification(workers=1, batch_size=20, epochs=steps, kernels=wanted)
+    return kernels_for(lab.prepare(specification, make_task(model, context)))
 
 
 def test_auto_uses_the_kernels_for_small_transformers_unless_the_run_is_short() -> None:
@@ -202,13 +203,7 @@ def frozen() -> nn.Module:
 
 def masking() -> nn.Module:
     module = Written()
-    module.up.weight.register_post_accumulate_grad_hook(lambda weight: weight.grad.zero_())  # type: ignore[no-untyped-call]
-    return module
-
-
-def patched() -> nn.Module:
-    module = Written()
-    module.drop.forward = lambda x: x if module.up.bias.requires_grad else -x  # type: ignore[method-assign,assignment]
+    module.up.weight.register_post_accumulate_grad_hook(lambda weight: None)  # type: ignore[no-untyped-call]
     return module
 
 
@@ -226,22 +221,21 @@ class Annealing(Written):
     [
         (partial(lstm, 24, TOKENS, width=8), "there is no kernel for"),
         (partial(Written, is_causal=False), "only for causal self-attention"),
-        (partial(Written, dropout_p=0.1), "only for causal self-attention"),
+        (partial(Written, dropout_p=0.1), "draws random numbers"),
         (partial(Written, lambda x: x.transpose(1, 2)), "only for layers on all numbers of each token"),
         (partial(Written, lambda x: x[:, :1]), "only for layers on all numbers of each token"),
         (partial(Written, lambda x: x.mT.contiguous()), "there is no kernel for __get__"),
         (partial(Written, lambda x: x.transpose(1, 2).contiguous()), "copies numbers into another order"),
-        (partial(Written, lambda x: x.detach()), "there is no kernel for detach"),
-        (partial(Written, lambda x: x[: 2 + int(x[0, 0, 0] > 9)]), "there is no kernel for gt"),
+        (partial(Written, lambda x: x.detach()), "does not use all parameters"),
+        (partial(Written, lambda x: x[: 99 + int(x[0, 0, 0] > 9)]), "depends on the values"),
         (partial(Written, lambda x: x + 1), "some weights are fixed or computed"),
         (partial(Written, lambda x: torch.add(x, x, alpha=2)), "there is no kernel for add"),
         (partial(Written, nn.ReLU(inplace=True)), "there is no kernel for relu"),
-        (partial(Written, Reversal.apply), "without gradients|fixed or computed"),
+        (partial(Written, Reversal.apply), "its own backward pass"),
         (padded, "only for embeddings without options"),
-        (dropping, "there is no kernel for dropout"),
+        (dropping, "draws random numbers"),
         (frozen, "some weights are fixed or computed"),
         (masking, "the model has hooks"),
-        (patched, "code with conditions"),
         (Annealing, "remembers something from each step"),
     ],
 )

@@ -12,7 +12,7 @@ from manyhands.cli.main import main
 from manyhands.errors import UserError
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
-from manyhands.training.trial import try_model
+from manyhands.training.inspection.examination import try_model
 
 
 class Counting(nn.Linear):

@@ -24,7 +24,7 @@ from manyhands.system.cores import available_cores
 from manyhands.system.device import repeatable, synchronize
 from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.task import Task
-from manyhands.training.specimen import cost_of
+from manyhands.training.inspection.examination import profile_of
 
 BATCH_SIZES = (8, 32, 128, 512, 2048)
 REPEAT_SECONDS = 0.2
@@ -155,7 +155,7 @@ def measure_peak(runtime: Runtime) -> tuple[int, float]:
 
 def _table(runtime: Runtime, timers: Sequence[_Timer], peak: float) -> ResultTable:
     samples, task = len(runtime.task.train), runtime.task
-    forward = cost_of(task, task.model().to(runtime.device)).forward_flops
+    forward = profile_of(task).passes.typical.cost.forward_flops
     rows: list[Row] = []
     for timer in timers:
         step, batch = Spread.of(timer.seconds), timer.batch

@@ -75,12 +75,12 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
 
 def _has_kernels() -> bool | None:
     """Whether the kernels for small models are compiled; None if they do not suit this processor."""
-    from manyhands.training.kernels import library_file
-    from manyhands.training.layer_table import NoKernel
+    from manyhands.training.fallback import Unsupported
+    from manyhands.training.fast.native import library_file
 
     try:
         return library_file().exists()
-    except NoKernel:
+    except Unsupported:
         return None
 
 
@@ -132,12 +132,13 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     from manyhands.tasks.datasets.catalogue import CARDS
     from manyhands.tasks.models import build
     from manyhands.tasks.task import Samples, Task
+    from manyhands.training.inspection.examination import examine
 
     dataset, _, name = model.partition("/")
     card = CARDS[dataset]
     noise = Samples(torch.randn(BATCH, *card.input_shape), torch.arange(BATCH) % len(card.classes))
     make = partial(build, name, card.input_shape, len(card.classes))
-    task = Task(name=model, model=make, train=noise, test=noise, classes=card.classes)
+    task = examine(Task(name=model, model=make, train=noise, test=noise, classes=card.classes))
     specification = Specification(task=model, batch_size=BATCH)
     experiment = Experiment(specification, task)
 

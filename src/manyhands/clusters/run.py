@@ -28,7 +28,7 @@ from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.system import terminal
 from manyhands.system.device import read_device, repeatable
-from manyhands.training.rehearsal import unmark
+from manyhands.training.state import unmark
 
 
 def run_experiment(

@@ -11,19 +11,18 @@ from manyhands.nodes.layout import NORMS
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline_timeline import check_schedule
-from manyhands.system.tensors import floating, statistics_of
+from manyhands.system.tensors import statistics_of
 from manyhands.tasks.batches import leaves
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Guess, Task
+from manyhands.training.inspection.examination import try_model
+from manyhands.training.known_layers import is_known, is_ordinary
 from manyhands.training.lightning import trainer_of
 from manyhands.training.loss import CrossEntropy
-from manyhands.training.route import changing
+from manyhands.training.parallel.traced_division import TracedDivision
+from manyhands.training.parallel.traced_stage import try_pipeline
 from manyhands.training.torch_optimizer import TorchOptimizer
-from manyhands.training.traced_division import TracedDivision
-from manyhands.training.traced_stage import try_pipeline
-from manyhands.training.traits import is_known, is_ordinary
-from manyhands.training.trial import skeleton, try_model
 
 
 def check_task(experiment: Experiment) -> None:
@@ -163,13 +162,11 @@ def _check_messages(experiment: Experiment) -> None:
                 "each sample: use all-reduce"
             )
     averages = spec.nodes > 1 and not spec.strategy.averages_gradients
-    if averages and task.traits and not task.traits.known and floating(experiment.architecture.meta_module):
-        for _, name, tensor in statistics_of(skeleton(task.model)):
-            if not tensor.is_meta and not tensor.isfinite().all():
-                raise UserError(
-                    f"workers cannot average the changes of the buffer '{name}', because it starts with an infinite "
-                    "value: start with a large number instead"
-                )
+    if averages and task.profile and task.profile.state.infinite:
+        raise UserError(
+            f"workers cannot average the changes of the buffer '{task.profile.state.infinite[0]}', because it starts "
+            "with an infinite value: start with a large number instead"
+        )
 
 
 def check_division(experiment: Experiment) -> None:
@@ -188,8 +185,7 @@ def check_division(experiment: Experiment) -> None:
     if traits and (traits.touches_gradients or trainer_of(division.skeleton)):
         what = "calls zero_grad or backward itself" if traits.touches_gradients else "is that of a LightningModule"
         raise UserError(f"the step of {experiment.task.name} {what}, so it needs the whole model: use all-reduce")
-    renormalises = any(getattr(layer, "max_norm", None) for layer in division.skeleton.modules())  # an nn.Embedding
-    if traits is None or (traits.known and not (traced or renormalises)):
+    if traits is None or (traits.known and not traced):
         return
     route = experiment.architecture.tracer.route
     lost = [*route.assigned, *route.changed] if traced or division.shared_by > 1 else list(route.assigned)
@@ -208,7 +204,7 @@ def check_division(experiment: Experiment) -> None:
 
 def _check_micro_batches(model: nn.Module) -> None:
     """Statistics that would change several times per batch. For torch's norms, that is usual in a pipeline."""
-    for layer, name, _ in changing(model):
+    for layer, name, _ in statistics_of(model):
         if not (isinstance(layer, NORMS) or is_known(type(layer))):
             raise UserError(
                 f"the model changes its buffer '{name}' in each forward pass, and a pipeline has one for each "

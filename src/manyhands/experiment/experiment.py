@@ -1,12 +1,13 @@
 """A specification with its task: all that follows from them, and is the same in every process and on any hardware."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields
 from functools import cached_property, partial
 from math import ceil
 from typing import Any
 
-from manyhands import seeds
+from torch import nn
+
 from manyhands.experiment.members import Members
 from manyhands.experiment.placement import Architecture, Placement, place_model
 from manyhands.experiment.specification import Specification
@@ -18,9 +19,9 @@ from manyhands.optim.optimizers import FromTask, Optimizer
 from manyhands.optim.schedule import Plan, lr_scale
 from manyhands.tasks.sampler import micro_sizes
 from manyhands.tasks.task import Task
+from manyhands.training.inspection.models import taken
 from manyhands.training.lightning import planned
 from manyhands.training.loss import CrossEntropy, OwnLoss, loss_of
-from manyhands.training.memory import activation_bytes
 from manyhands.training.mesh import Mesh, Ranks
 from manyhands.training.precision import Precision
 from manyhands.training.torch_optimizer import FlatOptimizer, TorchOptimizer
@@ -154,10 +155,10 @@ class Experiment:
         passes = getattr(strategy, "local_epochs", 1) * ceil(max(self.split.sizes) / spec.samples_per_step)
         return (getattr(strategy, "local_steps", 0) or passes) if strategy.steps_locally else 1
 
-    def planned(self, task: Task) -> Task:
-        """The task with models that know the length of the training, if they want to."""
-        total = self.plan.total
-        return task.with_model(partial(planned, epochs=total, steps=total * self._steps_in_unit))
+    @property
+    def with_plan(self) -> Callable[[nn.Module], nn.Module]:
+        """Tells a model the length of the training, if it wants to know."""
+        return partial(planned, epochs=self.plan.total, steps=self.plan.total * self._steps_in_unit)
 
     @property
     def draws_for(self) -> int:
@@ -189,8 +190,8 @@ class Experiment:
     def activation_bytes(self, precision: Precision) -> int:
         """The most that a worker with the whole model keeps for a backward pass."""
         if recomputation := self.placement.recomputation(precision):
-            return (recomputation.kept + recomputation.largest) * max(self.batch_sizes)
-        return activation_bytes(self.task, max(self.batch_sizes), precision)
+            return (recomputation.saved + recomputation.largest) * max(self.batch_sizes)
+        return self.architecture.passes(precision).activation_bytes(max(self.batch_sizes))
 
     # ---- the optimizer
 
@@ -206,9 +207,7 @@ class Experiment:
 
     def _flat_optimizer(self, steps: int) -> FlatOptimizer:
         """The task's optimizer, with a scheduler that steps so often."""
-        with seeds.seeded(0):
-            model = self.planned(self.task).model()
-        return FlatOptimizer(self.task, model, steps)
+        return FlatOptimizer(self.task, self.with_plan(taken(self.task)), steps)
 
     def observe(self, scores: Sequence[float]) -> None:
         """Tell a scheduler that follows the validation all its results so far (`Recorder.scores`)."""

@@ -8,11 +8,12 @@ from typing import Any, Self
 import torch
 
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.kernel_choice import kernels_for
+from manyhands.experiment.kernel_choice import Kernels, kernels_for
 from manyhands.system.device import CPU, faster_device, read_device, repeatable
-from manyhands.training.kernels import Kernels
+from manyhands.tasks.task import Task
+from manyhands.training.inspection.models import borrowed
+from manyhands.training.inspection.specimen import Specimen
 from manyhands.training.precision import FP32, Precision, choose, time_step
-from manyhands.training.specimen import Specimen
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,9 @@ def choose_hardware(
 
     def precision(device: torch.device) -> Precision:
         with repeatable(device):  # as in the run
-            return choose(specification.precision, partial(specimen.build, task), batch, specimen.loss, device)
+            return choose(
+                specification.precision, partial(_model, specimen, task, device), batch, specimen.loss, device
+            )
 
     if specification.device != "auto":
         device, why = read_device(specification.device), "asked for"
@@ -84,8 +87,14 @@ def choose_hardware(
 def step_seconds(experiment: Experiment, precision: Precision, device: torch.device) -> float:
     """Seconds of a training step on a device. The first call in a process also loads what a GPU needs for it."""
     specimen = _specimen(experiment)
+    build = partial(_model, specimen, experiment.task, device)
     with repeatable(device):
-        return time_step(precision, partial(specimen.build, experiment.task), specimen.batch, specimen.loss, device)
+        return time_step(precision, build, specimen.batch, specimen.loss, device)
+
+
+def _model(specimen: Specimen, task: Task, device: torch.device) -> torch.nn.Module:
+    """One that can be moved to the device."""
+    return specimen.wrap(borrowed(task) if device.type == "cpu" else task.model())
 
 
 def _specimen(experiment: Experiment) -> Specimen:

@@ -1,19 +1,64 @@
-"""Chooses what computes the gradients of a run, from its model, its strategy and its length."""
+"""Chooses what computes the gradients of a run: the fast path that would pay, if the gate admits it."""
 
+import warnings
+from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Self, TypeVar
 
 import torch
 
+from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.system import terminal
-from manyhands.system.device import CPU
-from manyhands.training.compiled import FEWEST_STEPS, MOST_WEIGHTS, CompiledGradient
-from manyhands.training.fast_learners import CompiledLearner
-from manyhands.training.kernels import Kernels, choose_kernels
-from manyhands.training.layer_table import NoKernel
+from manyhands.system.device import CPU, repeatable, torch_threads
+from manyhands.tasks.profile import EXAMPLES, FEW
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast import native
+from manyhands.training.fast.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
+from manyhands.training.fast.gate import admit, check_features, probe
+from manyhands.training.fast.learners import (
+    CompiledLearner,
+    FastLearner,
+    GraphLearner,
+    NativeLearner,
+    TransformerLearner,
+    takes_tokens,
+)
+from manyhands.training.inspection.models import borrowed
+from manyhands.training.loss import loss_of
 from manyhands.training.precision import FP32, Precision
-from manyhands.training.pure_step import impurity
-from manyhands.training.traits import codes_of, may_branch
+
+L = TypeVar("L", bound=FastLearner)
+
+MOST_WEIGHTS = 500_000
+"""``auto`` leaves larger models to PyTorch, which computes them about as fast as the native kernels"""
+MOST_TRANSFORMER_WEIGHTS, LONGEST_TEXT = 2_000_000, 256
+"""and larger transformers, and longer texts, whose attention it computes in less memory"""
+FEWEST_TRANSFORMER_STEPS = 200
+"""and transformers in runs with fewer gradients, which would gain too little to round differently"""
+MOST_THREADS = 4
+"""and also those of processes with more threads than this, because the kernels use only one (assumed, not measured)"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Kernels:
+    """What computes the gradients of a run, and the reason for it."""
+
+    name: str
+    """native, compiled, cuda-graph or torch"""
+    why: str
+    """one line"""
+
+    def to_json(self) -> dict[str, str]:
+        """The entry ``kernels`` of ``run.json``."""
+        return {"chosen": self.name, "why": self.why}
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, str]) -> Self:
+        """The inverse of ``to_json``."""
+        return cls(name=data["chosen"], why=data["why"])
 
 
 def kernels_for(
@@ -24,85 +69,150 @@ def kernels_for(
     *,
     may_compile: bool = False,
 ) -> Kernels:
-    """The kernels of the specification. Raises UserError if it asks for some that cannot train the task.
+    """The kernels of the specification. ``threads``: how many PyTorch would use for a gradient.
 
-    Compiled ones are compiled and checked now. If that fails, a line says why, and PyTorch computes eagerly.
+    Raises UserError if it asks for native kernels that cannot train the task, or for CUDA graphs without a GPU. If it
+    asks for others in vain, a line says why, and PyTorch computes eagerly. Compiled ones are compiled now.
     """
-    wanted, steps = experiment.specification.kernels, gradients_in(experiment)
-    obstacle = needs_pytorch(experiment)
-    if device.type == "cpu" and getattr(experiment.specification.cluster, "executor", "") == "cohorts":
-        obstacle = obstacle or "--cluster.executor cohorts computes with vmap"
+    wanted, trial = experiment.specification.kernels, _Trial(experiment, precision, device, threads)
+    if wanted == "torch":
+        return Kernels(name="torch", why="asked for")
     if wanted == "compiled":
         try:
-            gradient = _traced(experiment, precision, device, obstacle)
-        except NoKernel as reason:
-            return _not_compiled(reason)
-        return _compiled(gradient, threads, "asked for")
-    chosen = choose_kernels(
-        wanted, experiment.task, experiment.loss, precision, device, threads=threads, obstacle=obstacle, steps=steps
-    )
-    if wanted == "auto" and may_compile and chosen.name == "torch" and _might_pay(experiment, steps):
-        with suppress(NoKernel):
-            if (gradient := _traced(experiment, precision, device, obstacle)).pays_in(steps):
-                return _compiled(gradient, threads, f"auto: compiling pays in a run of {steps:,} gradients")
-    return chosen
-
-
-def needs_pytorch(experiment: Experiment) -> str:
-    """Why the run needs PyTorch's own backward pass; empty if it does not."""
-    if experiment.placement.divided:
-        return "no worker has the whole model"
-    if experiment.placement.recomputation():
-        return "the run recomputes blocks"
-    return "clients have a contrastive loss" if experiment.specification.strategy.contrastive else ""
-
-
-def no_pure_step(experiment: Experiment, precision: Precision) -> str:
-    """Why the steps can neither be compiled nor computed together on a processor; empty if nothing says so yet."""
-    if reason := needs_pytorch(experiment) or impurity(experiment.architecture.meta_module, experiment.task, precision):
-        return reason
-    size = experiment.specification.batch_size
-    return "" if size in experiment.batch_sizes else f"no worker has a full batch of {size} samples"
-
-
-def _might_pay(experiment: Experiment, steps: int) -> bool:
-    """Whether compiling might. Code with conditions is left alone: a trace shows only one way through it."""
-    if steps < FEWEST_STEPS or experiment.layout.parameters > MOST_WEIGHTS:
-        return False
-    codes = [*codes_of(experiment.architecture.meta_module), *filter(None, [experiment.task.loss])]
-    return not may_branch(codes)
-
-
-def _traced(experiment: Experiment, precision: Precision, device: torch.device, obstacle: str) -> CompiledGradient:
-    """The step of a learner like those of the run; raises NoKernel if it cannot be traced."""
-    specification = experiment.specification
-    if reason := "the run uses a GPU" if device.type != "cpu" else obstacle or no_pure_step(experiment, precision):
-        raise NoKernel(reason)
-    learner = CompiledLearner(
-        experiment.task,
-        loss=experiment.loss,
-        precision=precision,
-        device=device,
-        seed=specification.seed,
-        micro_batch=specification.batch_size,
-    )
-    if specification.accumulate > 1 and not learner.averages_samples:
-        raise NoKernel("--accumulate needs the loss of each sample")
-    return learner.compiled
-
-
-def _compiled(gradient: CompiledGradient, threads: int, why: str) -> Kernels:
-    terminal.tell(f"manyhands: compiling the training step ({why}); the first time, this takes up to a minute")
+            return trial.compile(trial.traced(), "asked for")
+        except Unsupported as reason:
+            return _instead("compiled", reason)
     try:
-        gradient.compile(threads)
-    except NoKernel as reason:
-        return _not_compiled(reason)
-    return Kernels(name="compiled", why=why)
+        if wanted == "cuda-graph" or (wanted == "auto" and device.type == "cuda"):
+            chosen = trial.graph()
+        else:
+            chosen = trial.native(if_faster=wanted == "auto")
+        return chosen if wanted == "auto" else replace(chosen, why="asked for")
+    except Unsupported as reason:
+        if wanted == "cuda-graph" and device.type == "cuda":
+            return _instead("recorded for the GPU", reason)
+        if wanted != "auto":
+            problem = f"--kernels {wanted} cannot train {experiment.task.name}: {reason}; use --kernels torch"
+            raise UserError(problem) from None
+        eager = Kernels(name="torch", why=f"auto: {reason}")
+    steps = gradients_in(experiment)
+    if may_compile and steps >= FEWEST_STEPS and experiment.layout.parameters <= MOST_COMPILED_WEIGHTS:
+        with suppress(Unsupported):
+            if (learner := trial.traced()).compiled.pays_in(steps):
+                return trial.compile(learner, f"auto: compiling pays in a run of {steps:,} gradients")
+    return eager
 
 
-def _not_compiled(reason: NoKernel) -> Kernels:
-    terminal.warn([why := f"training steps are not compiled: {reason}"])
+def _instead(what: str, reason: Unsupported) -> Kernels:
+    terminal.warn([why := f"training steps are not {what}: {reason}"])
     return Kernels(name="torch", why=why)
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """Tries the fast paths for a run. Each method raises Unsupported if the run cannot take its path."""
+
+    experiment: Experiment
+    precision: Precision
+    device: torch.device
+    threads: int
+
+    def native(self, *, if_faster: bool) -> Kernels:
+        self._check_processor()
+        native.library()
+        tokens = takes_tokens(self.experiment.task)
+        if if_faster:
+            self._check_gain(tokens)
+        self._admit(self._learner(TransformerLearner if tokens else NativeLearner))
+        return Kernels(name="native", why="auto: faster than PyTorch for small models")
+
+    def graph(self) -> Kernels:
+        if self.device.type != "cuda":
+            raise Unsupported("only a CUDA GPU can record training steps")
+        check_whole_model(self.experiment)
+        self._admit(self._learner(GraphLearner))
+        return Kernels(name="cuda-graph", why="auto: a GPU gets a step in one call")
+
+    def traced(self) -> CompiledLearner:
+        self._check_processor()
+        check_pure_step(self.experiment, self.precision)
+        learner = self._learner(CompiledLearner)
+        if self.experiment.specification.accumulate > 1 and not learner.averages_samples:
+            raise Unsupported("--accumulate needs the loss of each sample")
+        return learner
+
+    def compile(self, learner: CompiledLearner, why: str) -> Kernels:
+        terminal.tell(f"manyhands: compiling the training step ({why}); the first time, this takes up to a minute")
+        try:
+            with torch_threads(self.threads), warnings.catch_warnings(action="ignore"):  # about torch's own code
+                admit(learner, learner, [probe(learner, learner.compiled.step.samples, 1)])
+        except Unsupported as reason:
+            return _instead("compiled", reason)
+        return Kernels(name="compiled", why=why)
+
+    def _check_processor(self) -> None:
+        if self.device.type != "cpu":
+            raise Unsupported("the run uses a GPU")
+        _check_float32(self.precision)
+        check_whole_model(self.experiment)
+        if getattr(self.experiment.specification.cluster, "executor", "") == "cohorts":
+            raise Unsupported("--cluster.executor cohorts computes with vmap")
+
+    def _check_gain(self, tokens: bool) -> None:
+        if self.experiment.layout.parameters > (most := MOST_TRANSFORMER_WEIGHTS if tokens else MOST_WEIGHTS):
+            raise Unsupported(f"as fast for models with more than {most:,} weights")
+        if tokens and self.experiment.task.example(FEW)[0].shape[1] > LONGEST_TEXT:
+            raise Unsupported(f"needs less memory for texts of more than {LONGEST_TEXT} tokens")
+        if self.threads > MOST_THREADS:
+            raise Unsupported(f"each process has {self.threads} threads, and the kernels use only one")
+        if tokens and gradients_in(self.experiment) < FEWEST_TRANSFORMER_STEPS:
+            raise Unsupported(f"native kernels gain little in fewer than {FEWEST_TRANSFORMER_STEPS} steps")
+
+    def _learner(self, kind: type[L]) -> L:
+        """One like those of the run."""
+        task, specification = self.experiment.task, self.experiment.specification
+        check_features(kind, task.traits)
+        if self.device.type == "cpu":
+            task = replace(task, model=partial(borrowed, task))
+        elif isinstance(task.loss, torch.nn.Module):
+            task = task.first(specification.batch_size).first_tests(1).to(self.device)
+        return kind(
+            task,
+            loss=loss_of(task, specification.loss),
+            precision=self.precision,
+            device=self.device,
+            seed=specification.seed,
+            micro_batch=specification.batch_size,
+        )
+
+    def _admit(self, learner: FastLearner) -> None:
+        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest."""
+        sizes = {EXAMPLES} if learner.traits.known else {pick(self.experiment.batch_sizes) for pick in (min, max)}
+        with repeatable(self.device):
+            admit(learner, learner, [probe(learner, samples) for samples in sorted(sizes)])
+
+
+def check_whole_model(experiment: Experiment) -> None:
+    """Raise Unsupported if the run needs PyTorch's own backward pass."""
+    if experiment.placement.divided:
+        raise Unsupported("no worker has the whole model")
+    if experiment.placement.recomputation():
+        raise Unsupported("the run recomputes blocks")
+    if experiment.specification.strategy.contrastive:
+        raise Unsupported("clients have a contrastive loss")
+
+
+def check_pure_step(experiment: Experiment, precision: Precision) -> None:
+    """Raise Unsupported if the steps of the run can neither be compiled nor computed together on a processor."""
+    check_whole_model(experiment)
+    _check_float32(precision)
+    if (size := experiment.specification.batch_size) not in experiment.batch_sizes:
+        raise Unsupported(f"no worker has a full batch of {size} samples")
+
+
+def _check_float32(precision: Precision) -> None:
+    if precision.name != "fp32":
+        raise Unsupported(f"the run computes in {precision.name}")
 
 
 def gradients_in(experiment: Experiment) -> int:

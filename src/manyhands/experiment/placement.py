@@ -12,18 +12,20 @@ from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
-from manyhands.tasks.models.shapes import blocks_of, without_weights
+from manyhands.tasks.models.shapes import blocks_of
 from manyhands.tasks.models.text import next_character
+from manyhands.tasks.profile import Passes
 from manyhands.tasks.task import Task
-from manyhands.training.division import Division, example_for, weighted_blocks, why_blocks_fail, why_no_chain
+from manyhands.training.inspection import models
+from manyhands.training.inspection.examination import passes_of, profile_of
 from manyhands.training.loss import CrossEntropy, OwnLoss
 from manyhands.training.mesh import Mesh
+from manyhands.training.parallel.division import Division, example_for, weighted_blocks, why_blocks_fail, why_no_chain
+from manyhands.training.parallel.recomputation import Recomputation
+from manyhands.training.parallel.splitting import Splitting, divides_positions, ends_of
+from manyhands.training.parallel.traced_division import TracedDivision, Tracer
 from manyhands.training.precision import FP32, Precision
-from manyhands.training.recomputation import Recomputation
-from manyhands.training.splitting import Splitting, divides_positions, ends_of
 from manyhands.training.step import TaskStep
-from manyhands.training.traced_division import TracedDivision, Tracer
-from manyhands.training.trial import skeleton
 
 BUSY = 4
 """micro-batches for each stage of a pipeline with ``--mesh``, so that it is idle for at most a fifth of the time"""
@@ -41,17 +43,25 @@ class Architecture:
     """whether it is for dry runs, whose models may not fit into memory"""
     precision: Precision = FP32
     """in which a dry run counts the bytes of a traced model, or of recomputed blocks"""
+    _passes: dict[Precision, Passes] = field(default_factory=dict, init=False)
     _recomputations: dict[tuple[Precision, bool], Recomputation] = field(default_factory=dict, init=False)
 
     @cached_property
     def meta_module(self) -> nn.Module:
-        """The model on the meta device: its layers and shapes, without values."""
-        return without_weights(self.task.model)
+        """The layers and shapes of the model. It may have no values."""
+        return models.structure(self.task)
 
     @cached_property
     def skeleton(self) -> nn.Module:
         """The model in training mode, without its weights if it is large."""
-        return skeleton(self.task.model).train()
+        return models.skeleton(self.task).train()
+
+    def passes(self, precision: Precision = FP32) -> Passes:
+        """The operations and saved activations of its blocks. The profile has them for float32."""
+        if precision not in self._passes:
+            is_usual = precision.name == "fp32"
+            self._passes[precision] = profile_of(self.task).passes if is_usual else passes_of(self.task, precision)
+        return self._passes[precision]
 
     @cached_property
     def no_chain(self) -> str:
@@ -63,7 +73,7 @@ class Architecture:
     @cached_property
     def tracer(self) -> Tracer:
         """What finds out where such a model can be divided."""
-        return Tracer(TaskStep(self.task, self.loss), self.precision, dry=self.dry)
+        return Tracer(TaskStep(self.task, self.loss), self.passes(self.precision).few, self.precision, dry=self.dry)
 
     @cached_property
     def has_vocabulary(self) -> bool:
@@ -73,13 +83,14 @@ class Architecture:
     def recomputation(self, precision: Precision, *, flat: bool) -> Recomputation:
         """See `Recomputation.of`."""
         if (precision, flat) not in self._recomputations:
-            self._recomputations[precision, flat] = Recomputation.of(self.task, precision, flat=flat)
+            forward, draws = self.passes(precision).few, self.task.traits is None or self.task.traits.draws
+            self._recomputations[precision, flat] = Recomputation.of(self.meta_module, forward, draws=draws, flat=flat)
         return self._recomputations[precision, flat]
 
     @cached_property
     def recomputing_skeleton(self) -> nn.Module:
         """Another `skeleton` of a chain, whose blocks are recomputed."""
-        return self.recomputation(self.precision, flat=True).apply(skeleton(self.task.model).train())
+        return self.recomputation(self.precision, flat=True).apply(models.skeleton(self.task, own=True).train())
 
 
 @dataclass(frozen=True, eq=False)
@@ -116,7 +127,7 @@ class Placement:
         if not model.no_chain:
             return Division(
                 model.recomputing_skeleton if self.recomputation() else model.skeleton,
-                example_for(model.task),
+                model.passes().typical,
                 mesh,
                 chunks=chunks,
                 shared_by=self.shared_by,

@@ -7,13 +7,10 @@ If a fix changes the weights, times or bytes of any run, append a revision, and 
 their new values under its number. Never remove or renumber one, and do not change which runs it concerns.
 """
 
-import dis
-import inspect
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -40,6 +37,13 @@ class Revision:
     """what is different, to follow the words "manyhands now" """
     concerns: Callable[[Specification, "Task", "nn.Module"], bool]
     """whether the results of a run may be different; the model can be on any device, also on "meta" """
+    computed_by: tuple[str, ...] = ()
+    """the kernels or executors that had the fault, if only some had it"""
+
+    def excepts(self, record: Mapping[str, Any]) -> bool:
+        """Whether the run of this ``run.json`` was computed by others."""
+        used = record.get("kernels", {}).get("chosen"), (record.get("executor") or {}).get("name")
+        return bool(self.computed_by) and {*used}.isdisjoint(self.computed_by)
 
 
 _COMPRESS_ONLY_PARAMETERS = (
@@ -68,6 +72,8 @@ _PRODUCTS |= {"scaled_dot_product_attention", "conv1d", "conv2d", "conv3d", "con
 
 def _miscounted_operations(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Simulated times were right for models whose only products are those of dense and convolutional layers."""
+    from manyhands.experiment.earlier_guesses import names_in
+
     if specification.cluster.clock != "simulated":
         return False
     layers = [layer for layer in model.modules() if type(layer).__name__ not in _COUNTED_RIGHT]
@@ -77,32 +83,16 @@ def _miscounted_operations(specification: Specification, task: "Task", model: "n
         return True  # tied weights were sent twice
     kinds = {kind for layer in layers for kind in type(layer).__mro__ if not kind.__module__.startswith("torch.")}
     children = {name for layer in layers for name, _ in layer.named_children()}  # self.linear is no product
-    return not _names_in(method for kind in kinds for method in vars(kind).values()).isdisjoint(_PRODUCTS - children)
-
-
-def _names_in(functions: Iterable[object]) -> set[str]:
-    """The attributes, global names and operators that functions use, and the functions that they call by name."""
-    names: set[str] = set()
-    left, seen = list(functions), set()
-    while left:
-        function = inspect.unwrap(found) if isinstance(found := left.pop(), FunctionType | staticmethod) else None
-        if not isinstance(function, FunctionType) or function in seen or str(function.__module__).startswith("torch."):
-            continue
-        seen.add(function)
-        codes = [function.__code__]
-        for code in codes:
-            codes += [inner for inner in code.co_consts if isinstance(inner, CodeType)]
-            names |= {*code.co_names, *(one.argrepr for one in dis.get_instructions(code) if one.opname == "BINARY_OP")}
-            left += [function.__globals__.get(name) for name in code.co_names]
-    return names
+    return not names_in(method for kind in kinds for method in vars(kind).values()).isdisjoint(_PRODUCTS - children)
 
 
 def _differed_from_a_plain_loop(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from torch import nn
 
     from manyhands.system.tensors import CALLED, floating
+    from manyhands.tasks.profile import Feature
     from manyhands.tasks.sources import Items
-    from manyhands.training.adoption import WAS_EVALUATING
+    from manyhands.training.inspection.adoption import WAS_EVALUATING
 
     if isinstance(task.train, Items) and task.train.is_random:
         return True
@@ -115,15 +105,21 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
         CALLED in vars(one) for one in model.modules()
     ):
         return True
-    if task.traits is None or task.traits.regular:
+    if task.profile is None:  # the server of sites
+        return task.traits is not None
+    features = task.profile.traits.features
+    if task.profile.traits.known:
         return False
+    irregular = {Feature.OWN_STEP, Feature.OTHER_TYPES, Feature.OWN_BUFFERS, Feature.IRREGULAR_GRADIENTS}
+    if features & {*irregular, Feature.UNUSED, Feature.SUMMED_LOSS}:
+        return True
     seeded = any(isinstance(layer, nn.modules.dropout._DropoutNd) for layer in model.modules())
-    return not (seeded and task.traits.only_draws)
+    return not seeded and bool(features & {Feature.TORCH_RANDOM, Feature.OTHER_RANDOM})
 
 
 def _was_one_block(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from manyhands.tasks.models.shapes import blocks_of
-    from manyhands.training.blocks import lists_of
+    from manyhands.training.inspection.blocks import lists_of
 
     return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
 
@@ -150,14 +146,54 @@ def _misread_groups(specification: Specification, task: "Task", model: "nn.Modul
 def _split_changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Shares lacked the hooks of parameters, and all changes to the blocks of ``gpt``."""
     from manyhands.tasks.models.shapes import blocks_of
-    from manyhands.training.splitting import Shareable, can_split
-    from manyhands.training.traits import hooks_of
+    from manyhands.training.known_layers import hooks_of
+    from manyhands.training.parallel.splitting import Shareable, can_split
 
     mesh = specification.mesh
     if not (mesh.tensor > 1 if mesh else specification.strategy.divided_axis == "tensor"):
         return False
     blocks = [block for block in blocks_of(model) if isinstance(getattr(block, "inner", block), Shareable)]
     return not all(map(can_split, blocks)) or any(map(hooks_of, model.parameters()))
+
+
+def _has(feature: str) -> Callable[[Specification, "Task", "nn.Module"], bool]:
+    """Concerns the tasks with the `Feature` of this name."""
+    return lambda _, task, __: bool(task.traits and any(one.name == feature for one in task.traits.features))
+
+
+def _guessed_scaling(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.experiment.earlier_guesses import left_bytes_alone
+
+    return task.profile is not None and task.profile.traits.scales_bytes != left_bytes_alone(task, model)
+
+
+def _guessed_buffers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.experiment.earlier_guesses import assigned_buffers
+
+    changes = task.profile.state.changes if task.profile else {}
+    return not all(changes.values()) and not all(changes.get(path, True) for path in assigned_buffers(model))
+
+
+def _skipped_known_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Models of known layers were not watched for counters, unused parameters, or frozen ones that change."""
+    from manyhands.tasks.profile import Feature
+    from manyhands.training.known_layers import is_known, is_ordinary
+
+    if task.profile is None or not (task.profile.traits.direct and (task.loss is None or is_known(task.loss))):
+        return False
+    missed = {Feature.COUNTS_BATCHES, Feature.UNUSED, Feature.OWN_BUFFERS}
+    return is_ordinary(model) and bool(task.profile.traits.features & missed)
+
+
+def _timed_evaluation_mode(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """The profile of a GPU also has a time for dropout."""
+    from manyhands.tasks.profile import Feature
+
+    if task.profile is None or specification.cluster.clock != "simulated":
+        return False
+    traits, may_be_gpu = task.profile.traits, getattr(specification.cluster, "profile", "nominal") != "nominal"
+    drops = bool(traits.features & {Feature.TORCH_RANDOM, Feature.SEEDED_DROPOUT})
+    return (drops and may_be_gpu) or traits.evaluation_flops not in (None, task.profile.passes.few.end.flops)
 
 
 IN_BLOCKS = 4
@@ -170,6 +206,12 @@ REVISIONS: dict[int, Revision] = {
     IN_BLOCKS: Revision("divides a model with a forward pass of its own at its blocks", _was_one_block),
     5: Revision("reads files of groups as spreadsheets write them", _misread_groups),
     6: Revision("does not split layers that have hooks or another forward pass", _split_changed_layers),
+    7: Revision("keeps the backward pass of an autograd.Function", _has("CUSTOM_BACKWARD"), ("native",)),
+    8: Revision("calls hooks in every step on a GPU", _has("HOOKS"), ("cuda-graph", "cohorts")),
+    9: Revision("observes whether a model scales its inputs itself", _guessed_scaling),
+    10: Revision("sends only the buffers that a model is seen to change", _guessed_buffers),
+    11: Revision("watches the state of torch's own layers like that of any other", _skipped_known_layers),
+    12: Revision("simulates the time of what a model computes only in training mode", _timed_evaluation_mode),
 }
 
 
@@ -186,5 +228,6 @@ def revised(record: Mapping[str, Any], now: Iterable[int]) -> str:
     before = set(record.get("source", {}).get("revisions", ()))
     if before - REVISIONS.keys():
         return "a later version of manyhands began it"
-    changes = [*record.get("corrections", ()), *(REVISIONS[number].change for number in sorted({*now} - before))]
+    new = [REVISIONS[number] for number in sorted({*now} - before)]
+    changes = [*record.get("corrections", ()), *(one.change for one in new if not one.excepts(record))]
     return f"manyhands now {', and '.join(changes)}" if changes else ""

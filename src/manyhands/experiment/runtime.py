@@ -23,17 +23,17 @@ from manyhands.tasks.models.vocabulary import next_token_of_shares
 from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
-from manyhands.training.division import Division
 from manyhands.training.fallback import Fallbacks
-from manyhands.training.fast_learners import learner_for
+from manyhands.training.fast.learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import OwnLoss, loss_of
+from manyhands.training.parallel.division import Division
+from manyhands.training.parallel.recomputation import Recomputation
+from manyhands.training.parallel.stage import Stage
+from manyhands.training.parallel.traced_division import TracedDivision
+from manyhands.training.parallel.traced_stage import PipelineStage, ZeroStage
 from manyhands.training.reader import Reader, holds_open_files
-from manyhands.training.recomputation import Recomputation
-from manyhands.training.stage import Stage
 from manyhands.training.step import TaskStep
-from manyhands.training.traced_division import TracedDivision
-from manyhands.training.traced_stage import PipelineStage, ZeroStage
 
 N = TypeVar("N", bound=Node)
 SLOW_BATCH, SLOW_RUN = 0.002, 0.5
@@ -58,7 +58,7 @@ class Runtime:
     @cached_property
     def task(self) -> Task:
         """The task as the workers see it, on the device."""
-        task = self.experiment.planned(self.experiment.split.changed_task.to(self.device))
+        task = self.experiment.split.changed_task.to(self.device).with_model(self.experiment.with_plan)
         return task.with_model(self.recomputation.apply) if self.recomputation else task
 
     @property

@@ -93,8 +93,12 @@ def updated(before: Json | None, now: Json, task: "Task") -> Json | None:
 
 
 def _settings(task: "Task") -> dict[str, str]:
-    """Digests of what a task says about its scheduler and its statistics, if anything."""
-    settings = {"scheduler_interval": task.scheduler and task.scheduler_interval, "statistics": task.statistics}
+    """Digests of what a task says about its scheduler, statistics, inputs and loss, if anything."""
+    settings: dict[str, object] = {
+        "scheduler_interval": task.scheduler and task.scheduler_interval,
+        "statistics": task.statistics,
+    }
+    settings |= {"reduction": task.reduction, "scale_inputs": task.scale_inputs is not None and str(task.scale_inputs)}
     return {name: _digest(repr(value)) for name, value in settings.items() if value}
 
 

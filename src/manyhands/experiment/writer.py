@@ -12,6 +12,7 @@ from manyhands.config.json_files import Json
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.early import EarlyRows, Snapshot, position
 from manyhands.experiment.evaluator import AtClient, Evaluator
+from manyhands.experiment.kernel_choice import Kernels
 from manyhands.experiment.recorder import Observer, Recorder
 from manyhands.experiment.records import for_the_report
 from manyhands.experiment.runtime import Runtime
@@ -23,7 +24,6 @@ from manyhands.runs.saved_model import save_model
 from manyhands.system import terminal
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.fallback import Fallbacks
-from manyhands.training.kernels import Kernels
 from manyhands.training.learner import Learner
 
 Job = Callable[[Learner], Any]

@@ -38,13 +38,13 @@ from manyhands.optim.schedule import Plan
 from manyhands.system.spill import NO_SPILL, Spill, rest
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
-from manyhands.training.division import Tie
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.mesh import Axis, Ranks
-from manyhands.training.splitting import Chunk, blocks_in
-from manyhands.training.stage import Of, Stage
+from manyhands.training.parallel.division import Tie
+from manyhands.training.parallel.splitting import Chunk, blocks_in
+from manyhands.training.parallel.stage import Of, Stage
+from manyhands.training.parallel.weighing import Weighing
 from manyhands.training.step import StepOutput, naming_faults
-from manyhands.training.weighing import Weighing
 from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use, UseKind
 from manyhands.updates.statistics import attach, detach, join, split
 

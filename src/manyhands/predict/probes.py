@@ -32,8 +32,8 @@ from manyhands.nodes.ledger import HEADERS, SEGMENT
 from manyhands.system.cores import processor_seconds
 from manyhands.system.machine_memory import keep_freed_memory
 from manyhands.tasks.sampler import Batch
+from manyhands.training.inspection.examination import profile_of
 from manyhands.training.learner import Learner
-from manyhands.training.specimen import cost_of
 
 T = TypeVar("T")
 Nodes = list[list[Json]]
@@ -325,7 +325,7 @@ def fit_device(learner: Learner, nodes: Nodes) -> tuple[Json, list[Json], float]
     for point in points:
         point["residual"] = (optimizer + a + b * point["batch"]) / point["seconds"] - 1
     ratio = median([point["backward"] / point["forward"] for point in points])
-    flops = cost_of(learner.task, learner.module).forward_flops
+    flops = profile_of(learner.task).passes.typical.cost.forward_flops
     device = {
         "flops_per_second": (1 + ratio) * flops / b,
         "overhead_seconds": a,

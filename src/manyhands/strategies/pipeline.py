@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
-    from manyhands.training.stage import Of
+    from manyhands.training.parallel.stage import Of
 
 
 @register("pipeline")

@@ -10,8 +10,8 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
-    from manyhands.training.splitting import Chunk, Layer
-    from manyhands.training.stage import Of
+    from manyhands.training.parallel.splitting import Chunk, Layer
+    from manyhands.training.parallel.stage import Of
 
 
 @register("tensor-parallel")

@@ -44,14 +44,16 @@ MARKS = "_manyhands_statistics"
 
 
 def count_parameters(module: "nn.Module") -> int:
-    """The numbers in all its parameters, trained or not."""
-    return sum(parameter.numel() for parameter in module.parameters())
+    """The numbers in all its parameters, trained or not. A lazy layer has none yet."""
+    from torch.nn.parameter import is_lazy
+
+    return sum(parameter.numel() for parameter in module.parameters() if not is_lazy(parameter))
 
 
 def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor]]":
     """The tensors that a model changes itself, such as batch statistics, each with its layer and its name in it.
 
-    The trial before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
+    The examination before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
     """
     seen = set()
     for layer in module.modules():

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in ones; ``gym:NAME`` is one of Gymnasium"""
 GYM, HUB = "gym:", "hf:"
-_OWN_DATA = re.compile(rf"{DRIVE}[^:]+(/hf:.*|\.(csv|tsv|jsonl|ndjson)/[\w-]+(:.*)?)", re.IGNORECASE | re.DOTALL)
+OWN_DATA = re.compile(rf"{DRIVE}[^:]+(/hf:.*|\.(csv|tsv|jsonl|ndjson)/[\w-]+(:.*)?)", re.IGNORECASE | re.DOTALL)
 """names of tasks that mean the same with and without ``hf:`` in front"""
 _BEFORE_OPTIONS = re.compile(rf"^({DRIVE}[^:]*):?(.*)", re.DOTALL)
 _PRETRAINED = re.compile(rf"({DRIVE}[^:]*)/(hf:{DRIVE}[^:]+):?(.*)", re.DOTALL)
@@ -150,7 +150,7 @@ def outline_task(name: str) -> Task:
 
 def _own_task(name: str, data_dir: Path | None = None) -> Task | None:
     """The task ``FILE.py:NAME``, or one with data from the hub or your files; None if the name has another form."""
-    if name.startswith(HUB) or _OWN_DATA.fullmatch(name):
+    if name.startswith(HUB) or OWN_DATA.fullmatch(name):
         return _data_task(name, data_dir)
     path, wanted = file_of(name), name.rpartition(":")[2]
     if not path:
@@ -192,7 +192,7 @@ def _data_task(name: str, data_dir: Path | None) -> Task:
 
 def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
     """Dataset, model and options of a built-in task; raises UserError with the known names if one is unknown."""
-    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * bool(_OWN_DATA.fullmatch(name)))
+    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * bool(OWN_DATA.fullmatch(name)))
     left, rest = _BEFORE_OPTIONS.findall(name.removeprefix(prefix))[0]
     dataset, _, model = left.rpartition("/") if prefix else left.partition("/")
     if pretrained := prefix == HUB and _PRETRAINED.fullmatch(name.removeprefix(HUB)):
@@ -217,7 +217,7 @@ def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
 
 def acts(name: str) -> bool:
     """Whether the workers of a built-in task act in an environment."""
-    return name.startswith(GYM) or (name.partition("/")[0] in ENVIRONMENT_NAMES and not _OWN_DATA.fullmatch(name))
+    return name.startswith(GYM) or (name.partition("/")[0] in ENVIRONMENT_NAMES and not OWN_DATA.fullmatch(name))
 
 
 def plain_name(name: str) -> str:

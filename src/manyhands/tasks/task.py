@@ -22,6 +22,7 @@ from manyhands.tasks.data import Conversion, DataPart, ItemStream, Loader
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
+from manyhands.tasks.profile import Profile, Traits
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
 
 if TYPE_CHECKING:
@@ -67,47 +68,7 @@ class Augmentation:
 
 
 class Guess(tuple[Any, ...]):
-    """Classes or metrics that the user has not chosen. The trial replaces them when it has seen the model."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Traits:
-    """How a model behaves, as far as that matters for the way in which a run computes (`manyhands.training.trial`)."""
-
-    known: bool = False
-    """whether it has only layers of torch and of this package, which do nothing unexpected, and no step of its own"""
-    draws: bool = True
-    """whether it may use the global random generators, which threads cannot share"""
-    direct: bool = False
-    """whether its step is ``loss(model(*inputs), targets)``, with tensors in float32 or of whole numbers"""
-    regular: bool = False
-    """whether that step also uses every parameter, draws no random numbers, and changes only batch statistics"""
-    only_draws: bool = False
-    """whether it would be regular without its random numbers"""
-    overlaps: bool = False
-    """whether DistributedDataParallel can average its gradients during the backward pass"""
-    own_loss: bool = False
-    """whether the model or the step computes the loss"""
-    classifies: bool = True
-    """whether it is known which of the task's classes the model predicts"""
-    per_sample: bool = True
-    """whether the loss of each sample is known"""
-    sums: bool = False
-    """whether the loss grows with the number of samples"""
-    touches_gradients: bool = False
-    """whether the step itself calls ``zero_grad`` or ``backward``"""
-    differentiates: bool = False
-    """whether an evaluation needs gradients, such as those of the inputs"""
-    scales_bytes: bool = False
-    """whether the model divides inputs of type uint8 by 255 itself"""
-    input_type: torch.dtype = torch.float32
-    """of the real numbers that the model takes"""
-    evaluation_batch: int = 500
-    """samples that can be evaluated at once"""
-    lr: float | None = None
-    """of the task's optimizer, if that is one of torch"""
-    item_seconds: float = 0.0
-    """how long it takes to read a training sample; no result depends on it"""
+    """Classes or metrics that the user has not chosen. The examination replaces them when it has seen the model."""
 
 
 def _changed(build: Callable[[], nn.Module], change: Callable[[nn.Module], nn.Module]) -> nn.Module:
@@ -148,6 +109,9 @@ class Task:
     loss: Callable[[Any, Any], Tensor] | None = None
     """compares outputs with targets, and returns one number for the batch or for each sample; default: the loss that
     the model returns, or the cross-entropy"""
+    reduction: Literal["mean", "sum"] | None = None
+    """whether the one number that your loss or step returns is a mean or a sum over the batch; default: what the loss
+    of repeated samples shows"""
     metrics: tuple[Measure, ...] = ()
     """what a test measures: metrics of torchmetrics, functions of all outputs and targets, or `Metric`. The first is
     the headline: tables, reports and ``--until`` use it. Default: `ACCURACY` if there are classes, otherwise `LOSS`"""
@@ -162,9 +126,11 @@ class Task:
     statistics: tuple[str, ...] = ()
     """names of buffers and frozen parameters that the model changes itself, with * for any text. You need them only for
     tensors that do not change in the first steps"""
+    scale_inputs: bool | None = None
+    """whether inputs of type uint8, or the first of several, are divided by 255. Default: yes, unless the model is seen
+    to scale them itself; a step gets them as they are, unless the task has ``mean`` or ``augmentation``"""
     mean: tuple[float, ...] | None = None
-    """per channel (dimension 1 of a batch), to normalise the inputs, or the first of several; uint8 images are scaled
-    to 0 to 1 before"""
+    """per channel (dimension 1 of a batch), to normalise the inputs, or the first of several, after that scaling"""
     std: tuple[float, ...] | None = None
     augmentation: Augmentation | None = None
     """of training images; of several inputs, it changes only the first"""
@@ -184,9 +150,14 @@ class Task:
     """of the training data, if they came with one"""
     notes: tuple[str, ...] = field(default=(), repr=False)
     """what a run does differently from the user's own loop, a line each"""
+    profile: Profile | None = field(default=None, repr=False)
+    """what the examination has observed"""
     traits: Traits | None = field(default=None, repr=False)
+    """those of the profile. Without one, what is known so far: the server of sites has no samples to examine."""
 
     def __post_init__(self) -> None:
+        if self.profile:
+            self._set(traits=self.profile.traits)
         self._take_code()
         self._take_values()
         classes = () if isinstance(self.classes, Guess) else self.classes
@@ -237,6 +208,10 @@ class Task:
             raise UserError(f"scheduler= needs optimizer= with {forms['optimizer']}")
         if self.scheduler_interval not in ("step", "epoch"):
             raise UserError(f"scheduler_interval must be 'step' or 'epoch', not {self.scheduler_interval!r}")
+        if self.reduction not in (None, "mean", "sum"):
+            raise UserError(f"reduction must be 'mean' or 'sum', not {self.reduction!r:.60}")
+        if not isinstance(self.scale_inputs, bool | None):
+            raise UserError(f"scale_inputs must be True or False, not {self.scale_inputs!r:.60}")
         if isinstance(self.loss, nn.Module) and any(one.requires_grad for one in self.loss.parameters()):
             raise UserError(
                 "the loss has trainable parameters, which workers would not share: make it a part of the model and "
@@ -481,7 +456,7 @@ class Task:
         if not isinstance(self.train, Samples) or self.step:
             return None
         inputs = self.train.inputs
-        if (inputs.dtype != torch.uint8 or (self.traits and self.traits.scales_bytes)) and self.mean is None:
+        if self.mean is None and self.prepare(inputs[:0]).dtype == inputs.dtype:
             return inputs
         if 4 * inputs.numel() > limit:
             return None
@@ -495,7 +470,7 @@ class Task:
         """What the model and the loss take, from samples or from a batch that was read; augmented with a ``generator``.
 
         Of inputs and targets, this is the prepared inputs, any extra ones, and last the targets. Real numbers become
-        float32. A step of your own gets its batch as it was read, apart from ``mean``, ``std`` and ``augmentation``.
+        float32. A step of your own gets its batch as it was read, unless the task `prepares_inputs`.
         """
         batch = samples
         if isinstance(samples, Samples):
@@ -506,15 +481,23 @@ class Task:
             batch = map_tensors(lambda tensor: tensor.float() if tensor.is_floating_point() else tensor, batch)
             if is_flat(batch) and not batch[-1].is_floating_point():
                 batch = *batch[:-1], batch[-1].long()
-        if not is_flat(batch) or (self.step and not self.augmentation and self.mean is None):
+        if not is_flat(batch) or not self.prepares_inputs:
             return batch
         inputs = self.augmentation(batch[0], generator) if generator and self.augmentation else batch[0]
         return self.prepare(inputs), *batch[1:]
 
+    @property
+    def prepares_inputs(self) -> bool:
+        """Whether batches of tensors go through `prepare`."""
+        return not self.step or bool(self.augmentation or self.scale_inputs) or self.mean is not None
+
     def prepare(self, inputs: Tensor) -> Tensor:
         """A batch as the model takes it, on the same device: uint8 becomes float32 from 0 to 1, and is normalised."""
-        if inputs.dtype == torch.uint8 and not (self.traits and self.traits.scales_bytes):
-            inputs = inputs.float() / 255
+        if inputs.dtype == torch.uint8:
+            if not (self.traits.scales_bytes if self.traits else self.scale_inputs is False):
+                inputs = inputs.float() / 255
+            elif self.traits and not self.traits.takes_bytes:
+                inputs = inputs.float()
         if self.mean is None or self.std is None:
             return inputs
         shape = (-1,) + (1,) * (inputs.dim() - 2)

@@ -8,8 +8,8 @@ from manyhands.config.own_code import in_one_line
 from manyhands.system import terminal
 
 
-class Mismatch(RuntimeError):
-    """A faster way to compute gives other results than eager PyTorch."""
+class Unsupported(RuntimeError):
+    """A faster way cannot compute a step as eager PyTorch does. The message says why, in a clause."""
 
 
 @dataclass
@@ -27,6 +27,6 @@ def fall_back(instead: str, error: RuntimeError) -> str:
     """
     if isinstance(error, torch.OutOfMemoryError):
         raise error
-    line = f"{instead}, which is slower: {error if isinstance(error, Mismatch) else in_one_line(error)}"
+    line = f"{instead}, which is slower: {error if isinstance(error, Unsupported) else in_one_line(error)}"
     terminal.warn([line])
     return line

@@ -14,22 +14,27 @@ from manyhands import seeds
 from manyhands.optim.optimizers import Optimizer, shapes_of
 from manyhands.system.spill import rest
 from manyhands.system.tensors import dense_layers, evaluation_mode
+from manyhands.tasks.models.shapes import moved
 from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
 from manyhands.training.evaluation import Evaluation, evaluate
 from manyhands.training.fallback import Fallbacks
+from manyhands.training.known_layers import codes_of, is_of_library
 from manyhands.training.lightning import trainer_of
 from manyhands.training.loader import BatchLoader
 from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.training.precision import Precision
 from manyhands.training.state import Constants, ModelState, counts_batches
 from manyhands.training.step import Stepping, TaskStep, naming_faults
-from manyhands.training.traits import codes_of, is_of_library, traits_of_layers
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
+
+UNEXAMINED = Traits(known=True, direct=True, overlaps=True)
+"""what is assumed of a task without a profile"""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -49,7 +54,7 @@ class Learner:
     """One instance of a task's model, which computes with any node's weights.
 
     Weights are float32 [P], as `manyhands.training.state` defines them. Gradients are float32 [T]. PyTorch
-    computes them, unless a subclass has a faster way (`manyhands.training.fast_learners`).
+    computes them, unless a subclass has a faster way (`manyhands.training.fast.learners`).
     """
 
     def __init__(
@@ -67,8 +72,8 @@ class Learner:
         """of its run"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
         with seeds.seeded(seeds.of_weights(seed)):
-            self.module = task.model().to(device).train()
-        self.traits = task.traits or traits_of_layers(self.module)
+            self.module = moved(task.model(), device).train()
+        self.traits = task.traits or UNEXAMINED
         self.state = ModelState(self.module, own_gradients=self.traits.touches_gradients)
         self._trainer = trainer_of(self.module)
         self.step = TaskStep(task, loss)
@@ -89,7 +94,7 @@ class Learner:
         self.buffers = len(self.initial_weights) - self.parameters
         """P − T, the number of values in statistics"""
         self.stochastic = self.traits.draws
-        """whether a step may use the global random generators"""
+        """whether it may use the global random generators, so that no other learner can compute meanwhile"""
         self._dropouts = [m for m in self.module.modules() if isinstance(m, Dropout)]
         self.loader = BatchLoader(
             task=task,
@@ -152,7 +157,7 @@ class Learner:
     def _seeded(self, batch: Batch, rank: int) -> AbstractContextManager[None]:
         """The context in which a batch has random numbers of its own."""
         self._seed_dropouts(batch, rank)
-        return seeds.seeded(batch.seed(self.seed, rank, "dropout"), self.device) if self.stochastic else nullcontext()
+        return seeds.seeded(batch.seed(self.seed, rank, "dropout"), self.device) if self.traits.draws else nullcontext()
 
     def _seed_dropouts(self, batch: Batch, rank: int) -> None:
         for place, dropout in enumerate(self._dropouts):

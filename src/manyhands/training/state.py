@@ -4,11 +4,13 @@ The vector is float32 [P]: the T trainable parameters, then the statistics (`ten
 the model is constant, and the same in each of its copies.
 """
 
+from collections.abc import Mapping, Sequence
+
 import torch
 from torch import Tensor, nn
 
 from manyhands.errors import RunError
-from manyhands.system.tensors import MARKS, bytes_of, cut, statistics_of, trainable
+from manyhands.system.tensors import CALLED, MARKS, bytes_of, cut, statistics_of, trainable
 
 EXACT = 2**24
 """float32 has all whole numbers up to here"""
@@ -190,3 +192,30 @@ class Constants:
                     f"the model has changed '{path}', which was constant in its first steps: give the task "
                     f"statistics=({path!r},), so that each worker has its own"
                 )
+
+
+def mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:
+    """Note in a model which tensors it changes itself, and the order in which its dense layers compute."""
+    dense = [name for name, layer in module.named_modules() if isinstance(layer, nn.Linear)]
+    if called and dense[-1] != called[-1]:  # the last layer is not the one that was made last
+        for place, name in enumerate(called, 1):
+            vars(module.get_submodule(name))[CALLED] = place
+    for path, (layer, name) in untrained(module).items():
+        if path in marks:
+            vars(layer).setdefault(MARKS, {})[name] = marks[path]
+    return module
+
+
+def marks_of(module: nn.Module) -> tuple[dict[str, bool], list[str]]:
+    """What `mark` has noted in a model."""
+    marks = {path: vars(layer).get(MARKS, {}).get(name) for path, (layer, name) in untrained(module).items()}
+    places = {name: vars(layer)[CALLED] for name, layer in module.named_modules() if CALLED in vars(layer)}
+    return {path: one for path, one in marks.items() if one is not None}, sorted(places, key=places.__getitem__)
+
+
+def unmark(module: nn.Module) -> nn.Module:
+    """The model with all its buffers of real numbers as statistics, as in the checkpoints of version 0.1.0."""
+    for layer in module.modules():
+        vars(layer).pop(MARKS, None)
+        vars(layer).pop(CALLED, None)
+    return module

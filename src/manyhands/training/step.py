@@ -74,6 +74,7 @@ class TaskStep:
         if calls is None:
             return outcome
         weight, summed = (None, True) if self._sums else calls.weight(outcome.loss)
+        summed = summed and self.task.reduction != "mean"
         return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
 
     def _of_step(self, returned: Any, calls: LossCalls | None, of_model: list[Any]) -> StepOutput:

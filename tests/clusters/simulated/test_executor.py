@@ -22,13 +22,14 @@ from manyhands.clusters.simulated.executor import Choice, Executor, choose_execu
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.hardware import PLAIN_CPU
+from manyhands.experiment.kernel_choice import Kernels
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import AllReduce, FedAvg, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.training.kernels import Kernels, library_file
+from manyhands.training.fast.native import library_file
 from waiting import until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux copies processes safely")

@@ -4,7 +4,7 @@ import pytest
 
 from manyhands.clusters.simulated.launches import Launches
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.training.work import ForwardWork
+from manyhands.tasks.cost import ForwardWork
 
 
 @pytest.mark.parametrize("slower", [1.0, 2.0])

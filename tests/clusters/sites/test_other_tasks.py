@@ -17,7 +17,7 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.optim.optimizers import FromTask
 from manyhands.report.sites import site_tables
 from manyhands.strategies import FedAvg
-from manyhands.training.rehearsal import mark
+from manyhands.training.state import mark
 
 
 class Net(nn.Module):

@@ -11,7 +11,7 @@ from manyhands.errors import UserError
 from manyhands.predict.plan.catalogue import find_model
 from manyhands.predict.plan.transformer import GATED, PLAIN, from_config, llama
 from manyhands.tasks.models.shapes import without_weights
-from manyhands.training.memory import counting
+from manyhands.training.inspection.activations import saved_activations, total_bytes
 
 SIZES = {
     "llama-3.2-1b": 1_235_814_400,
@@ -92,9 +92,9 @@ def test_a_wrong_configuration(change: dict[str, Any], message: str, tmp_path: P
 def test_attention_keeps_no_pairs_of_tokens_however_it_is_called() -> None:
     def kept(*more: Any, **options: Any) -> int:
         heads = torch.zeros(1, 2, 512, 8, device="meta", requires_grad=True)
-        with counting(torch.nn.Identity()) as found:
+        with saved_activations(torch.nn.Identity()) as found:
             torch.nn.functional.scaled_dot_product_attention(heads, heads, heads, *more, **options)
-        return sum(found.values())
+        return total_bytes(found)
 
     mask = torch.ones(512, 512, dtype=torch.bool, device="meta")
     assert kept(attn_mask=None, dropout_p=0.0, scale=0.1) == kept(mask) == kept(is_causal=True) < 512 * 512

@@ -14,6 +14,7 @@ from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.collectives import NATIVE, HalfRing, Native
 from manyhands.nodes.node import Node
+from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import Learner
 from manyhands.training.mesh import Ranks
@@ -85,7 +86,7 @@ class DdpGradient:
         traits = self.learner.traits
         if traits.known:
             return self.learner.leaves_unused(batch, self.node.rank)
-        return traits.draws or not traits.regular  # code with conditions counts as drawing
+        return traits.draws or Feature.UNUSED in traits.features  # a model that may change counts as drawing
 
     def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         number = len(self._starts)

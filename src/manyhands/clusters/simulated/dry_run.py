@@ -25,11 +25,11 @@ from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.cost import Cost
 from manyhands.tasks.sampler import Batch
-from manyhands.training.cost import Cost
+from manyhands.training.inspection.examination import profile_of
 from manyhands.training.learner import Learner
 from manyhands.training.loss import Contrast, Objective
-from manyhands.training.specimen import cost_of
 
 TRAFFIC = ("bytes_sent", "bytes_received", "messages_sent", "segments_sent", "segments_received", "to")
 """the fields of a ledger that say what a node sends and receives"""
@@ -81,7 +81,8 @@ class ModelInfo(NamedTuple):
 
     @classmethod
     def of_learner(cls, learner: Learner) -> "ModelInfo":
-        return cls(learner, cost_of(learner.task, learner.module), tuple(tensors_in(learner.task.example(1))))
+        cost = profile_of(learner.task).passes.typical.cost
+        return cls(learner, cost, tuple(tensors_in(learner.task.example(1))))
 
 
 class _Done(NamedTuple):

@@ -18,7 +18,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.system import spill, terminal
 from manyhands.system.files import is_on_local_disk
 from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, return_freed_memory, used_memory
-from manyhands.training.trial import EVALUATED_BYTES
+from manyhands.training.inspection.outputs import EVALUATED_BYTES
 
 SURE = 0.9
 """the share of a budget that is planned; the rest is for what the estimate misses"""

@@ -1,7 +1,7 @@
 """The processor that starts the kernels and collective operations of a GPU."""
 
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.training.work import ForwardWork
+from manyhands.tasks.cost import ForwardWork
 
 
 class Launches:

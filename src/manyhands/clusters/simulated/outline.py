@@ -15,6 +15,7 @@ from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU
+from manyhands.experiment.kernel_choice import Kernels
 from manyhands.experiment.placement import Architecture
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
@@ -24,18 +25,17 @@ from manyhands.nodes.node import Node
 from manyhands.optim.schedule import Plan
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.sampler import Batch, Sampler
-from manyhands.training.division import Division
-from manyhands.training.kernels import Kernels
+from manyhands.training.inspection.models import device_of, skeleton
 from manyhands.training.learner import Learner
-from manyhands.training.passes import try_pass
+from manyhands.training.parallel.division import Division
+from manyhands.training.parallel.passes import try_pass
+from manyhands.training.parallel.recomputation import BlockCost, Recomputation
+from manyhands.training.parallel.stage import Of, Stage
+from manyhands.training.parallel.traced_division import TracedDivision
+from manyhands.training.parallel.traced_stage import cut_of
 from manyhands.training.precision import Precision
-from manyhands.training.recomputation import BlockCost, Recomputation
-from manyhands.training.stage import Of, Stage
 from manyhands.training.step import StepOutput
 from manyhands.training.torch_optimizer import FlatOptimizer
-from manyhands.training.traced_division import TracedDivision
-from manyhands.training.traced_stage import cut_of
-from manyhands.training.trial import device_of, skeleton
 
 
 @dataclass(frozen=True, eq=False)
@@ -108,7 +108,7 @@ class Outline(Experiment):
     def _flat_optimizer(self, steps: int) -> FlatOptimizer:
         """A large model stays without weights, unless the optimizer looks at their values."""
         with suppress(UserError):
-            return FlatOptimizer(self.task, skeleton(self.planned(self.task).model), steps)
+            return FlatOptimizer(self.task, self.with_plan(skeleton(self.task, own=True)), steps)
         return super()._flat_optimizer(steps)
 
     # ---- similar outlines, which share what takes a while to find out
@@ -154,7 +154,7 @@ class DryRuntime(Runtime):
     def make_learner(self) -> Learner:
         """A learner whose model has shapes, but no weights if it is large."""
         outline = self.experiment
-        module = skeleton(outline.task.model)
+        module = skeleton(outline.task)
         return Learner(
             replace(outline.task, model=lambda: module),
             loss=outline.loss,
@@ -257,7 +257,7 @@ class _DryStage(Stage):
             plain.requires_grad_()
         one = try_pass(layer, plain, self.precision)
         self._costs[layer] = self.cost_of(layer, one.flops)
-        return as_meta(one.outputs), sum(one.kept.values())
+        return as_meta(one.outputs), sum(one.saved.values())
 
     def backward(self, layer: nn.Module, part: int, gradient: Tensor | None, of: Of) -> Tensor | None:
         if of == "weights":
@@ -297,7 +297,7 @@ class _DryTracedStage(_DryStage):
         self._costs[layer] = cut.cost
         following = cut.tracer.route_for(samples).sections[cut.sections.stop :]
         hidden = following[0].hidden if following else None
-        size = cut.tracer.kept(cut.sections, samples, pauses=self.gathers and len(self.chunks) > 1)
+        size = cut.tracer.saved(cut.sections, samples, pauses=self.gathers and len(self.chunks) > 1)
         size -= samples * sum(block.freed for block in self._recomputed_in(layer))
         return self._nothing if hidden is None else as_meta(hidden), max(0, size)
 

@@ -19,7 +19,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import PACKET_SECONDS
 from manyhands.nodes.ledger import ACKNOWLEDGED, SEGMENT
 from manyhands.runs.migrations import migrated
-from manyhands.training.work import ForwardWork
+from manyhands.tasks.cost import ForwardWork
 from manyhands.updates.compression import Use, UseKind
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)

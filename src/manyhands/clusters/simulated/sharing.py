@@ -16,9 +16,8 @@ from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import Strategy
 from manyhands.strategies.federated import Federated
 from manyhands.system.tensors import same_bits
-from manyhands.tasks.models.shapes import hooks_on
+from manyhands.tasks.profile import Feature
 from manyhands.training.learner import Learner
-from manyhands.training.state import renormalises
 from manyhands.training.torch_optimizer import TorchOptimizer
 from manyhands.updates.compression import Uncompressed
 
@@ -63,9 +62,7 @@ def _is_deterministic(optimizer: Optimizer) -> bool:
 
 def may_change_weights(learner: Learner) -> bool:
     """Whether the model might change its own parameters while it computes a gradient, for example by clamping them."""
-    hooked = any(any(hooks_on(parameter)) for parameter in learner.state.parameters)
-    own_code = hooked or not learner.traits.known or learner.task.step is not None
-    return own_code or any(map(renormalises, learner.module.modules()))
+    return not learner.traits.known or Feature.HOOKS in learner.traits.features
 
 
 @dataclass(eq=False)

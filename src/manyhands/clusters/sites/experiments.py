@@ -13,10 +13,11 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.split import DataSplit
 from manyhands.measures import ACCURACY, LOSS
 from manyhands.runs.format import SitesModelRecord
+from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import NO_DATA
-from manyhands.tasks.task import Guess, Task, Traits
+from manyhands.tasks.task import Guess, Task
 from manyhands.training.learner import Learner
-from manyhands.training.rehearsal import mark, marks_of
+from manyhands.training.state import mark, marks_of
 
 
 @dataclass(frozen=True, eq=False)
@@ -74,7 +75,7 @@ def without_data(task: Task) -> Task:
     if task.acting:
         raise UserError(f"sites train on their own data, but {task.name} has none: use another --cluster")
     none = dict.fromkeys(("validation", "groups", "test_groups", "validation_groups", "loader"))
-    return replace(task, train=NO_DATA, test=NO_DATA, clients=(), notes=(), **none)  # type: ignore[arg-type]
+    return replace(task, train=NO_DATA, test=NO_DATA, clients=(), notes=(), profile=None, **none)  # type: ignore[arg-type]
 
 
 def of_client(task: Task, name: str) -> Task:

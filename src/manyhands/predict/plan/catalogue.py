@@ -9,16 +9,19 @@ from typing import Any
 
 import torch
 
+from manyhands import seeds
 from manyhands.config.json_files import read_json
 from manyhands.config.own_code import file_of, in_one_line
 from manyhands.errors import UserError
 from manyhands.predict.plan.model import Block, Model
-from manyhands.predict.plan.tracing import model_of_task, trace
+from manyhands.predict.plan.tracing import model_of, model_of_task
 from manyhands.predict.plan.transformer import SAME_SHAPES, SHAPES, USUAL_CONTEXT, causal_pairs, from_config
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.tasks.models import pretrained
 from manyhands.tasks.models.shapes import on_meta
-from manyhands.tasks.registry import HUB, acts, outline_task, parse_name
+from manyhands.tasks.profile import Passes
+from manyhands.tasks.registry import HUB, OWN_DATA, acts, outline_task, parse_name
+from manyhands.training.inspection.measurement import measure
 
 _OWNERS = ("", "meta-llama", "mistralai", "qwen", "openai-community")
 """of the well-known shapes on the hub"""
@@ -59,7 +62,7 @@ def _with_valid_task(model: Model) -> Model:
 
 
 def _is_task(text: str) -> bool:
-    with_data = text.partition("/")[0] in (*CARDS, *TEXTS) or "/hf:" in text or re.search(r"\.(csv|tsv|jsonl)/", text)
+    with_data = text.partition("/")[0] in (*CARDS, *TEXTS) or "/hf:" in text or OWN_DATA.fullmatch(text)
     return bool(with_data or acts(text) or file_of(text) or (text.startswith(HUB) and text.count("/") > 1))
 
 
@@ -116,7 +119,9 @@ def _built(transformers: Any, config: Any, source: str, context: int | None) -> 
 
     text = torch.zeros(1, tokens, dtype=torch.int64, device="meta")
     mask = torch.ones(1, 1, tokens, tokens, dtype=torch.bool, device="meta")  # making one would need values
-    model = trace(source, module, lambda: module(text, attention_mask=mask), 1, check)
+    with seeds.seeded(0):
+        forward = measure(module.train(), lambda: module(text, attention_mask=mask), 1, as_on_gpu=True)
+    model = model_of(source, module, Passes(typical=forward, few=forward, more=forward, alike=True), check)
     blocks = model.blocks if is_masked else _causal(model.blocks, config.get_text_config(), tokens)
     return replace(model, blocks=blocks, tokens=tokens)
 

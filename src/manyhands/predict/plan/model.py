@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from manyhands.training.work import ForwardWork
+from manyhands.tasks.cost import ForwardWork
 
 LOSS_KEEPS = 3
 """numbers of 16 bits for each output of a model, while its loss is computed: the output, and a copy in float32"""

@@ -9,9 +9,8 @@ from manyhands.predict.plan.job import TrainingJob
 from manyhands.predict.plan.layout import ParallelLayout
 from manyhands.predict.plan.model import Block, Model
 from manyhands.strategies.pipeline_schedules import PipelineSchedule
-from manyhands.training.cost import buckets
-from manyhands.training.division import divide
-from manyhands.training.work import ForwardWork
+from manyhands.tasks.cost import ForwardWork, buckets
+from manyhands.training.parallel.division import divide
 
 MATRICES = 4
 """of the same size that a block is taken to have, so that a bucket of DDP can end within it"""

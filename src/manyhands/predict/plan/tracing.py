@@ -1,14 +1,14 @@
-"""Finds the blocks of any model in one forward pass without values."""
+"""The blocks of any model, from the forward passes in its profile."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
+from itertools import pairwise
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from manyhands import lab, seeds
+from manyhands import lab
 from manyhands.clusters.simulated.outline import Outline
 from manyhands.errors import UserError
 from manyhands.experiment.checks import check_strategy
@@ -16,18 +16,16 @@ from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import AdamW
 from manyhands.predict.plan.model import LOSS_KEEPS, Block, Model
 from manyhands.strategies.zero import Zero
-from manyhands.system.tensors import evaluation_mode, trainable
+from manyhands.system import terminal
+from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.cost import ForwardWork, loss_work
 from manyhands.tasks.models.shapes import blocks_of
 from manyhands.tasks.models.vocabulary import Head, TokenEmbedding
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.profile import ForwardPass, Moment, Passes
 from manyhands.tasks.task import Task
-from manyhands.training.blocks import lists_of
-from manyhands.training.flops import Count, counting_flops, tensors_in
-from manyhands.training.memory import counting
-from manyhands.training.specimen import EXAMPLES, Specimen
-from manyhands.training.splitting import Shareable
-from manyhands.training.trial import device_of
-from manyhands.training.work import ForwardWork, loss_work
+from manyhands.training.inspection.blocks import lists_of
+from manyhands.training.inspection.examination import passes_of
+from manyhands.training.parallel.splitting import Shareable
 
 
 def model_of_task(task: Task) -> Model:
@@ -38,9 +36,11 @@ def model_of_task(task: Task) -> Model:
         )
     outline = lab.outline(Specification(task=task.name, workers=1, batch_size=2, epochs=1), task)
     architecture, task = outline.architecture, outline.task
-    module = architecture.skeleton
-    specimen = Specimen.of(task, 1 if isinstance(task.train, Samples) else EXAMPLES)
-    inputs = [tensor.to(device_of(module)) for tensor in specimen.batch[:-1]]
+    module, passes = architecture.meta_module, architecture.passes()
+    if passes.typical.drops_attention:
+        passes = passes_of(task, as_on_gpu=True)
+    if passes.typical.uncounted:
+        terminal.warn([f"the times are too low, because some operations cannot be counted: {passes.typical.uncounted}"])
     shareable = {type(each): each for each in module.modules() if isinstance(each, Shareable)}
 
     def check(tensor: int, pipeline: int) -> None:
@@ -53,7 +53,7 @@ def model_of_task(task: Task) -> Model:
 
     example = tensors_in(task.example(1))[0]
     tokens = example.shape[1] if example.dim() == 2 and example.dtype == torch.int64 else None
-    model = trace(task.name, module, lambda: specimen.wrap(module)(*inputs), len(inputs[0]), check)
+    model = model_of(task.name, module, passes, check)
     return replace(model, tokens=tokens, task=task.name, why_whole=_why_whole(outline))
 
 
@@ -73,61 +73,47 @@ class _Section(NamedTuple):
     flops: int
     parameters: int
     """that it was the first to use"""
-    kept: int
+    saved: int
     """bytes"""
     outputs: int
     exchanges: int
 
 
-class _Recorder:
-    """Cuts the counts of a pass into sections. A section without parameters goes with the one before it."""
-
-    def __init__(self, count: Count, kept: Mapping[int, int], sizes: Mapping[int, int]) -> None:
-        self.count, self.kept, self.sizes = count, kept, sizes
-        self.sections: list[_Section] = []
-        self._flops = self._used = self._bytes = 0
-
-    def cut(self, passed_on: object, exchanges: int = 0) -> None:
-        count, tensors, kept = self.count, tensors_in(passed_on), sum(self.kept.values())
-        parameters = sum(self.sizes[key] for key in islice(count.before, self._used, None))
-        outputs = tensors[0].numel() if tensors else 0
-        new = _Section(count.work, count.total - self._flops, parameters, kept - self._bytes, outputs, exchanges)
-        count.work, self._flops, self._used, self._bytes = ForwardWork(), count.total, len(count.before), kept
-        if self.sections and not (parameters and self.sections[-1].parameters) and not (exchanges and new.flops):
-            old = self.sections.pop()
-            sums = old.work + new.work, old.flops + new.flops, old.parameters + parameters, old.kept + new.kept
-            new = _Section(*sums, outputs or old.outputs, old.exchanges + exchanges)
-        self.sections.append(new)
+def _sections(forward: ForwardPass, exchanges: Mapping[str, int]) -> list[_Section]:
+    """A pass, cut where these blocks begin and end. A section without parameters goes with the one before it."""
+    cuts = [cut for call in forward.calls(exchanges) for cut in ((call.start, 0), (call.end, exchanges[call.name]))]
+    sections: list[_Section] = []
+    for (start, _), (end, exchanged) in pairwise([(Moment(), 0), *cuts, (forward.outputs, 0)]):
+        parameters, saved = end.parameters - start.parameters, forward.saved_until(end) - forward.saved_until(start)
+        new = _Section(end.work - start.work, end.flops - start.flops, parameters, saved, end.passed, exchanged)
+        if sections and not (parameters and sections[-1].parameters) and not (exchanged and new.flops):
+            old = sections.pop()
+            sums = old.work + new.work, old.flops + new.flops, old.parameters + parameters, old.saved + saved
+            new = _Section(*sums, end.passed or old.outputs, old.exchanges + exchanged)
+        sections.append(new)
+    return sections
 
 
-def trace(
-    name: str, module: nn.Module, call: Callable[[], object], samples: int, check: Callable[[int, int], None]
-) -> Model:
-    """The model that computes so many samples in a call. ``check``: as in `Model`."""
-    sizes = {id(parameter): parameter.numel() for parameter in trainable(module)}
-    count = Count(watched=sizes)
+def model_of(name: str, module: nn.Module, passes: Passes, check: Callable[[int, int], None]) -> Model:
+    """The model that has these passes. ``check``: as in `Model`."""
     listed = [module.get_submodule(path) for paths in lists_of(module) for path in paths]
-    with seeds.seeded(0), torch.enable_grad(), evaluation_mode(module), counting(module) as kept, counting_flops(count):
-        recorder, hooks = _Recorder(count, kept, sizes), []
-        for block in dict.fromkeys(chain if len(chain := blocks_of(module)) > 1 else listed):
-            hooks.append(block.register_forward_pre_hook(lambda _, inputs: recorder.cut(inputs)))
-            hooks.append(block.register_forward_hook(lambda own, _, outputs: recorder.cut(outputs, _exchanges(own))))
-        try:
-            recorder.cut(call())
-        finally:
-            for hook in hooks:
-                hook.remove()
+    chosen = set(chain if len(chain := blocks_of(module)) > 1 else listed)
+    exchanges = {path: _exchanges(block) for path, block in module.named_modules() if block in chosen}
+    sections, few, more = (_sections(one, exchanges) for one in (passes.typical, passes.few, passes.more))
+    saved = [section.saved / passes.typical.samples for section in sections]
+    if passes.few is not passes.more and len(few) == len(more) == len(sections):  # as a run counts them
+        saved = [passes.scaled(one.saved, other.saved)[0] for one, other in zip(few, more, strict=True)]
     first, *_ = parameters = list(module.parameters())
     uses = sum(parameter is first for _, parameter in module.named_parameters(remove_duplicate=False))
     return Model(
         name=name,
-        blocks=_blocks(recorder.sections, samples, first),
+        blocks=_blocks(sections, passes.typical.samples, [size / first.element_size() for size in saved]),
         tokens=None,
         task="",
         check=check,
         tied=first.numel() if uses > 1 and first.requires_grad else 0,
-        frozen=sum(map(Tensor.numel, parameters)) - sum(section.parameters for section in recorder.sections),
-        backward=count.backward / count.total if count.total else 1.0,
+        frozen=sum(map(Tensor.numel, parameters)) - passes.typical.outputs.parameters,
+        backward=passes.typical.cost.backward,
         sequence_parallel=any(isinstance(each, TokenEmbedding) for each in module.modules()),
     )
 
@@ -139,16 +125,16 @@ def _exchanges(block: nn.Module) -> int:
     return 2 * sum(isinstance(each, Shareable) for each in block.modules())
 
 
-def _blocks(sections: Sequence[_Section], samples: int, like: Tensor) -> list[Block]:
-    """``like``: has the type in which the model has computed."""
+def _blocks(sections: Sequence[_Section], samples: int, saved: Sequence[float]) -> list[Block]:
+    """``saved``: the numbers that each section saves for a sample."""
     blocks: list[Block] = []
-    for section in sections:
+    for section, kept in zip(sections, saved, strict=True):
         outputs = section.outputs / samples
         block = Block(
             work=section.work.per_sample(samples),
             flops=section.flops / samples,
             parameters=section.parameters,
-            kept=section.kept / samples / like.element_size(),
+            kept=kept,
             outputs=outputs,
             exchanged=blocks[-1].outputs if blocks else outputs,
             exchanges=section.exchanges,

@@ -10,7 +10,7 @@ from typing import Any
 from manyhands import limits
 from manyhands.errors import UserError
 from manyhands.predict.plan.model import LOSS_KEEPS, Block, Model
-from manyhands.training.work import ForwardWork, loss_work
+from manyhands.tasks.cost import ForwardWork, loss_work
 
 USUAL_CONTEXT = 2048
 

@@ -60,6 +60,15 @@ def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
     return twin
 
 
+def moved(module: M, device: torch.device) -> M:
+    """The module on a device. If torch makes new parameters for it, these get the hooks of the old ones."""
+    before = list(module.parameters())
+    for old, new in zip(before, module.to(device).parameters(), strict=False):
+        if new is not old:
+            with_hooks(new, hooks_on(old))
+    return module
+
+
 def hooks_on(parameter: Tensor) -> tuple[list[Any], list[Any]]:
     """The functions that change a parameter's gradient, before and after it is added up. Copies do not have them."""
     hooks = parameter._backward_hooks, parameter._post_accumulate_grad_hooks

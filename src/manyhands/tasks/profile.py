@@ -1,0 +1,194 @@
+"""What the examination of a task has observed (`manyhands.training.inspection`): plain values, which never change."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import NamedTuple
+
+import torch
+
+from manyhands.tasks.cost import Cost, ForwardWork
+
+FEW, EXAMPLES = 2, 4
+"""samples in the batches of an examination. Batch norm needs two, and no more than four items of a Dataset are read."""
+
+
+class Feature(Enum):
+    """Something in a training step that not every way of computing it can handle. The values are clauses."""
+
+    OWN_STEP = "its step is not a loss of the model's outputs for tensors"
+    ACTING = "the workers make their own data"
+    COLLATE = "collate may make batches of different shapes"
+    OTHER_TYPES = "some weights are not float32"
+    ADAPTERS = "the model has the adapters of --lora"
+    HOOKS = "the model has hooks"
+    CUSTOM_BACKWARD = "the model has an autograd.Function with its own backward pass"
+    IRREGULAR_GRADIENTS = "its gradients are sparse, or come from a backward pass of their own"
+    CHANGES_WEIGHTS = "the model changes its own parameters"
+    COUNTS_BATCHES = "a norm layer with momentum=None counts its batches"
+    OWN_BUFFERS = "the model changes its own buffers"
+    REMEMBERS = "the model or its loss remembers something from each step, so it may do something else later"
+    READS_VALUES = "the code of the model or its loss depends on the values in tensors"
+    OTHER_RANDOM = "the model draws random numbers from Python or NumPy"
+    TORCH_RANDOM = "the model draws random numbers from torch's shared generator"
+    SEEDED_DROPOUT = "a model with dropout draws other random numbers in each step"
+    UNUSED = "the loss does not use all parameters"
+    SUMMED_LOSS = "its loss is a sum over the samples"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Traits:
+    """How a model behaves, as far as that matters for the way in which a run computes."""
+
+    features: frozenset[Feature] = frozenset()
+    known: bool = False
+    """whether a run need not watch it: it has only layers and a loss of torch and of this package, uses all its
+    parameters, and changes only batch statistics"""
+    draws: bool = True
+    """whether it may use the global random generators, which threads cannot share"""
+    draws_in_evaluation: bool = True
+    direct: bool = False
+    """whether its step is ``loss(model(*inputs), targets)``, with tensors in float32 or of whole numbers"""
+    overlaps: bool = False
+    """whether DistributedDataParallel can average its gradients during the backward pass"""
+    own_loss: bool = False
+    """whether the model or the step computes the loss"""
+    classifies: bool = True
+    """whether it is known which of the task's classes the model predicts"""
+    per_sample: bool = True
+    """whether the loss of each sample is known"""
+    sums: bool = False
+    """whether the loss grows with the number of samples"""
+    touches_gradients: bool = False
+    """whether the step itself calls ``zero_grad`` or ``backward``"""
+    differentiates: bool = False
+    """whether an evaluation needs gradients, such as those of the inputs"""
+    scales_bytes: bool = False
+    """whether inputs of type uint8 reach the model from 0 to 255"""
+    takes_bytes: bool = True
+    """whether these also keep their type; otherwise they become float32"""
+    input_type: torch.dtype = torch.float32
+    """of the real numbers that the model takes"""
+    evaluation_batch: int = 500
+    """samples that can be evaluated at once"""
+    evaluation_flops: int | None = None
+    """of a step on `FEW` samples in evaluation mode; None unless the model has code of its own, and they are counted"""
+    lr: float | None = None
+    """of the task's optimizer, if that is one of torch"""
+    item_seconds: float = 0.0
+    """how long it takes to read a training sample; no result depends on it"""
+
+
+class Moment(NamedTuple):
+    """What a forward pass has done so far, for its whole batch."""
+
+    number: int = 0
+    """its index among the moments of the pass"""
+    flops: int = 0
+    work: ForwardWork = ForwardWork()
+    parameters: int = 0
+    """trainable ones that it has used"""
+    saved: int = 0
+    """entries in `ForwardPass.saved`"""
+    passed: int = 0
+    """numbers in the first tensor that a block gets or returns at this moment"""
+
+
+class Block(NamedTuple):
+    """A call of a member of an nn.Sequential, nn.ModuleList or nn.ModuleDict."""
+
+    name: str
+    start: Moment
+    end: Moment
+    inputs: Mapping[int, int]
+    """their bytes, by storage"""
+
+    @property
+    def flops(self) -> int:
+        return self.end.flops - self.start.flops
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForwardPass:
+    """The forward pass of a batch in training mode, block by block."""
+
+    samples: int
+    cost: Cost
+    """of one sample, until `outputs`"""
+    blocks: tuple[Block, ...] = ()
+    """in the order in which they begin; they can be inside each other"""
+    outputs: Moment = field(default_factory=Moment)
+    """when the model has returned; if it or a step computes the loss, that is the `end`"""
+    end: Moment = field(default_factory=Moment)
+    """when the loss is known"""
+    saved: tuple[tuple[int, int], ...] = ()
+    """the storage and the bytes of each activation that is saved for the backward pass, in order, with repetitions"""
+    drops_attention: bool = False
+    """whether attention has dropout. A processor then saves a number for each pair of positions, unlike a GPU."""
+    uncounted: str = ""
+    """what the operations leave out, as a clause; empty if nothing is known to be missing"""
+
+    def calls(self, names: Collection[str]) -> list[Block]:
+        """The calls of the blocks with these names, without those inside another one of them."""
+        found: list[Block] = []
+        for block in self.blocks:
+            if block.name in names and not (found and block.start.number < found[-1].end.number):
+                found.append(block)
+        return found
+
+    def saved_between(self, start: Moment, end: Moment) -> dict[int, int]:
+        """The bytes of the activations that are saved in this time, by storage."""
+        return dict(self.saved[start.saved : end.saved])
+
+    def saved_until(self, moment: Moment) -> int:
+        """The bytes of all activations that are saved until then."""
+        return sum(dict(self.saved[: moment.saved]).values())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Passes:
+    """Forward passes of a few samples, from which those of any batch follow."""
+
+    typical: ForwardPass
+    """for operations: of one sample if all are alike and the model takes a single one, otherwise `more`"""
+    few: ForwardPass
+    more: ForwardPass
+    """of `FEW` and `EXAMPLES` samples"""
+    alike: bool
+    """whether all samples have the same shape"""
+
+    def scaled(self, few: int, more: int) -> tuple[float, float]:
+        """Bytes for each sample, and for a batch of any size, from the bytes in these two passes."""
+        each = (more - few) / (EXAMPLES - FEW)
+        if self.alike and 0 <= each * FEW <= few:
+            return each, few - each * FEW
+        return more / EXAMPLES, 0.0
+
+    def activation_bytes(self, samples: int) -> int:
+        """What the model saves for the backward pass of a batch."""
+        each, fixed = self.scaled(*(one.saved_until(one.outputs) for one in (self.few, self.more)))
+        return int(samples * each + fixed)
+
+
+@dataclass(frozen=True, kw_only=True)
+class State:
+    """What a model consists of."""
+
+    parameters: int
+    """trainable ones"""
+    changes: Mapping[str, bool]
+    """for each buffer and frozen parameter, by its name, whether the model changes it"""
+    infinite: tuple[str, ...] = ()
+    """those that it changes, and that start with a value that is not finite"""
+    dense_order: tuple[str, ...] = ()
+    """the names of its dense layers, in the order of their calls"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Profile:
+    """All that runs, divided models and plans need to know about a task's model."""
+
+    state: State
+    traits: Traits
+    passes: Passes
+    """in float32"""

@@ -1,0 +1,1 @@
+"""Faster ways to compute gradients than eager PyTorch. Each has to pass `gate.admit`."""

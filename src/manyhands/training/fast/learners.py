@@ -1,0 +1,219 @@
+"""Learners with a faster way to compute gradients than eager PyTorch. `gate` says which of them a run may use."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from math import isfinite, isnan, prod
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+
+from manyhands.optim.optimizers import Optimizer
+from manyhands.tasks.batches import is_flat
+from manyhands.tasks.profile import FEW, Feature
+from manyhands.tasks.sampler import Batch
+from manyhands.tasks.task import Task
+from manyhands.training.fast.compiled import CompiledGradient
+from manyhands.training.fast.cuda_graph import CudaGraph
+from manyhands.training.fast.gate import Request
+from manyhands.training.fast.native import NativeGradient, TransformerGradient
+from manyhands.training.fast.pure_step import SUPPORTED
+from manyhands.training.learner import Learner, total_loss
+from manyhands.training.loss import PLAIN, Contrast, CrossEntropy, Objective
+
+FETCHED = 2**20
+"""the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
+
+
+class FastLearner(Learner):
+    """A learner that is a `gate.FastPath`."""
+
+    supports: ClassVar[frozenset[Feature]] = frozenset()
+
+    def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
+        return [self.gradient(*request) for request in requests]
+
+
+class VectorLearner(FastLearner, ABC):
+    """Computes with kernels that need no module: they work on the vector of weights."""
+
+    @property
+    def overlaps(self) -> bool:
+        return False
+
+    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
+        gradient = self.clear(torch.empty(self.parameters, device=self.device))
+        return gradient, self._add(gradient, weights, batch, rank)
+
+    def backward(self, batch: Batch, rank: int) -> Tensor:
+        assert self.state.weights is not None
+        return self._add(self.state.gradient, self.state.weights, batch, rank)
+
+    @abstractmethod
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """Add the gradient of a batch at ``weights`` to ``gradient``, which is zero; returns the loss."""
+
+    def _add_eagerly(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """The same with PyTorch's backward pass."""
+        self.bind(weights)
+        self.collect(gradient)
+        return self.autograd(batch, rank)
+
+
+class NativeLearner(VectorLearner):
+    """Computes with the native kernels for chains of layers."""
+
+    supports = frozenset({Feature.SEEDED_DROPOUT, Feature.TORCH_RANDOM, Feature.SUMMED_LOSS})
+
+    def _prepare(self) -> None:
+        self._native = NativeGradient(self.module, self.task, self.loss)
+        self.stochastic = self.traits.draws_in_evaluation  # its dropouts have generators of their own
+        self.loader.input_shape = self._native.input_shape
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        losses, parts = [], self.loader.micro_batches(batch)
+        self.loader.read_ahead(parts, rank)
+        whole = 1 if self.traits.sums else len(batch)
+        for part in parts:
+            inputs, targets = self.loader.inputs(part, rank)
+            if self.task.loss is not None and not self._native.knows(targets):
+                return self._add_eagerly(self.clear(gradient), weights, batch, rank)
+            self._seed_dropouts(part, rank)
+            seed = part.seed(self.seed, rank, "dropout") if self.traits.draws else 0
+            losses.append(self._native.add(gradient, weights[: self.parameters], inputs, targets, whole, seed))
+        return total_loss(losses) / len(batch) if self.traits.sums else total_loss(losses)
+
+    def train(
+        self,
+        weights: Tensor,
+        batches: Iterable[Batch],
+        rank: int,
+        optimizer: Optimizer,
+        lr: float,
+        mask: Tensor | None,
+        objective: Objective = PLAIN,
+        contrast: Contrast | None = None,
+    ) -> list[float]:
+        """Takes many steps in each call of the kernels, if they have the optimizer and the objective."""
+        if contrast or objective.fixed or self.traits.sums or not self._native.takes(optimizer):
+            return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
+        parameters, batches = weights[: self.parameters], list(batches)
+        state, losses = optimizer.init(parameters), list[float]()
+        begun = weights if self.task.loss is None else weights.clone()  # that loss may ignore some targets
+        most = max(1, FETCHED // max(1, len(batches[0]) * prod(self._native.input_shape))) if batches else 1
+        for start in range(0, len(batches), most):
+            some = batches[start : start + most]
+            (inputs, targets, rows), sizes = self.loader.joined(some, rank), [len(batch) for batch in some]
+            if self.task.loss is not None and not self._native.knows(targets[rows]):
+                weights.copy_(begun)
+                return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
+            losses += self._native.train(parameters, inputs, targets, rows, sizes, optimizer, state, lr, objective)
+            if not isfinite(losses[-1]):
+                break
+        return losses
+
+
+class TransformerLearner(VectorLearner):
+    """Computes with the native kernels for transformers. They take a few texts at a time, so no batch is split."""
+
+    def _prepare(self) -> None:
+        self._native = TransformerGradient(self.module, self.task, self.loss)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """PyTorch computes texts of another length and batches without targets, and reports unknown tokens."""
+        parts = self.loader.micro_batches(batch)
+        self.loader.read_ahead(parts, rank)
+        loss = self._native.add(gradient, weights, [self.loader.inputs(part, rank) for part in parts])
+        return self._add_eagerly(gradient.zero_(), weights, batch, rank) if loss is None or isnan(loss) else loss
+
+
+class CompiledLearner(VectorLearner):
+    """Computes full batches with a compiled function, and all others eagerly: each shape would be compiled anew."""
+
+    supports = SUPPORTED
+
+    def _prepare(self) -> None:
+        self.compiled = CompiledGradient(self)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        parts, step = self.loader.micro_batches(batch), self.compiled.step
+        if any(len(part) != step.samples for part in parts) or (len(parts) > 1 and not self.averages_samples):
+            return self._add_eagerly(gradient, weights, batch, rank)
+        self.loader.read_ahead(parts, rank)
+        tensors = [self.loader.inputs(part, rank) for part in parts]
+        if not all(map(step.takes, tensors)):
+            return self._add_eagerly(gradient, weights, batch, rank)
+        losses = []
+        for part, data in zip(parts, tensors, strict=True):
+            with step.naming_faults([(weights, part, rank)]):
+                own, loss, weights[self.parameters :] = self.compiled(weights, data)
+            step.check_numbers(loss, part, rank)
+            gradient.add_(own, alpha=1 / len(parts))
+            losses.append(loss / len(parts))
+        return total_loss(losses)
+
+    @property
+    def averages_samples(self) -> bool:
+        """See `_averages_samples`."""
+        targets, _ = self.compiled.step.shapes[-1]
+        return _averages_samples(self, len(targets))
+
+
+class GraphLearner(FastLearner):
+    """Gives a GPU all the work of a gradient in one call, as a CUDA graph. Python runs only while that is recorded."""
+
+    supports = frozenset({Feature.ADAPTERS, Feature.CUSTOM_BACKWARD})
+
+    def _prepare(self) -> None:
+        self._recorded = CudaGraph(self._compute, changes=slice(1), fallbacks=self.fallbacks)
+        self._accumulates = _averages_samples(self, self.task.example(1)[-1].dim())
+
+    def backward(self, batch: Batch, rank: int) -> Tensor:
+        weights, total, parts = self.state.weights, self.state.gradient, self.loader.micro_batches(batch)
+        assert weights is not None
+        if len(parts) > 1 and not self._accumulates:
+            return self.autograd(batch, rank)
+        losses = []
+        for part in parts:
+            share = len(part) / len(batch)
+            gradient, loss = self._recorded(weights, *self.loader.inputs(part, rank))
+            total.add_(gradient, alpha=share)
+            losses.append(loss * share)
+            self.bind(weights)  # a recording has its own
+        return total_loss(losses)
+
+    def _compute(self, weights: Tensor, *data: Tensor) -> tuple[Tensor, Tensor]:
+        """The gradient, float32 [T], and the loss of samples on the device; changes batch statistics in ``weights``."""
+        self.bind(weights)
+        with self.precision.autocast(self.device):
+            loss = self.loss(self.module(*data[:-1]), data[-1])
+        pieces = torch.autograd.grad(loss, self.state.parameters, materialize_grads=True)
+        return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
+
+
+def _averages_samples(learner: Learner, dimensions: int) -> bool:
+    """Whether the loss is known to be a mean in which all samples count the same. ``dimensions``: of the targets.
+
+    Otherwise, only PyTorch's own pass finds out how much each micro-batch weighs.
+    """
+    return learner.traits.per_sample or (type(learner.loss) is CrossEntropy and dimensions == 1)
+
+
+LEARNERS: dict[str, type[Learner]] = {
+    "torch": Learner,
+    "native": NativeLearner,
+    "compiled": CompiledLearner,
+    "cuda-graph": GraphLearner,
+}
+"""by the name of their kernels"""
+
+
+def takes_tokens(task: Task) -> bool:
+    """Whether the inputs are sequences of whole numbers, so that only the kernels for transformers may suit."""
+    batch = task.example(FEW)
+    return is_flat(batch) and batch[0].dim() == 2 and not batch[0].is_floating_point()
+
+
+def learner_for(kernels: str, task: Task) -> type[Learner]:
+    """The kind of learner that computes a task with the kernels of this name."""
+    return TransformerLearner if kernels == "native" and takes_tokens(task) else LEARNERS[kernels]

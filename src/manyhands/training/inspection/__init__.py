@@ -1,0 +1,1 @@
+"""Examines a task once, and gives its `manyhands.tasks.profile.Profile`. `examination` has the steps."""

@@ -1,0 +1,131 @@
+"""Examines a task before anything else happens, and gives it its classes, metrics and profile.
+
+All models go through the same steps, whatever their layers and their size. These observe what the model does; none
+reads its code. Only for a prediction does a large model stay without weights.
+"""
+
+import timeit
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from manyhands import seeds
+from manyhands.errors import UserError
+from manyhands.system.machine_memory import check_memory
+from manyhands.system.tensors import count_parameters, trainable
+from manyhands.tasks.models.shapes import without_weights
+from manyhands.tasks.profile import FEW, Passes, Profile
+from manyhands.tasks.sources import Items
+from manyhands.tasks.task import Task
+from manyhands.training.inspection import models
+from manyhands.training.inspection.adoption import Adopted, adopt, build, quietly
+from manyhands.training.inspection.behaviour import Behaviour
+from manyhands.training.inspection.measurement import measure_passes
+from manyhands.training.inspection.outputs import check_numbers, check_outputs
+from manyhands.training.inspection.saving import SavingCheck
+from manyhands.training.inspection.scaling import with_scaling
+from manyhands.training.loss import loss_of
+from manyhands.training.precision import FP32, Precision
+from manyhands.training.state import mark
+from manyhands.training.step import TaskStep
+from manyhands.training.torch_optimizer import base_lr, optimizer_for
+
+T = TypeVar("T")
+
+
+def examine(task: Task, adopted: Adopted | None = None, *, batch_size: int = FEW, predicts: bool = False) -> Task:
+    """The task with its profile, and with models in which the changing buffers are marked.
+
+    ``adopted``: what the task was made from, for example by adding adapters; its models load what a run saves.
+    ``predicts``: whether the model will not be trained. Raises UserError if a run could not train the task.
+    """
+    if adopted is None:
+        task = (adopted := adopt(task)).task
+    task, outline = replace(task, profile=None, traits=None) if task.traits else task, adopted.outline
+    if predicts and models.needs_no_weights(outline):
+        with suppress(Exception):  # not every model works without weights, so only a failure with them counts
+            return _examine(task, adopted, without_weights(task.model), batch_size)
+    size = sum(one.nbytes * (3 + one.requires_grad) for one in outline.parameters() if not is_lazy(one))  # in 3 copies
+    check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Its trial needs", "model")
+    return _examine(task, adopted, build(task), batch_size)
+
+
+def _examine(task: Task, adopted: Adopted, model: nn.Module, batch_size: int) -> Task:
+    has_weights = models.device_of(model).type != "meta"
+    is_kept = has_weights and count_parameters(model) <= models.SMALL
+    initial = [parameter.detach().clone() for parameter in trainable(model)] if is_kept else []
+    saving, behaviour = SavingCheck(task, model), Behaviour(model)
+
+    with seeds.seeded(0):
+        task = check_outputs(with_scaling(task, model), model, FEW)
+        if not trainable(model):
+            raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
+        if has_weights:
+            check_numbers(task, model)
+    lr = base_lr(optimizer_for(task, model)) if callable(task.optimizer) else None
+    passes = measure_passes(task, model)
+    state = behaviour.train(task, batch_size)
+    marked = partial(mark, marks=state.changes, called=state.dense_order)
+    traits = replace(behaviour.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
+
+    notes, used = list(task.notes), [model]
+    if isinstance(task.train, Items) and not task.train.repeats:
+        notes.append("the Dataset has a random generator of its own, so the same seed does not give the same run")
+    if has_weights:
+        with seeds.seeded(1), quietly():
+            second = adopted.task.model()
+        notes += saving.finish(TaskStep(task, loss_of(task)), second)
+        if _trained(second) == _trained(model):  # it has no adapters that the second one lacks
+            used.append(marked(second))
+    task = replace(task, profile=Profile(state=state, traits=traits, passes=passes), notes=tuple(notes))
+    return models.keeping(task.with_model(marked), [_reset(one, initial) for one in used if is_kept])
+
+
+def _trained(model: nn.Module) -> list[str]:
+    return [name for name, parameter in model.named_parameters() if parameter.requires_grad]
+
+
+@torch.no_grad()
+def _reset(model: nn.Module, parameters: list[torch.Tensor]) -> nn.Module:
+    for parameter, values in zip(trainable(model), parameters, strict=True):
+        parameter.copy_(values)
+    return model
+
+
+def _item_seconds(task: Task) -> float:
+    if not isinstance(items := task.train, Items):
+        return 0.0
+    return min(timeit.repeat(partial(items.read, np.arange(FEW) % len(items), 0), number=1, repeat=3)) / FEW
+
+
+def profile_of(task: Task) -> Profile:
+    """That of a task, which is examined now if it has none."""
+    profile = task.profile or examine(task, predicts=True).profile
+    assert profile
+    return profile
+
+
+def passes_of(task: Task, precision: Precision = FP32, *, as_on_gpu: bool = False) -> Passes:
+    """The passes of an examined task, measured again under other conditions: see `measure_passes`."""
+    return _with_skeleton(task, partial(measure_passes, task, precision=precision, as_on_gpu=as_on_gpu))
+
+
+def try_model(task: Task, samples: int) -> None:
+    """Raise UserError unless the model of an examined task can be trained on a batch of so many samples."""
+    with seeds.seeded(0):
+        _with_skeleton(task, partial(check_outputs, task, samples=samples))
+
+
+def _with_skeleton(task: Task, use: Callable[[nn.Module], T]) -> T:
+    if models.device_of(model := models.skeleton(task)).type == "meta":
+        with suppress(Exception):  # as in `examine`
+            return use(model)
+        model = build(task)
+    return use(model)

@@ -1,0 +1,84 @@
+"""Observes whether a model scales inputs of type uint8 itself, so that the run does not do it a second time."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from math import isclose
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands import seeds
+from manyhands.errors import UserError
+from manyhands.system.tensors import evaluation_mode
+from manyhands.tasks.batches import is_flat, on_device
+from manyhands.tasks.profile import FEW, Traits
+from manyhands.tasks.task import Task
+from manyhands.training.inspection.flops import tensors_in, uncompiled
+from manyhands.training.inspection.models import device_of
+
+SCALED = "the run scales inputs of type uint8 to 0 to 1"
+SLOPES = 1e-4, 1 / 8
+"""a model scales its inputs if it multiplies them by about so much. With less, their scale has no effect on it."""
+_ARITHMETIC = ("add", "sub", "rsub", "mul", "div", "true")
+
+
+def with_scaling(task: Task, module: nn.Module) -> Task:
+    """The task with the traits ``scales_bytes`` and ``takes_bytes``, and with a note if they are not obvious."""
+    batch, wanted = task.train.example(FEW), task.scale_inputs
+    if not (is_flat(batch) and batch[0].dtype == torch.uint8):
+        if wanted:
+            raise UserError(f"scale_inputs=True needs items (input, target) whose input is uint8, unlike {task.name}")
+        return task
+    if wanted or task.step or task.mean:
+        return replace(task, traits=Traits(scales_bytes=wanted is False))
+    low = torch.randint(128, batch[0].shape, dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    for kind in (torch.uint8, torch.float32):
+        with suppress(Exception):  # the model does not take this type
+            one, other = (_observe(module, (factor * low).to(kind), batch[1:-1]) for factor in (1, 2))
+            if wanted is False or one.scales(other, int(low.max())):
+                return replace(task, traits=Traits(scales_bytes=True, takes_bytes=kind == torch.uint8))
+            note = f"{SCALED}; if the model wants them as they are, give the task scale_inputs=False"
+            return replace(task, notes=(*task.notes, note)) if kind == torch.uint8 else task
+    return task if wanted is None else replace(task, traits=Traits(scales_bytes=True))
+
+
+def _observe(module: nn.Module, inputs: Tensor, extra: Any) -> "_Inputs":
+    inputs, *extra = on_device((inputs, *extra), device_of(module))
+    with torch.no_grad(), seeds.seeded(0), evaluation_mode(module), uncompiled(), _Inputs(inputs) as seen:
+        module(inputs, *extra)
+    return seen  # type: ignore[no-any-return]
+
+
+class _Inputs(TorchFunctionMode):
+    """Follows the inputs of a model to its first layer with weights."""
+
+    def __init__(self, inputs: Tensor) -> None:
+        super().__init__()
+        self._derived = {inputs}
+        self.arrived: Tensor | None = None
+        """what that layer gets"""
+        self.divides = False
+        """whether the model divides anything by 255"""
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
+    ) -> Any:
+        name, tensors = getattr(function, "__name__", "").strip("_"), tensors_in([arguments, options])
+        derived = [tensor for tensor in tensors if tensor in self._derived] if self.arrived is None else []
+        if derived and not name.startswith(_ARITHMETIC) and any(isinstance(one, nn.Parameter) for one in tensors):
+            self.arrived = derived[0].clone()
+        if name.startswith(_ARITHMETIC) and len(arguments) == 2 and isinstance(number := arguments[1], int | float):
+            self.divides |= isclose(number, 255 if "div" in name else 1 / 255, rel_tol=1e-4)
+        result = function(*arguments, **(options or {}))
+        self._derived.update(tensors_in(result) if derived else ())
+        return result
+
+    def scales(self, other: "_Inputs", difference: int) -> bool:
+        """Whether the model wants the whole range of a byte. The ``other`` inputs differ by at most so much."""
+        if self.divides or self.arrived is None or other.arrived is None or self.arrived.is_meta:
+            return self.divides
+        slope = float((other.arrived.float() - self.arrived.float()).abs().max()) / difference
+        return not self.arrived.is_floating_point() or SLOPES[0] < slope <= SLOPES[1]

@@ -1,0 +1,1 @@
+"""Models that workers divide into stages or shards, and blocks that are recomputed."""

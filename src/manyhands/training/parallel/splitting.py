@@ -1,0 +1,191 @@
+"""Splits the layers of a model among the workers of a tensor axis.
+
+As in Megatron-LM (Shoeybi et al. 2019, https://arxiv.org/abs/1909.08053, section 3): of two dense layers with an
+activation between them, each worker has some columns of the first and the same rows of the second. The sum of all
+workers' outputs is the output of both layers. Attention is split by heads. Your own modules can be split if they have a
+method ``share(place, ways)`` that returns the part of one worker.
+
+Shares do not run the code of the layers that they come from. So a layer with hooks or another forward pass stays whole.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, Protocol, TypeGuard, TypeVar, runtime_checkable
+
+from torch import nn
+
+from manyhands.system.tensors import floating, trainable
+from manyhands.tasks.models.llama import TransformerLayer
+from manyhands.tasks.models.shares import columns, rows
+from manyhands.tasks.models.text import Residual
+from manyhands.tasks.models.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
+from manyhands.training.known_layers import hooks_of, is_known
+
+M = TypeVar("M", bound=nn.Module)
+BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
+"""element-wise activation functions: only these can be between two dense layers that workers split"""
+
+
+@runtime_checkable
+class Shareable(Protocol):
+    """A module that workers can split."""
+
+    def share(self, place: int, ways: int) -> nn.Module:
+        """The part of worker ``place`` of ``ways``. The outputs of all parts must add up to the module's output."""
+
+
+class Layer(NamedTuple):
+    """One worker's part of some layers: x → f(whole(x)), or x + f(whole(x)), where f sums the outputs of all shares."""
+
+    whole: nn.Module | None
+    """layers that each worker of the tensor axis computes in full; None if the split layers come first"""
+    share: nn.Module | None = None
+    """this worker's share of the layers after them; None if no layer is split"""
+    adds: bool = False
+    """whether the result is added to the input, as in a residual block"""
+    kind: Literal["embedding", "hidden", "head"] = "hidden"
+    """the share of an embedding takes tokens; that of a head also takes the targets, and returns parts of the loss"""
+    follows: bool = False
+    """whether it is in the same block of the model as the layer before it"""
+    by_position: bool = False
+    """sequence parallelism: whether a worker has only its own positions of the hidden state outside the share"""
+    recomputed: bool = False
+    """whether the workers keep only the inputs of its block, and compute it again for the backward pass"""
+
+
+Chunk = Sequence[Layer]
+"""consecutive layers that a worker computes one after another"""
+
+
+def modules_in(chunks: Iterable[Chunk]) -> list[nn.Module]:
+    """All modules of some chunks, in order."""
+    return [module for chunk in chunks for layer in chunk for module in layer[:2] if module]
+
+
+def modules_of(chunks: Iterable[Chunk]) -> nn.ModuleList:
+    """The same as one module."""
+    return nn.ModuleList(modules_in(chunks))
+
+
+def parameters_of(chunks: Sequence[Chunk]) -> list[list[nn.Parameter]]:
+    """The trainable parameters of each chunk. A tied one belongs to the first chunk that uses it."""
+    found: list[list[nn.Parameter]] = []
+    seen = set[nn.Parameter]()
+    for chunk in chunks:
+        found.append([parameter for parameter in trainable(modules_of([chunk])) if parameter not in seen])
+        seen.update(found[-1])
+    return found
+
+
+def blocks_in(chunk: Chunk) -> list[Chunk]:
+    """The layers of a chunk, by the block of the model that they come from."""
+    starts = [place for place, layer in enumerate(chunk) if not layer.follows]
+    return [chunk[start:end] for start, end in zip(starts, [*starts[1:], len(chunk)], strict=True)]
+
+
+def ends_of(blocks: Sequence[nn.Module]) -> tuple[TokenEmbedding, Head] | None:
+    """The embedding and the head, if these blocks are a language model that has them without changes."""
+    first, last = next((block for block in blocks if list(block.parameters())), None), blocks[-1]
+    if not (_is_plain(first, TokenEmbedding) and _is_plain(last, Head) and _is_plain(last.dense, nn.Linear)):
+        return None
+    options = first.padding_idx is not None or first.max_norm is not None or first.scale_grad_by_freq or first.sparse
+    return None if options or last.dense.bias is not None else (first, last)
+
+
+def divides_positions(blocks: Sequence[nn.Module]) -> bool:
+    """Whether these blocks are a language model in which nothing but the shares needs all positions of a text."""
+    if not (ends := ends_of(blocks)):
+        return False
+    body = blocks[blocks.index(ends[0]) + 1 : -1]
+    if not all(_is_plain(block, TransformerLayer) and can_split(block) for block in body):
+        return False
+    norms = [ends[1].norm, *(half.norm for block in body for half in block.children())]
+    return all(_is_plain(norm, nn.RMSNorm) or _is_plain(norm, nn.LayerNorm) for norm in norms)
+
+
+def can_split(block: nn.Module) -> bool:
+    """Whether a block has shares that compute what it does."""
+    if _is_plain(block, TransformerLayer):
+        return all(_is_plain(half, Residual) and can_split(half) for half in (block.attention, block.dense))
+    return _has_shares(block.inner if _is_plain(block, Residual) else block)
+
+
+def _has_shares(module: nn.Module) -> bool:
+    if not isinstance(module, Shareable):
+        return False
+    if not is_known(module.share):  # your own method knows your layers
+        return not hooks_of(module)
+    author = next(kind for kind in type(module).__mro__ if "share" in vars(kind))
+    return _is_plain(module, author) and all(_is_plain(layer, nn.Linear) for layer in module.children())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Splitting:
+    """What else workers do if they split layers."""
+
+    vocabulary: bool = False
+    """whether they divide the `ends_of` the model, and with them the loss"""
+    positions: bool = False
+    """whether they divide the positions between the shares (Korthikanti et al. 2022, arXiv:2205.05198)"""
+    recompute: bool = False
+    """whether they compute each split block again for the backward pass, with its sums"""
+
+    def layers(self, blocks: Sequence[nn.Module], place: int, ways: int) -> Iterator[Layer]:
+        """The blocks as one layer, or as several if workers split some of them."""
+        before: list[nn.Module] = []
+        left = list(blocks)
+        while left:
+            split = self._split(left, place, ways) if ways > 1 else []
+            if not split:
+                before.append(left.pop(0))
+                continue
+            if before and split[0].whole:
+                yield Layer(nn.Sequential(*before))
+            elif before:
+                split[0] = split[0]._replace(whole=nn.Sequential(*before))
+            before = []
+            # A second pass would change statistics again.
+            again = self.recompute and split[0].kind == "hidden" and not floating(modules_of([split]))
+            yield from (layer._replace(by_position=self.positions, recomputed=again) for layer in split)
+        if before:
+            yield Layer(nn.Sequential(*before))
+
+    def _split(self, left: list[nn.Module], place: int, ways: int) -> list[Layer]:
+        """Take the next blocks, if workers can split them, and return this worker's part of them."""
+        match left[:3]:
+            case [block, *_] if _is_plain(block, TransformerLayer) and can_split(block):
+                del left[0]
+                attention, dense = block.attention, block.dense
+                return [_residual(attention, place, ways), _residual(dense, place, ways)._replace(follows=True)]
+            case [block, *_] if _is_plain(block, Residual) and can_split(block):
+                del left[0]
+                return [_residual(block, place, ways)]
+            case [Shareable() as block, *_] if can_split(block):
+                del left[0]
+                return [Layer(None, block.share(place, ways))]
+            case [TokenEmbedding(weight=weight), *_] if self.vocabulary:
+                del left[0]
+                return [Layer(None, EmbeddingShare(weight, place, ways), kind="embedding")]
+            case [Head(norm=norm, dense=dense)] if self.vocabulary:
+                del left[0]
+                return [Layer(norm, HeadShare(dense.weight, place, ways), kind="head")]
+            case [one, between, other] if (
+                _is_plain(one, nn.Linear) and isinstance(between, BETWEEN) and _is_plain(other, nn.Linear)
+            ):
+                del left[:3]
+                return [Layer(None, nn.Sequential(columns(one, place, ways), between, rows(other, place, ways)))]
+        return []
+
+
+def _residual(block: Residual, place: int, ways: int) -> Layer:
+    assert isinstance(block.inner, Shareable)
+    return Layer(block.norm, block.inner.share(place, ways), adds=True)
+
+
+def _is_plain(layer: object, kind: type[M]) -> TypeGuard[M]:
+    """Whether it is a layer of this kind without changes, such as hooks or weight norm, which a share would lack."""
+    if not isinstance(layer, kind) or getattr(layer.forward, "__func__", None) is not kind.forward:
+        return False
+    if type(layer) is not kind and hasattr(layer, "weight"):  # a subclass may compute it
+        return False
+    return not any(map(hooks_of, [layer, *layer.parameters(recurse=False)]))

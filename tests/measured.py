@@ -1,0 +1,8 @@
+"""The cost of a module, without a task."""
+
+from manyhands.tasks.batches import tensors_in
+from manyhands.training.inspection.measurement import measure
+
+
+def measure_cost(module, *inputs, samples=None):
+    return measure(module, lambda: module(*inputs), samples or len(tensors_in(inputs)[0])).cost

@@ -1,0 +1,128 @@
+"""Every awkward model on every fast path: the weights of the plain loop, and a reason if the path is not taken."""
+
+import json
+import re
+from contextlib import nullcontext
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from awkward import MODELS, Dense, Transformer
+from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
+from torch import nn
+
+from emulated_gpu import emulated_gpu
+from manyhands import Processes, Simulated, Task
+from manyhands.experiment import kernel_choice
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast import compiled, native
+
+PATHS = {
+    "layers": ("kernels", "native", {}),
+    "transformer": ("kernels", "native", {}),
+    "compiled": ("kernels", "compiled", {"kernels": "compiled"}),
+    "workers": ("executor", "cohorts", {"cluster": Simulated(executor="cohorts")}),
+    "graph": ("kernels", "cuda-graph", {"device": "cuda", "cluster": Simulated(executor="threads")}),
+    "clients": ("executor", "cohorts", {"device": "cuda", "kernels": "torch"}),
+}
+"""the entry of run.json that names each, its name there, and the options that lead to it"""
+TEXTS = torch.randint(5, (64, 5), generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture(autouse=True)
+def every_path_is_worth_it(monkeypatch):
+    """Traced steps run as they are, which saves the time of compiling."""
+    try:
+        native.library()
+    except Unsupported as reason:
+        pytest.skip(f"{reason}; python hatch_build.py compiles them")
+    monkeypatch.setattr(kernel_choice, "FEWEST_TRANSFORMER_STEPS", 0)
+    monkeypatch.setattr(compiled, "_COMPILED", {})
+    monkeypatch.setattr(torch, "compile", lambda graph, **_: graph)
+
+
+def next_tokens(model, rows):
+    return F.cross_entropy(model(TEXTS[rows, :-1]).mT, TEXTS[rows, 1:])
+
+
+def entry(folder, name):
+    return json.loads((folder / "run.json").read_text())[name]
+
+
+@pytest.mark.fast_cases(*(f"{name}-layers" for name in MODELS))
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("name", MODELS)
+def test_a_path_gives_the_plain_loop_or_its_reason(name, path, tmp_path):
+    (twist, takers, reason), (key, chosen, options) = MODELS[name], PATHS[path]
+    model, step, data = partial(Dense, twist), classify, DATA
+    if path == "transformer":
+        model, step = partial(Transformer, twist), next_tokens
+        data = {"train": (TEXTS[:48, :-1], TEXTS[:48, 1:]), "test": (TEXTS[48:, :-1], TEXTS[48:, 1:])}
+    task, on_gpu = Task(model=model, **data), options.get("device") == "cuda"
+    wanted = own_loop(specify("fedavg"), task, model, step)
+    with emulated_gpu() if on_gpu else nullcontext():
+        found = trained(specify("fedavg", **options), task, tmp_path / "run")
+        if on_gpu and "ropout" in name:  # a GPU draws other numbers
+            eager = specify("fedavg", device="cuda", kernels="torch", cluster=Simulated(executor="threads"))
+            wanted = trained(eager, task, tmp_path / "eager")
+    assert_same(found, wanted)
+    used = entry(tmp_path / "run", key)
+    assert (chosen in used.values()) == (path in takers.split()), used
+    assert chosen in used.values() or re.search(reason, used["why"])
+
+
+class LeNet(nn.Module):
+    def __init__(self, last=lambda x: x):
+        super().__init__()
+        self.conv1, self.conv2, self.drop2d = nn.Conv2d(1, 3, 3), nn.Conv2d(3, 4, 2), nn.Dropout2d(0.2)
+        self.fc1, self.dropout, self.fc2, self.last = nn.Linear(16, 9), nn.Dropout(0.3), nn.Linear(9, 3), last
+
+    def forward(self, x):
+        assert x.dim() == 4
+        x = F.max_pool2d(F.relu(self.conv1(x.float())), (2, 2))
+        x = F.relu(F.max_pool2d(self.drop2d(self.conv2(x)), 2))
+        x = self.dropout(torch.relu(self.fc1(x.view(-1, 16))))
+        return self.last(self.fc2(F.dropout(x, 0.1, training=self.training)))
+
+
+IMAGES = torch.randn(64, 1, 12, 12, generator=torch.Generator().manual_seed(0))
+SPELLINGS = {
+    "module": (nn.Identity(), nn.CrossEntropyLoss()),
+    "function": (nn.Identity(), F.cross_entropy),
+    "smoothed": (nn.Identity(), nn.CrossEntropyLoss(label_smoothing=0.1)),
+    "summed": (nn.Identity(), nn.CrossEntropyLoss(reduction="sum")),
+    "of each sample": (nn.Identity(), nn.CrossEntropyLoss(reduction="none")),
+    "nll_loss": (partial(F.log_softmax, dim=1), F.nll_loss),
+    "NLLLoss": (nn.LogSoftmax(dim=-1), nn.NLLLoss()),
+    "log_softmax and cross-entropy": (lambda x: x.log_softmax(1), None),
+    "log_softmax in the loss": (nn.Identity(), lambda x, y: F.nll_loss(torch.log_softmax(x, 1), y.view(-1).long())),
+}
+
+
+def check_native(model, loss, specification, folder, images=IMAGES, targets=Y):
+    def step(net, rows):
+        return (loss or F.cross_entropy)(net(images[rows]), targets[rows]).mean()
+
+    task = Task(model=model, loss=loss, train=(images[:48], targets[:48]), test=(images[48:], targets[48:]))
+    assert_same(trained(specification, task, folder), own_loop(specification, task, model, step))
+    assert entry(folder, "kernels")["chosen"] == "native"
+
+
+@pytest.mark.parametrize("way", WAYS[1:])
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_the_usual_spellings_of_a_small_cnn_get_the_native_kernels(spelling, way, tmp_path):
+    last, loss = SPELLINGS[spelling]
+    check_native(partial(LeNet, last), loss, specify(way), tmp_path)
+
+
+@pytest.mark.slow
+def test_and_so_on_processes(tmp_path):
+    check_native(LeNet, nn.CrossEntropyLoss(), specify("all-reduce", cluster=Processes()), tmp_path)
+
+
+@pytest.mark.parametrize("way", WAYS[1:])
+def test_pytorch_computes_batches_with_targets_that_the_loss_ignores(way, tmp_path):
+    model = partial(nn.Linear, 144, 3)
+    targets = Y.masked_fill(torch.arange(64) == 30, -100)
+    check_native(model, nn.CrossEntropyLoss(), specify(way), tmp_path, IMAGES.flatten(1), targets)
