@@ -180,7 +180,7 @@ def test_ctrl_c_tells_how_to_go_on(
 def test_auto_says_which_precision_it_chose(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("manyhands.training.precision.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("manyhands.experiment.precision_choice.PROBE_SECONDS", 0.05)
     assert main([*TINY, "--epochs", "1", "--precision", "auto", "--out", "run"]) == 0
     chosen = RunFolder(Path("run")).read_run()["precision"]
     assert lines(capsys)[0] == f"precision {chosen['chosen']}, {chosen['why']}"

@@ -8,12 +8,13 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from awkward import MODELS, Dense, Transformer
+from awkward import MODELS, Dense, Transformer, twist
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
+from safetensors.torch import load_file
 from torch import nn
 
 from emulated_gpu import emulated_gpu
-from manyhands import Processes, Simulated, Task
+from manyhands import Processes, Simulated, Task, train
 from manyhands.experiment import kernel_choice
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import compiled, native
@@ -23,7 +24,11 @@ PATHS = {
     "transformer": ("kernels", "native", {}),
     "compiled": ("kernels", "compiled", {"kernels": "compiled"}),
     "workers": ("executor", "cohorts", {"cluster": Simulated(executor="cohorts")}),
-    "graph": ("kernels", "cuda-graph", {"device": "cuda", "cluster": Simulated(executor="threads")}),
+    "graph": (
+        "kernels",
+        "cuda-graph",
+        {"device": "cuda", "kernels": "cuda-graph", "cluster": Simulated(executor="threads")},
+    ),
     "clients": ("executor", "cohorts", {"device": "cuda", "kernels": "torch"}),
 }
 """the entry of run.json that names each, its name there, and the options that lead to it"""
@@ -54,10 +59,10 @@ def entry(folder, name):
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_path_gives_the_plain_loop_or_its_reason(name, path, tmp_path):
-    (twist, takers, reason), (key, chosen, options) = MODELS[name], PATHS[path]
-    model, step, data = partial(Dense, twist), classify, DATA
+    (middle, takers, reason), (key, chosen, options) = MODELS[name], PATHS[path]
+    model, step, data = partial(Dense, middle), classify, DATA
     if path == "transformer":
-        model, step = partial(Transformer, twist), next_tokens
+        model, step = partial(Transformer, middle), next_tokens
         data = {"train": (TEXTS[:48, :-1], TEXTS[:48, 1:]), "test": (TEXTS[48:, :-1], TEXTS[48:, 1:])}
     task, on_gpu = Task(model=model, **data), options.get("device") == "cuda"
     wanted = own_loop(specify("fedavg"), task, model, step)
@@ -126,3 +131,16 @@ def test_pytorch_computes_batches_with_targets_that_the_loss_ignores(way, tmp_pa
     model = partial(nn.Linear, 144, 3)
     targets = Y.masked_fill(torch.arange(64) == 30, -100)
     check_native(model, nn.CrossEntropyLoss(), specify(way), tmp_path, IMAGES.flatten(1), targets)
+
+
+@pytest.mark.parametrize("way", WAYS[1:])
+def test_a_model_that_is_changed_from_outside_goes_on_with_pytorch(way, tmp_path, capsys):
+    def run(kernels):
+        now = {"completed": 0}
+        task = Task(model=partial(Dense, twist(lambda self, x: self.layer(x) if now["completed"] else x)), **DATA)
+        folder = train(specify(way, kernels=kernels), task=task, out=tmp_path / kernels, observer=now.update)
+        return load_file(folder / "model.safetensors")
+
+    assert_same(run("native"), run("torch"))
+    assert "the model has changed, so PyTorch computes from now on" in capsys.readouterr().err
+    assert entry(tmp_path / "native", "kernels")["chosen"] == "torch"

@@ -189,7 +189,8 @@ def chosen(model, wanted="auto", device=CUDA, **options):
 
 
 def test_auto_records_only_models_that_do_the_same_in_each_step() -> None:
-    assert chosen("resnet18") == chosen("lenet5", loss=own_loss) == "cuda-graph"
+    assert chosen("resnet18") == chosen("lenet5", "cuda-graph", loss=own_loss) == "cuda-graph"
+    assert chosen("lenet5", loss=own_loss) == "torch"
     assert chosen("pfl-cnn") == "torch", "it has dropout"
     assert chosen(Counted) == chosen("lenet5", wanted="torch") == "torch"
 

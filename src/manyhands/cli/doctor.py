@@ -59,9 +59,9 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
     """All findings; each line of ``missing`` names one thing and says what to do."""
     import torch
 
+    from manyhands.experiment.precision_choice import has_bf16
     from manyhands.runs.environment import backends, hardware, versions
     from manyhands.tasks.datasets.registry import inventory
-    from manyhands.training.precision import has_bf16
 
     findings: dict[str, Any] = {
         "hardware": hardware() | {"bfloat16": has_bf16(torch.device("cpu"))},

@@ -1,19 +1,24 @@
 """Chooses the device, the precision and the kernels of a run; ``auto`` finds out which are faster."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
+from torch import Tensor, nn
 
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.kernel_choice import Kernels, kernels_for
+from manyhands.experiment.precision_choice import choose, time_step
 from manyhands.system.device import CPU, faster_device, read_device, repeatable
+from manyhands.tasks.batches import is_flat, on_device
+from manyhands.tasks.profile import EXAMPLES
+from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.models import borrowed
-from manyhands.training.inspection.specimen import Specimen
-from manyhands.training.precision import FP32, Precision, choose, time_step
+from manyhands.training.precision import FP32, Precision
+from manyhands.training.step import TaskStep
 
 
 @dataclass(frozen=True)
@@ -61,14 +66,12 @@ def choose_hardware(
     Raises UserError if this machine does not have the device.
     """
     task, specification = experiment.task, experiment.specification
-    specimen = _specimen(experiment)
+    specimen = _Specimen.of(experiment)
     batch = specimen.batch
 
     def precision(device: torch.device) -> Precision:
         with repeatable(device):  # as in the run
-            return choose(
-                specification.precision, partial(_model, specimen, task, device), batch, specimen.loss, device
-            )
+            return choose(specification.precision, partial(specimen.model, device), batch, specimen.loss, device)
 
     if specification.device != "auto":
         device, why = read_device(specification.device), "asked for"
@@ -86,18 +89,44 @@ def choose_hardware(
 
 def step_seconds(experiment: Experiment, precision: Precision, device: torch.device) -> float:
     """Seconds of a training step on a device. The first call in a process also loads what a GPU needs for it."""
-    specimen = _specimen(experiment)
-    build = partial(_model, specimen, experiment.task, device)
+    specimen = _Specimen.of(experiment)
+    build = partial(specimen.model, device)
     with repeatable(device):
         return time_step(precision, build, specimen.batch, specimen.loss, device)
 
 
-def _model(specimen: Specimen, task: Task, device: torch.device) -> torch.nn.Module:
-    """One that can be moved to the device."""
-    return specimen.wrap(borrowed(task) if device.type == "cpu" else task.model())
+class _Specimen(NamedTuple):
+    """Any task as a model of tensors: ``loss(model(*batch[:-1]), batch[-1])`` is a step, also with fewer samples."""
+
+    task: Task
+    batch: tuple[Tensor, ...]
+    loss: Callable[[Any, Tensor], Tensor]
+    step: TaskStep | None = None
+    """if the task's own is not of that form"""
+
+    @classmethod
+    def of(cls, experiment: Experiment) -> "_Specimen":
+        """With the first training samples; with at most `EXAMPLES` unless they are in memory."""
+        task = experiment.task
+        samples = min(experiment.specification.batch_size, len(task.train))
+        samples = samples if isinstance(task.train, Samples) else min(samples, EXAMPLES)
+        if is_flat(batch := task.example(samples)) and (task.traits is None or task.traits.direct):
+            return cls(task, tuple(batch), experiment.loss)
+        return cls(task, (torch.zeros(samples),) * 2, lambda loss, _: loss, TaskStep(task, experiment.loss))
+
+    def model(self, device: torch.device) -> nn.Module:
+        """One that can be moved to this device."""
+        model = borrowed(self.task) if device.type == "cpu" else self.task.model()
+        return _ByRows(model, self.step) if self.step else model
 
 
-def _specimen(experiment: Experiment) -> Specimen:
-    """With the first training samples."""
-    task = experiment.task
-    return Specimen.of(task, min(experiment.specification.batch_size, len(task.train)), experiment.loss)
+class _ByRows(nn.Module):
+    """Takes a step's forward pass on as many examples as its input has rows, and returns the loss."""
+
+    def __init__(self, model: nn.Module, step: TaskStep) -> None:
+        super().__init__()
+        self.model, self.step, self.training = model, step, model.training
+
+    def forward(self, rows: Tensor) -> Tensor:
+        batch = on_device(self.step.task.example(len(rows)), next(self.parameters()).device)
+        return self.step(self.model, batch, look=False).loss

@@ -84,7 +84,7 @@ def kernels_for(
             return _instead("compiled", reason)
     try:
         if wanted == "cuda-graph" or (wanted == "auto" and device.type == "cuda"):
-            chosen = trial.graph()
+            chosen = trial.graph(if_safe=wanted == "auto")
         else:
             chosen = trial.native(if_faster=wanted == "auto")
         return chosen if wanted == "auto" else replace(chosen, why="asked for")
@@ -126,10 +126,13 @@ class _Trial:
         self._admit(self._learner(TransformerLearner if tokens else NativeLearner))
         return Kernels(name="native", why="auto: faster than PyTorch for small models")
 
-    def graph(self) -> Kernels:
+    def graph(self, *, if_safe: bool) -> Kernels:
         if self.device.type != "cuda":
             raise Unsupported("only a CUDA GPU can record training steps")
         check_whole_model(self.experiment)
+        check_features(GraphLearner, traits := self.experiment.task.traits)
+        if if_safe and not (traits and traits.known):  # no recording is checked again during a run
+            raise Unsupported("the model or its loss has code of its own, which may depend on a global variable")
         self._admit(self._learner(GraphLearner))
         return Kernels(name="cuda-graph", why="auto: a GPU gets a step in one call")
 

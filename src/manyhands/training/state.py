@@ -70,9 +70,8 @@ class ModelState:
         self.weights, self._parts, self._gradient, self._other_gradients = None, [], None, []
 
     def frozen(self) -> list[Tensor]:
-        """The parameters that are not in the vector, and that their own layers do not change either."""
+        """The parameters that are not in the vector."""
         changing = {id(piece) for piece in self._pieces}
-        changing |= {id(layer.weight) for layer in self.module.modules() if renormalises(layer)}
         return [one for one in self.module.parameters() if id(one) not in changing and one.layout == torch.strided]
 
     def refresh(self) -> None:
@@ -137,11 +136,6 @@ def check_statistic(model: nn.Module, layer: nn.Module, name: str, part: Tensor)
         return
     path = next(path for path, other in model.named_modules() if other is layer)
     raise RunError(f"the buffer '{f'{path}.{name}'.lstrip('.')}' {problem}")
-
-
-def renormalises(layer: nn.Module) -> bool:
-    """Whether it is an embedding that shortens its own rows in the forward pass."""
-    return isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm is not None
 
 
 def counts_batches(layer: nn.Module, name: str) -> bool:

@@ -13,9 +13,10 @@ from manyhands.tasks.batches import is_flat
 from manyhands.tasks.profile import FEW, Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.training.fallback import Unsupported, fall_back
 from manyhands.training.fast.compiled import CompiledGradient
 from manyhands.training.fast.cuda_graph import CudaGraph
-from manyhands.training.fast.gate import Request
+from manyhands.training.fast.gate import Request, admit, probe
 from manyhands.training.fast.native import NativeGradient, TransformerGradient
 from manyhands.training.fast.pure_step import SUPPORTED
 from manyhands.training.learner import Learner, total_loss
@@ -43,11 +44,21 @@ class VectorLearner(FastLearner, ABC):
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         gradient = self.clear(torch.empty(self.parameters, device=self.device))
-        return gradient, self._add(gradient, weights, batch, rank)
+        return gradient, (self._add_eagerly if self.fallbacks.kernels else self._add)(gradient, weights, batch, rank)
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
         assert self.state.weights is not None
+        if self.fallbacks.kernels:
+            return self.autograd(batch, rank)
         return self._add(self.state.gradient, self.state.weights, batch, rank)
+
+    def check_again(self) -> None:
+        """Leave the rest of the run to PyTorch if the model has changed, for example with a global variable."""
+        if not (self.traits.known or self.fallbacks.kernels):
+            try:
+                admit(self, self, [probe(self, self.loader.micro_batch or FEW)])
+            except Unsupported as error:
+                self.fallbacks.kernels = fall_back("the model has changed, so PyTorch computes from now on", error)
 
     @abstractmethod
     def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
@@ -95,7 +106,8 @@ class NativeLearner(VectorLearner):
         contrast: Contrast | None = None,
     ) -> list[float]:
         """Takes many steps in each call of the kernels, if they have the optimizer and the objective."""
-        if contrast or objective.fixed or self.traits.sums or not self._native.takes(optimizer):
+        plain = not (contrast or objective.fixed or self.traits.sums or self.fallbacks.kernels)
+        if not (plain and self._native.takes(optimizer)):
             return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
         parameters, batches = weights[: self.parameters], list(batches)
         state, losses = optimizer.init(parameters), list[float]()

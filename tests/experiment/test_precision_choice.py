@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from manyhands.errors import UserError
+from manyhands.experiment import precision_choice as precision_module
+from manyhands.experiment.precision_choice import PRECISIONS, _Probe, choose, has_bf16
 from manyhands.tasks.models import build
-from manyhands.training import precision as precision_module
 from manyhands.training.loss import CrossEntropy
-from manyhands.training.precision import PRECISIONS, Precision, _Probe, choose, has_bf16
+from manyhands.training.precision import Precision
 
 CPU = torch.device("cpu")
 

@@ -1,0 +1,272 @@
+"""One profile for any model, however it is spelled and however large it is."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
+from torch import nn
+
+from manyhands import RunView, Task, lab, train
+from manyhands.errors import UserError
+from manyhands.predict.plan.model import LOSS_KEEPS
+from manyhands.predict.plan.tracing import model_of_task
+from manyhands.tasks.profile import Feature
+from manyhands.training.precision import FP32
+
+
+class Own(nn.Sequential):
+    """The same layers in a class that manyhands does not know."""
+
+
+def dense():
+    return nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
+
+
+@pytest.mark.usefixtures("operations", "early")
+@pytest.mark.parametrize("options", [{}, {"kernels": "torch", "recompute": "full"}, {"precision": "bf16"}], ids=str)
+@pytest.mark.parametrize("optimizer", [None, sgd])
+@pytest.mark.parametrize("kind", [nn.Sequential, Own])
+def test_a_run_of_one_worker_builds_a_small_model_five_times(kind, optimizer, options, tmp_path):
+    built = []
+    task = Task(model=lambda: built.append(0) or kind(*dense()), optimizer=optimizer, **DATA)
+    train(specify(batch_size=47, **options), task=task, out=tmp_path / "run")
+    assert len(built) <= 5
+
+
+# ---- the same answers
+
+
+def with_spare():
+    model = dense()
+    model[0].spare = nn.Linear(2, 2)
+    return model
+
+
+def decaying(model):
+    return torch.optim.SGD(model.parameters(), 0.05, weight_decay=0.1)
+
+
+LAYERS = {
+    "dropout": lambda: nn.Sequential(nn.Linear(6, 8), nn.Dropout(0.1), nn.Linear(8, 3)),
+    "batch norm": lambda: nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 3)),
+    "momentum=None": lambda: nn.Sequential(nn.BatchNorm1d(6, momentum=None), nn.Linear(6, 3)),
+    "unused": with_spare,
+    "frozen": lambda: nn.Sequential(nn.Linear(6, 8).requires_grad_(False), nn.Linear(8, 3)),
+}
+THRESHOLDS = ["models.SMALL", "models.LARGE", "behaviour.FEW_PARAMETERS", "outputs.EVALUATED_BYTES"]
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def test_known_and_unknown_layers_have_the_same_profile(name):
+    known, own = (
+        lab.prepare(specify(), Task(model=lambda kind=kind: kind(*LAYERS[name]()), **DATA)).task.profile
+        for kind in (nn.Sequential, Own)
+    )
+    assert (known.state, known.traits.features) == (own.state, own.traits.features)
+    assert known.passes.typical.cost == own.passes.typical.cost
+    assert known.passes.activation_bytes(32) == own.passes.activation_bytes(32)
+
+
+@pytest.mark.fast_cases(*(f"momentum=None-Own-{one}" for one in THRESHOLDS), "unused-Sequential-models.SMALL")
+@pytest.mark.parametrize("threshold", THRESHOLDS)
+@pytest.mark.parametrize("kind", [nn.Sequential, Own])
+@pytest.mark.parametrize("name", LAYERS)
+def test_both_sides_of_a_threshold_have_the_same_run_and_prediction(name, kind, threshold, monkeypatch, tmp_path):
+    def model():
+        return kind(*LAYERS[name]())
+
+    task, specification, found = Task(model=model, optimizer=decaying, **DATA), specify("fedavg"), []
+    wanted = own_loop(specification, task, model, optimizer=decaying)
+    for side in ("small", "large"):
+        assert_same(trained(specification, task, tmp_path / side), wanted)
+        last, dry = RunView.read(tmp_path / side).history[-1], lab.dry_run(specification, task=task)
+        memory = lab.outline(specification, task).activations
+        found.append((last["seconds"], last["bytes"], dry.seconds, dry.rows[-1].bytes_sent, memory))
+        monkeypatch.setattr(f"manyhands.training.inspection.{threshold}", 0)
+    assert found[0] == found[1]
+    assert found[0][:2] == found[0][2:4]
+
+
+# ---- measurements
+
+
+class Encoder(nn.Module):
+    def __init__(self):
+        super().__init__()
+        layer = nn.TransformerEncoderLayer(16, 2, 32, dropout=0.0, batch_first=True)
+        self.first, self.last = nn.Linear(1, 16), nn.Linear(16, 3)
+        self.layers = nn.TransformerEncoder(layer, 2)
+
+    def forward(self, x):
+        return self.last(self.layers(self.first(x[..., None])).mean(1))
+
+
+def saved_by_torch(model, inputs):
+    weights, found = {one.data_ptr() for one in (*model.parameters(), *model.buffers())}, {}
+
+    def pack(tensor):
+        found[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+        outputs = model(inputs)
+    assert outputs.requires_grad
+    return sum(size for address, size in found.items() if address not in weights)
+
+
+@pytest.mark.parametrize("model", [LAYERS["dropout"], LAYERS["batch norm"], Encoder], ids=["dropout", "norm", "own"])
+def test_runs_and_plans_count_the_activations_that_torch_saves(model):
+    task = Task(model=model, **DATA)
+    large, small = (saved_by_torch(model(), X[:samples].clone()) for samples in (48, 16))
+    assert lab.prepare(specify(batch_size=48), task).activation_bytes(FP32) == large
+    planned = sum(block.kept for block in model_of_task(task).blocks) - LOSS_KEEPS * 3
+    assert 4 * planned == (large - small) / 32
+
+
+def test_a_plan_has_the_attention_of_a_gpu_which_saves_no_pairs_for_its_dropout():
+    class Attending(nn.Linear):
+        def forward(self, x):
+            heads = super().forward(x).view(len(x), 1, 100, 3)
+            return F.scaled_dot_product_attention(heads, heads, heads, dropout_p=0.1 * self.training).mean((1, 2))
+
+    assert sum(block.kept for block in model_of_task(Task(model=partial(Attending, 6, 300), **DATA)).blocks) < 100**2
+
+
+def test_a_head_that_only_training_uses_takes_time():
+    class Aided(nn.Linear):
+        def forward(self, x):
+            return super().forward(x) + (super().forward(-x) if self.training else 0)
+
+    profile = lab.prepare(specify(), Task(model=partial(Aided, 6, 3), **DATA)).task.profile
+    assert profile.passes.typical.cost.forward_flops == 2 * (2 * 6 * 3)
+
+
+class InNumpy(torch.autograd.Function):
+    @staticmethod
+    def forward(context, x, weight):
+        context.save_for_backward(x)
+        return torch.from_numpy(x.detach().numpy() @ weight.detach().numpy().T)
+
+    @staticmethod
+    def backward(context, gradient):
+        return None, gradient.T @ context.saved_tensors[0]
+
+
+@torch.library.custom_op("examined::product", mutates_args=())
+def product(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+    return torch.from_numpy(x.detach().numpy() @ weight.detach().numpy().T)
+
+
+product.register_autograd(InNumpy.backward, setup_context=lambda ctx, inputs, output: ctx.save_for_backward(inputs[0]))
+
+
+@pytest.mark.fast_cases("function", "counted")
+@pytest.mark.parametrize("function", [InNumpy.apply, product, F.linear], ids=["function", "operator", "counted"])
+def test_a_run_says_if_operations_cannot_be_counted(function, tmp_path):
+    class Native(nn.Linear):
+        def forward(self, x):
+            return function(x, self.weight) + self.bias
+
+    task = Task(model=partial(Native, 6, 3), **DATA)
+    assert_same(trained(specify(), task, tmp_path / "run"), own_loop(specify(), task, task.model))
+    warnings = RunView.read(tmp_path / "run").warnings
+    assert ["the simulated time is too low" in line for line in warnings] == [True] * (function is not F.linear)
+
+
+# ---- inputs and losses
+
+PIXELS = (40 * X + 128).clamp(0, 255).to(torch.uint8)
+BYTES = {"train": (PIXELS[:48], Y[:48]), "test": (PIXELS[48:], Y[48:])}
+PIXEL_MAX = 255
+
+
+class Scaling(nn.Module):
+    def __init__(self, scale):
+        super().__init__()
+        self.scale, self.layers = scale, mlp()
+
+    def forward(self, x):
+        return self.layers(self.scale(x))
+
+
+def check_inputs(scale, given, folder, **options):
+    """``given``: what the user's own loop gives the model."""
+    task = Task(model=partial(Scaling, scale), **BYTES, **options)
+    wanted = own_loop(specify(), task, task.model, lambda model, rows: F.cross_entropy(model(given[rows]), Y[rows]))
+    assert_same(trained(specify(), task, folder), wanted)
+    return RunView.read(folder).warnings
+
+
+SCALES = {
+    "255": lambda x: x / 255,
+    "a constant": lambda x: x / PIXEL_MAX,
+    "to -1 and 1": lambda x: x / 127.5 - 1,
+    "times": lambda x: x.float() * 0.00390625,
+    "a tensor": lambda x: (x - torch.tensor(120.0)) / torch.tensor(60.0),
+    "a threshold": lambda x: (x > 127).float(),
+    "bits": lambda x: (x >> 6).float(),
+    "if bytes": lambda x: x / 256 if x.dtype == torch.uint8 else x,
+}
+
+
+@pytest.mark.parametrize("name", SCALES)
+def test_a_model_that_scales_its_inputs_gets_them_as_they_are(name, tmp_path):
+    assert not check_inputs(SCALES[name], PIXELS, tmp_path)
+
+
+def test_also_if_it_needs_them_as_real_numbers(tmp_path):
+    assert not check_inputs(lambda x: x.clone().div_(PIXEL_MAX), PIXELS.float(), tmp_path)
+
+
+@pytest.mark.parametrize("scale", [torch.Tensor.float, lambda x: (x - 0.5) / 0.25, lambda x: x / (x.max() + 0.0)])
+def test_other_models_get_them_scaled_and_a_line_says_so(scale, tmp_path):
+    (line,) = check_inputs(scale, PIXELS / 255, tmp_path)
+    assert "scale_inputs=False" in line
+
+
+def test_the_user_can_say_how_inputs_are_scaled(tmp_path):
+    assert not check_inputs(torch.Tensor.float, PIXELS, tmp_path / "no", scale_inputs=False)
+    assert not check_inputs(nn.Identity(), PIXELS.float(), tmp_path / "as numbers", scale_inputs=False)
+    assert not check_inputs(lambda x: x / 16, PIXELS / 255, tmp_path / "yes", scale_inputs=True)
+    step = {"step": lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])}
+    assert not check_inputs(nn.Identity(), PIXELS / 255, tmp_path / "step", scale_inputs=True, **step)
+    with pytest.raises(UserError, match="cannot continue, because scale_inputs changed"):
+        check_inputs(torch.Tensor.float, PIXELS, tmp_path / "no", scale_inputs=True)
+
+
+def penalised(outputs, targets):
+    """A sum that grows too little to be seen as one."""
+    return F.cross_entropy(outputs, targets, reduction="none").sum() + 100
+
+
+def test_the_user_can_say_that_a_loss_is_a_sum(tmp_path):
+    task = Task(model=mlp, loss=penalised, **DATA)
+    assert Feature.SUMMED_LOSS not in lab.prepare(specify(), task).task.traits.features
+    wanted = own_loop(specify(), task, mlp, lambda model, rows: penalised(model(X[rows]), Y[rows]))
+    assert_same(trained(specify(batch_size=4, accumulate=2), replace(task, reduction="sum"), tmp_path), wanted)
+
+
+def test_or_that_it_is_a_mean(tmp_path):
+    def loss(outputs, targets):
+        return F.cross_entropy(outputs / 8, targets, reduction="sum")
+
+    task = Task(model=mlp, loss=loss, reduction="mean", **DATA)
+    wanted = own_loop(specify(), task, mlp, lambda model, rows: loss(model(X[rows]), Y[rows]) / 2)
+    assert_same(trained(specify(batch_size=4, accumulate=2), task, tmp_path), wanted)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"reduction": "none"}, "reduction must be 'mean' or 'sum', not 'none'"),
+        ({"reduction": "sum"}, "give it a loss that returns the sum"),
+        ({"scale_inputs": 255}, "scale_inputs must be True or False, not 255"),
+        ({"scale_inputs": True}, "needs items .* whose input is uint8"),
+    ],
+)
+def test_options_that_cannot_be_meant_are_refused(options, message):
+    with pytest.raises(UserError, match=message):
+        lab.prepare(specify(), Task(model=mlp, **DATA, **options))
