@@ -3,11 +3,15 @@
 Run it in an environment that has this release. It writes ``NAME.tar.xz`` next to this file; never replace one. Each
 case has a ``stopped`` run, and a ``whole`` one with the results that this release gave without a stop. The FILEs are
 added: a ``profile.json``, the ``prediction.json`` of a prediction, and the ``result.json`` of a benchmark.
+
+The cases ``own+NAME`` train the tasks of ``own_tasks.py``, which is added too. The runs of the case ``sites`` have a
+folder for the server, and one for each site. No keys or invitations are stored: they expire, so tests make new ones.
 """
 
 import json
 import os
 import shutil
+import socket
 import sys
 import tarfile
 import tempfile
@@ -15,10 +19,13 @@ from contextlib import chdir, suppress
 from pathlib import Path
 from typing import Any
 
-from manyhands import Specification, train
+from loopback import OWN_TASKS, SITES, joined
+
+import manyhands
+from manyhands import Sites, Specification, train
 from manyhands.cli.main import main
 from manyhands.errors import UserError
-from manyhands.strategies import STRATEGIES
+from manyhands.strategies import STRATEGIES, Scaffold
 
 TASK = "mnist-mini/resnet18:depths=1,width=2,norm=group"
 BASE = {"task": TASK, "workers": 2, "samples": 32, "batch_size": 4, "epochs": 3}
@@ -37,6 +44,20 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "fedavg+stacked": {"task": "mnist-mini/logistic", "cluster": {"name": "simulated", "executor": "stacked"}},
     "fedavg+noise": {"partition": "iid+noise:0.5"},
     "local-sgd+scaled": {"lr_scaling": "linear"},
+}
+OWN = {
+    "dropout": "local-sgd",
+    "bytes_by_literal": "local-sgd",
+    "bytes_by_name": "local-sgd",
+    "late_buffer": "local-sgd",
+    "constant_buffer": "local-sgd",
+    "cumulative_norm": "fedavg",
+    "surrogate": "local-sgd",
+}
+"""the strategy for each task of ``own_tasks.py``"""
+SPECIAL |= {
+    f"own+{name}": {"task": f"{OWN_TASKS}:{name}", "samples": None, "strategy": {"name": strategy}}
+    for name, strategy in OWN.items()
 }
 LARGE = ("impala", "ape-x", "dd-ppo", "pipeline", "tensor-parallel", "zero")
 """strategies that need another task"""
@@ -66,12 +87,38 @@ def store(case: str) -> None:
             train(specification, out=Path(case, "stopped"), observer=stop)
 
 
+def store_sites() -> None:
+    """Sites of SCAFFOLD keep their control variates, so the stopped run needs their folders."""
+    patient = Sites(timeout=600, grace=600)  # a slow machine must not make a site miss a round
+    specification = Specification(
+        task=f"{OWN_TASKS}:server", strategy=Scaffold(), cluster=patient, workers=len(SITES), batch_size=4, rounds=4
+    )
+    with joined(Path("sites/whole")) as sites:
+        shutil.rmtree(train(specification, out="sites/whole/server") / "checkpoints")
+        assert not any(site.wait() for site in sites)
+    with joined(Path("sites/stopped")), suppress(KeyboardInterrupt):
+        train(specification, out="sites/stopped/server", observer=stop)
+    shutil.rmtree(patient.keys)
+    for file in [*Path().glob("*.invite"), *Path("sites").rglob(".lock*")]:  # killed sites leave locks with the host
+        file.unlink()
+
+
 def store_the_rest() -> None:
     shared = ["--task", TASK, "--samples", "32", "--epochs", "1", "--workers", "2", "--cluster", "simulated"]
     plural = "--strategy" if "zero" in STRATEGIES else "--strategies"
     assert not main(["compare", *shared, "--batch-size", "4", plural, "local-sgd", "ad-psgd", "--out", "study"])
     for path in [*Path("study").glob("*/checkpoints"), *Path("study").glob("report.*")]:
         shutil.rmtree(path) if path.is_dir() else path.unlink()
+
+
+def check_contents(folder: Path) -> None:
+    """Nothing may be secret, or name this machine or its folders."""
+    places = (Path.cwd(), Path(sys.prefix), Path(manyhands.__file__).parent, Path(__file__).resolve().parent)
+    unwanted = ["PRIVATE KEY", f'"{socket.gethostname()}"', *map(str, places)]
+    for file in filter(Path.is_file, folder.rglob("*")):
+        found = [text for text in unwanted if text.encode() in file.read_bytes()]
+        assert not file.name.startswith("."), f"{file} is a lock or a temporary file"
+        assert not found, f"{file} contains {found}"
 
 
 def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -82,13 +129,19 @@ def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 if __name__ == "__main__":
     archive = Path(__file__).resolve().with_name(f"{sys.argv[1]}.tar.xz")
     others = [Path(name).resolve() for name in sys.argv[2:]]
+    tasks = Path(__file__).resolve().with_name(OWN_TASKS)
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        for file in (tasks, *others):
+            shutil.copyfile(file, file.name)
         for case in {*STRATEGIES, *SPECIAL} - {*LARGE}:
             store(case)
+        store_sites()
         store_the_rest()
+        shutil.rmtree("__pycache__", ignore_errors=True)
         for file in Path().rglob("run.json"):
             record = json.loads(file.read_text())
             file.write_text(json.dumps(record | ({"host": "somewhere"} if "host" in record else {}), indent=1) + "\n")
+        check_contents(Path())
         with tarfile.open(archive, "x:xz") as tar:
-            for path in [*map(Path, sorted(os.listdir())), *others]:
-                tar.add(path, path.name, filter=anonymous)
+            for name in sorted(os.listdir()):
+                tar.add(name, filter=anonymous)
