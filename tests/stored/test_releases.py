@@ -2,8 +2,9 @@
 
 import json
 import shutil
+import sys
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,9 +28,14 @@ from manyhands.runs.format import FORMAT
 from manyhands.runs.migrations import migrated_specification
 from manyhands.runs.reading import StudyView
 from manyhands.strategies import FedAsync, Gossip, parse_strategy
+from manyhands.training.kernels import library
+from manyhands.training.layer_table import NoKernel
+from stored.loopback import OWN_TASKS, SITES, joined, started
+from waiting import until
 
-FIRST, SECOND = "a678b81", "b173861"
+FIRST, SECOND, THIRD = "a678b81", "b173861", "ac1191d"
 ARCHIVES = {file.name.removesuffix(".tar.xz"): file for file in sorted(Path(__file__).parent.glob("*.tar.xz"))}
+WITH_SITES = [release for release in ARCHIVES if release not in (FIRST, SECOND)]
 CORRECTED = {
     (FIRST, "ad-psgd"): "two workers of ad-psgd at a time",
     (FIRST, "all-reduce+uneven"): "ends an epoch after one pass",
@@ -40,21 +46,28 @@ CORRECTED = {
     (FIRST, "fedbuff"): "continue during evaluations",
 }
 """the runs that a fix concerns, with words of the warning"""
+DEFECTS = {(THIRD, "own+cumulative_norm"): "a checkpoint lacks the counter of batch norm with momentum=None"}
+"""the stopped runs that do not end as the whole ones, even with their own release"""
 FAST = {
     *((FIRST, case) for case in ("gossip", "scaffold", "diloco+top-k", "local-sgd+scaled", "all-reduce+uneven")),
     *((SECOND, case) for case in ("all-reduce+momentum", "streaming-diloco")),
+    (THIRD, "scaffold"),
 }
 Stored = Callable[[str, str], Path]
+Enter = Callable[[str], None]
 
 
 def stopped_runs() -> list[Any]:
-    """All but those on processes whose results depend on time."""
+    """All but those at sites, and those on processes whose results depend on time."""
     found = []
     for release, archive in ARCHIVES.items():
         with tarfile.open(archive) as tar:
             cases = [name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")]
-        found += [(release, case) for case in cases if case not in ("ad-psgd+real", "fedasync+real")]
-    return [pytest.param(*one, marks=() if one in FAST else pytest.mark.slow) for one in found]
+        found += [(release, case) for case in cases if case not in ("sites", "ad-psgd+real", "fedasync+real")]
+    marks = {one: [] if one in FAST else [pytest.mark.slow] for one in found}
+    for one, reason in DEFECTS.items():
+        marks[one].append(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
+    return [pytest.param(*one, marks=marks[one]) for one in found]
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +91,35 @@ def stored(unpacked: Path, tmp_path: Path) -> Stored:
     return copy
 
 
+@pytest.fixture(autouse=True)
+def trials_are_short() -> None:
+    """Replaces the shared fixture: the models of stored runs get the whole trial, as those of users do."""
+
+
+@pytest.fixture
+def enter(unpacked: Path, stored: Stored, monkeypatch: pytest.MonkeyPatch) -> Iterator[Enter]:
+    """Copies the task file of a release, if it has one, and changes to that folder: runs name it by a relative path."""
+
+    def change_folder(release: str) -> None:
+        if (unpacked / release / OWN_TASKS).exists():
+            monkeypatch.chdir(stored(release, OWN_TASKS).parent)
+
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    yield change_folder
+    sys.modules.pop(Path(OWN_TASKS).stem, None)
+
+
+def skip_unless_repeatable(run: RunFolder, case: str) -> None:
+    """Skip the runs of users' models that differ by more than rounding on this machine."""
+    if case == "own+dropout" and not torch.backends.mkl.is_available():
+        pytest.skip("without MKL, PyTorch draws other masks for dropout")
+    if case == "own+surrogate" and run.read_run()["kernels"]["chosen"] == "native":
+        try:
+            library()
+        except NoKernel as reason:
+            pytest.skip(f"the run has the gradients of native kernels, but {reason}")
+
+
 def contents(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
@@ -95,11 +137,14 @@ def assert_same_history(run: Path, expected: Path) -> None:
 
 @pytest.mark.parametrize(("release", "case"), stopped_runs())
 def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
-    release: str, case: str, stored: Stored, capsys: pytest.CaptureFixture[str]
+    release: str, case: str, stored: Stored, enter: Enter, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run, whole = RunFolder(stored(release, f"{case}/stopped")), stored(release, f"{case}/whole")
     created, rows = run.read_run()["created"], run.read_history()[:2]
-    lab.resume(run.path)
+    if is_own := case.startswith("own+"):
+        skip_unless_repeatable(run, case)
+        enter(release)
+    lab.resume(run.path, trust=is_own)
     assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
     assert run.is_finished()
     warnings, correction = capsys.readouterr().err.splitlines(), CORRECTED.get((release, case))
@@ -110,6 +155,52 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     elif not correction and not read_specification(run).strategy.evaluates_while_training:
         assert_same_weights(run.path, whole)
         assert_same_history(run.path, whole)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", WITH_SITES)
+def test_stopped_sites_continue_with_new_invitations(release: str, stored: Stored, enter: Enter) -> None:
+    stopped, whole = stored(release, "sites/stopped"), stored(release, "sites/whole")
+    enter(release)
+    run = RunFolder(stopped / "server")
+    created, rows = run.read_run()["created"], run.read_history()[:2]
+    with joined(stopped) as sites, started("train", "--resume", str(run.path), "--trust", "--quiet") as server:
+        programs = [server, *sites]
+        assert until(lambda: any(one.poll() for one in programs) or all(one.poll() == 0 for one in programs))
+        assert [one.poll() for one in programs] == [0] * len(programs)
+    assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
+    assert run.is_finished()
+    assert run.read_run()["warnings"] == RunFolder(whole / "server").read_run()["warnings"]
+    assert_same_weights(run.path, whole / "server")
+    assert_same_history(run.path, whole / "server")
+    for name in SITES:
+        (ours,), (theirs,) = ((folder / name).glob("*/model.safetensors") for folder in (stopped, whole))
+        assert_same_weights(ours.parent, theirs.parent)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["whole", "stopped"])
+@pytest.mark.parametrize("release", WITH_SITES)
+def test_a_run_at_sites_is_reported(release: str, kind: str, stored: Stored, tmp_path: Path) -> None:
+    run, report = stored(release, f"sites/{kind}/server"), tmp_path / "report.html"
+    before = contents(run)
+    assert main(["report", str(run), "--out", str(report), "--quiet"]) == 0
+    assert all(f">{name}<" in report.read_text() for name in SITES)
+    assert contents(run) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", WITH_SITES)
+def test_a_run_at_sites_is_replayed(
+    release: str, stored: Stored, enter: Enter, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = stored(release, "sites/whole/server")
+    before = contents(run)
+    enter(release)
+    assert main(["train", "--replay", str(run), "--task", f"{OWN_TASKS}:all_sites", "--out", "again", "--quiet"]) == 0
+    assert_same_weights(Path("again"), run)
+    assert capsys.readouterr().err == ""
+    assert contents(run) == before
 
 
 @pytest.mark.slow
@@ -148,10 +239,11 @@ def test_a_corrected_run_is_repeated_and_retimed_with_a_warning(
 
 
 @pytest.mark.parametrize("release", ARCHIVES)
-def test_every_run_opens_whole_and_its_specification_loads_alone(release: str, unpacked: Path) -> None:
+def test_every_run_opens_whole_and_its_specification_loads_alone(release: str, unpacked: Path, enter: Enter) -> None:
+    enter(release)
     before = contents(unpacked / release)
     for file in (unpacked / release).rglob("run.json"):
-        run, specification = RunView.read(file.parent), read_specification(RunFolder(file.parent))
+        run, specification = RunView.read(file.parent), read_specification(RunFolder(file.parent), trust=True)
         rows = map(json.loads, file.with_name("history.jsonl").read_text().splitlines())
         assert all(read.items() >= row.items() for read, row in zip(run.history, rows, strict=True))
         assert all(problem.endswith("is missing") for problem in run.problems)
@@ -208,7 +300,7 @@ def test_a_replay_knows_which_methods_were_corrected(
     assert "may end with other weights" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0)])
+@pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0), (THIRD, 0)])
 def test_a_study_trains_only_the_corrected_runs_again(
     release: str, again: int, stored: Stored, capsys: pytest.CaptureFixture[str]
 ) -> None:
