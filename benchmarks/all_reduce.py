@@ -47,7 +47,7 @@ def manyhands_rate() -> float:
         precision="bf16" if BF16 else "fp32",
     )
     with tempfile.TemporaryDirectory() as folder:
-        rows = RunFolder(lab.train(specification, task=task, out=Path(folder) / "run")).read_history()
+        rows = RunFolder(lab.train(specification, task=task, out=Path(folder) / "run", quiet=True)).read_history()
     return BATCH * PROCESSES * STEPS / (rows[2]["seconds"] - rows[1]["seconds"])
 
 

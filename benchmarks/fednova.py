@@ -83,7 +83,7 @@ def theirs(specification: Specification, dtype: torch.dtype) -> Tensor:
 
 def ours(specification: Specification, names: list[str]) -> Tensor:
     with TemporaryDirectory() as folder:
-        weights = load_file(train(specification, out=Path(folder, "run")) / "model.safetensors")
+        weights = load_file(train(specification, out=Path(folder, "run"), quiet=True) / "model.safetensors")
     return torch.cat([weights[name].flatten() for name in names])
 
 

@@ -108,7 +108,7 @@ def images(model: Callable[[], nn.Module], *, augment: bool = False) -> Task:
 
 
 def train(specification: Specification, task: Task, **options: Any) -> Run:
-    return Run(lab.train(specification, task=task, out=Path(tempfile.mkdtemp(dir=".")) / "run", **options))
+    return Run(lab.train(specification, task=task, out=Path(tempfile.mkdtemp(dir=".")) / "run", quiet=True, **options))
 
 
 # ---- the command line
@@ -206,7 +206,7 @@ def resumed(strategy: str, cluster: Simulated | Processes) -> Callable[[str], Fo
         try:
             lab.train(specification, task=task, out=broken, observer=Interrupt(1))
         except KeyboardInterrupt:
-            again = Run(lab.resume(broken, task=task))
+            again = Run(lab.resume(broken, task=task, quiet=True))
         if not again.weights.equal(whole.weights):
             raise Failed(f"weights differ by {distance(whole.weights, again.weights):.1g}")
         return Found("the same bits as without the stop")
@@ -221,7 +221,7 @@ def precision(name: Literal["bf16", "auto"]) -> Callable[[str], Found]:
         specification = Specification(
             task="mnist-mini/lenet5", strategy=Single(), epochs=2, samples=2048, device=device, precision=name
         )
-        runs = [Run(lab.train(one)) for one in (specification, replace(specification, precision="fp32"))]
+        runs = [Run(lab.train(one, quiet=True)) for one in (specification, replace(specification, precision="fp32"))]
         ours, theirs = (run.history[-1]["test_loss"] for run in runs)
         chosen = RunFolder(runs[0].folder).read_run()["precision"]
         text = within("loss differs from that in fp32 by", abs(ours / theirs - 1), 2 * LOSS)
@@ -275,7 +275,7 @@ def processes(strategy: str, count: Callable[[], int] = gpus_and_one_more) -> Ca
         if not parse_strategy(strategy).order_matters:
             simulated = train(specification, task)
         else:  # repeated with the messages in the same order
-            simulated = Run(lab.replay(real.folder, task=task, out=real.folder.parent / "replay"))
+            simulated = Run(lab.replay(real.folder, task=task, out=real.folder.parent / "replay", quiet=True))
         text = within("weights differ from the simulation's by", distance(simulated.weights, real.weights), WEIGHTS)
         text = f"{workers} workers; {text}; {account(real)}"
         if device == "cpu":

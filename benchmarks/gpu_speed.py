@@ -158,7 +158,7 @@ def to_94(device: str) -> Found:
         raise Skipped(str(reason)) from None
     if device == "cpu":
         raise Skipped("a processor would take hours")
-    (*_, last) = RunFolder(lab.train(specification)).read_history()
+    (*_, last) = RunFolder(lab.train(specification, quiet=True)).read_history()
     text = f"{last['test_accuracy']:.2%} after {EPOCHS} epochs in {last['seconds']:.1f} s"
     return Found(text, {"accuracy": last["test_accuracy"], "seconds": last["seconds"]})
 

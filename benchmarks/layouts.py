@@ -63,7 +63,9 @@ def main(repeats: int) -> None:
             for seed in range(repeats):
                 for place, layout in enumerate(LAYOUTS):
                     real = run_of(layout, HOSTS, seed)
-                    run = RunFolder(lab.train(real, task=task, out=Path(folder) / f"{place}-{seed}", pool=pool))
+                    run = RunFolder(
+                        lab.train(real, task=task, out=Path(folder) / f"{place}-{seed}", pool=pool, quiet=True)
+                    )
                     measured[place].append(step_seconds(real, run.read_history()))
     for (strategy, mesh), seconds, times in zip(LAYOUTS, predicted, measured, strict=True):
         found = ", ".join(f"{1e3 * each:.0f}" for each in times)

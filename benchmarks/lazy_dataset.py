@@ -64,7 +64,7 @@ def manyhands(data, tests):
         specification = Specification(
             strategy=Single(), epochs=EPOCHS, batch_size=BATCH, lr=0.01, device="cpu", evaluate_early=False
         )
-        train(specification, task=Task(model=network, train=data, test=tests), out=Path(folder) / "run")
+        train(specification, task=Task(model=network, train=data, test=tests), out=Path(folder) / "run", quiet=True)
 
 
 def measure(side, folder, count):

@@ -71,7 +71,7 @@ def simulate(case: str, folder: Path) -> Path:
         steps = STEPS if "epochs" in options else 1
         task = Task(model=Transformer, train=samples(BATCH * steps * options["workers"]), test=samples(BATCH))
         specification = Specification(batch_size=BATCH, cluster=Simulated(threads=THREADS), **options)
-        return train(specification, task=task, out=folder / "run")
+        return train(specification, task=task, out=folder / "run", quiet=True)
     draw, words = Random(0), ["many", "hands", "make", "light", "work", "too", "cooks", "spoil", "the", "soup"]
     texts = [json.dumps({"text": " ".join(draw.choices(words, k=20))}) for _ in range(1000)]
     (folder / "texts.jsonl").write_text("\n".join(texts))
@@ -83,7 +83,7 @@ def simulate(case: str, folder: Path) -> Path:
         cluster=Simulated(threads=THREADS, memory="8GB"),
         **options,
     )
-    return train(specification, out=folder / "run")
+    return train(specification, out=folder / "run", quiet=True)
 
 
 def measure(case: str, parent: Path) -> dict[str, Any]:

@@ -48,7 +48,7 @@ def manyhands_rate() -> float:
         precision="auto",
     )
     with tempfile.TemporaryDirectory() as folder:
-        run = RunFolder(lab.train(specification, task=task, out=Path(folder) / "run"))
+        run = RunFolder(lab.train(specification, task=task, out=Path(folder) / "run", quiet=True))
         rows = run.read_history()
         print("  ", run.read_run()["precision"]["why"])
     return BATCH * STEPS / (rows[2]["seconds"] - rows[1]["seconds"])

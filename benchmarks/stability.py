@@ -54,7 +54,7 @@ def grid() -> Iterator[tuple[str, Specification]]:
 def outcome(specification: Specification, folder: Path) -> str:
     """One of the CASES. A run fails if it stops, ends with a higher loss than guessing, or with less than 30 %."""
     try:
-        train(specification, out=folder)
+        train(specification, out=folder, quiet=True)
         row = RunFolder(folder).read_history()[-1]
         failed = row["test_loss"] > log(10) or row["test_accuracy"] < 0.3
     except RunError:

@@ -34,7 +34,7 @@ def main(folder: Path) -> None:
             task=task, strategy=parse_strategy(strategy), workers=workers, epochs=epochs, batch_size=16
         )
         out = folder / f"{model}-{usual.strategy.name}"
-        every = RunView.read(train(replace(usual, evaluate_every="1step"), out=out))
+        every = RunView.read(train(replace(usual, evaluate_every="1step"), out=out, quiet=True))
         marked = set(marked_steps(lab.outline(usual, outline_task(task))))
         thinned = replace(every, early=[row for row in every.early if row["step"] in marked])
         for target in (half / 200 for half in range(100, 200)):

@@ -94,7 +94,7 @@ class Runs:
         text = json.dumps(specification.to_json(), sort_keys=True)
         path = self._folder / f"{specification.strategy.name}-{sha256(text.encode()).hexdigest()[:12]}"
         if not path.exists():
-            lab.train(specification, out=path)
+            lab.train(specification, out=path, quiet=True)
         return RunView.read(path)
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from briefed import without_briefing
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.datasets.formats import write_idx
@@ -36,16 +37,17 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
-    """Checks that a command line is refused in one line with these words."""
+    """Checks that a command line is refused in one line with these words; ``begun``: after its training has begun."""
 
-    def check(argv: list[str], *words: str) -> None:
+    def check(argv: list[str], *words: str, begun: bool = False) -> None:
         capsys.readouterr()
         assert main(argv) == 2
         captured = capsys.readouterr()
-        assert captured.err.startswith("manyhands: error: ")
-        assert captured.err.count("\n") == 1
+        told = without_briefing(captured.err) if begun else captured.err
+        assert told.startswith("manyhands: error: ")
+        assert told.count("\n") == 1
         for word in words:
-            assert word in captured.err
+            assert word in told
 
     return check
 
@@ -323,7 +325,7 @@ def test_a_disk_that_fills_up_leaves_the_last_checkpoint(
     refused: Refused, full_after: Callable[[int], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     full_after(7)  # run.json, partition.json, the first two checkpoints' two files each, and trace.json between them
-    refused(["train", *TINY, "--epochs", "3"], "No space left on device")
+    refused(["train", *TINY, "--epochs", "3"], "No space left on device", begun=True)
     run = RunFolder(Path("out"))
     assert [path.name for path in run.checkpoints()] == ["000000", "000001"]
     assert not list(run.path.rglob("*.new"))
@@ -514,6 +516,7 @@ def test_a_loss_that_is_no_number_stops_the_run_at_its_step(refused: Refused) ->
         ["train", *TINY, "--lr", "9e18", "--optimizer.weight-decay", "9e18"],
         "loss is inf at step 1 of worker 0",
         "a smaller --lr (now 9e+18)",
+        begun=True,
     )
     run = RunFolder(Path("out"))
     assert run.read_run()["status"] == "failed"
@@ -535,6 +538,7 @@ def test_the_last_good_checkpoint_is_kept(refused: Refused, monkeypatch: pytest.
         refused(
             ["train", *TINY, "--epochs", "2", "--workers", "1", "--kernels", "torch"],
             "loss is inf at step 70 of worker 0",
+            begun=True,
         )
     run = RunFolder(Path("out"))
     assert [path.name for path in run.checkpoints()] == ["000000", "000001"]

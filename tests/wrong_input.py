@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from unittest import mock
 
+from briefed import without_briefing
 from manyhands.cli import bench, flags, main
 from manyhands.config.options import alternatives
 from manyhands.config.values import is_value
@@ -307,7 +308,8 @@ def judge(argv: Sequence[str]) -> str:
             written = set(Path().iterdir()) - before
             for path in written:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
-    lines = [line for line in err.getvalue().splitlines() if not line.startswith("manyhands: warning: ")]
+    told = without_briefing(err.getvalue()) if started else err.getvalue()
+    lines = [line for line in told.splitlines() if not line.startswith("manyhands: warning: ")]
     if status == 0:
         return "accepted"
     if status != 2:

@@ -15,6 +15,7 @@ from manyhands.report.page import write_page
 from manyhands.report.paper import WIDTH, write_figure
 from manyhands.report.series import Bands
 from manyhands.runs import reading
+from manyhands.runs.briefing import Briefing
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.studies.grid import StudyPlan, title, with_seeds
@@ -93,8 +94,8 @@ def compare(
     ``name`` is the title of the report, and ``target`` the accuracy to which it measures times. It also gives the times
     on the ``networks``, such as ``home-dsl`` and ``10G``. ``task`` replaces the tasks that the runs name. ``jobs`` is
     how many simulated runs to compute side by side, by default one per core; it changes no result. ``quiet`` shows no
-    progress. Raises UserError, before anything is trained, if a run is impossible. A run that fails does not stop the
-    others: see its ``status``.
+    progress, nor what the runs have understood. Raises UserError, before anything is trained, if a run is impossible. A
+    run that fails does not stop the others: see its ``status``.
 
     ``tune`` first chooses the settings of each method on validation data, with equally many trials, as ``--tune`` does.
     Give the values to try, as in ``{"lr": [0.01, 0.1], "strategy.period": [2, 8]}``, or True for five learning rates.
@@ -131,9 +132,10 @@ def run_and_report(
     from manyhands.studies.tuning import tune
 
     networks = [parse_network(one) for one in study.networks]
+    briefing = Briefing(workers=False, rates=_shares_rate(study))
 
     def run(plan: StudyPlan, folder: Path) -> None:
-        shown = partial(watching, scored_on=plan.scored_on)
+        shown = partial(watching, scored_on=plan.scored_on, briefing=briefing)
         run_study(
             plan, folder, command=command, task=task, data_dir=data_dir, jobs=jobs, watching=shown, tell=terminal.tell
         )
@@ -146,3 +148,9 @@ def run_and_report(
         contents = Contents.read([out])
         report = write_page(contents, out / "report.html")
     return Study(folder=out, report=report, contents=contents)
+
+
+def _shares_rate(study: StudyPlan) -> bool:
+    """Whether all runs with the same optimizer have the same learning rate."""
+    runs = study.specifications
+    return not study.tuning and all(run.lr == runs[0].lr and run.lr_scaling == "none" for run in runs)

@@ -58,6 +58,7 @@ def train(
     data_dir: Path | None = None,
     observer: Observer | None = None,
     pool: "ProcessPool | None" = None,
+    quiet: bool = False,
 ) -> Path:
     """Train as specified and return the folder of the run.
 
@@ -67,7 +68,8 @@ def train(
     weights. The default for ``out`` is a new folder in ``runs/``.
 
     ``task`` replaces the task that the specification names. Runs on processes use those of the ``pool``, if there is
-    one, instead of new ones.
+    one, instead of new ones. Before it trains, the run says on standard error what it has understood, unless it is
+    ``quiet`` or has an ``observer``. ``quiet`` hides no warnings.
 
     Raises UserError before anything is written if the specification is impossible, or if ``out`` has anything else. If
     the run has to stop early, it raises RunError, and the folder says why.
@@ -81,7 +83,7 @@ def train(
         backend = backend_of(specification.cluster)
     if out and RunFolder(Path(out)).is_begun():
         check_same(Path(out), experiment)
-    return run_experiment(experiment, backend, Path(out) if out else None, observer)
+    return run_experiment(experiment, backend, Path(out) if out else None, observer, quiet=quiet)
 
 
 def resume(
@@ -92,6 +94,7 @@ def resume(
     observer: Observer | None = None,
     trust: bool = False,
     memory: str = "",
+    quiet: bool = False,
 ) -> Path:
     """Continue a run in its folder, as `train` does, without its specification.
 
@@ -105,7 +108,7 @@ def resume(
         specification = replace(specification, cluster=cluster)
     experiment = prepare(specification, task, data_dir)
     check_source(run.path, experiment)
-    return run_experiment(experiment, backend_of(experiment.specification.cluster), run.path, observer)
+    return run_experiment(experiment, backend_of(experiment.specification.cluster), run.path, observer, quiet=quiet)
 
 
 def replay(
@@ -116,6 +119,7 @@ def replay(
     data_dir: Path | None = None,
     observer: Observer | None = None,
     trust: bool = False,
+    quiet: bool = False,
 ) -> Path:
     """Repeat a run on processes or at sites in the simulation, with its order of messages, crashes and absences.
 
@@ -123,7 +127,8 @@ def replay(
     same weights up to rounding; its times are those of the simulation. A run that stopped early is repeated up to its
     last row. ``trust`` runs the Python files that the folder names. Raises UserError if the run has no recorded order
     or another model, or if it was resumed and its servers are asynchronous. A run at sites needs a ``task`` with the
-    data of all sites: one dataset for each, by name, or the one of which they took their parts.
+    data of all sites: one dataset for each, by name, or the one of which they took their parts. ``quiet`` is as in
+    `train`.
     """
     original = RunFolder(Path(folder))
     saved = original.read_run()
@@ -168,7 +173,7 @@ def replay(
     ]
     last = original.read_last_row()["completed"]
     backend = SimulatedBackend(orders if rows else None)
-    path = run_experiment(experiment, backend, Path(out) if out else None, observer, repeated=last)
+    path = run_experiment(experiment, backend, Path(out) if out else None, observer, repeated=last, quiet=quiet)
     RunFolder(path).update_run(replay_of=str(folder), command=command_for(saved, "--replay", folder))
     return path
 
@@ -235,7 +240,8 @@ def take_part(
             used = replace(own, augmentation=load_task(task, data_dir, augment=True).augmentation)
         kind: Callable[..., Experiment] = Experiment if options.part else partial(SitesExperiment, rank=rank)
         experiment = prepare_as(kind, specification, used, data_dir, trains=False)
-        return replace(experiment, task=with_names(experiment.task, own))
+        named = with_names(experiment.task, own)
+        return experiment if named is experiment.task else replace(experiment, task=named)  # a copy builds models again
 
     return Site(name, prepare_site, options.state or Path(f"{name}.site"), options).run(connect)
 

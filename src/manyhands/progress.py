@@ -15,6 +15,7 @@ from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, headline_of
 from manyhands.report.clients import counted
 from manyhands.report.numbers import count, duration, measured
+from manyhands.runs.briefing import Briefing
 from manyhands.studies.grid import ScoredOn
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
@@ -85,10 +86,14 @@ class Forecast:
 
 
 class Watcher:
-    """Shows a bar for each run under way. Several runs also share a bar, and each prints a line when it ends."""
+    """Shows a bar for each run under way. Several runs also share a bar, and each prints a line when it ends.
 
-    def __init__(self, runs: int, whole: Bar, scored_on: ScoredOn = "test") -> None:
+    With a ``briefing``, the runs also say what they have understood.
+    """
+
+    def __init__(self, runs: int, whole: Bar, scored_on: ScoredOn = "test", briefing: Briefing | None = None) -> None:
         self._runs, self._done, self._scored_on, self._forecast = runs, 0, scored_on, Forecast(runs)
+        self._briefing = briefing
         self._lines: list[Bar] = []
         self._warned: list[Specification] = []
         """settings whose warnings were shown; runs that differ only in the seed have the same ones"""
@@ -101,7 +106,8 @@ class Watcher:
         with terminal.bar(label, specification.total, f"{specification.strategy.unit}s") as line:
             self._lines.append(line)
             setting = replace(specification, seed=0)
-            observer = _OfRun(line, label, warns=setting not in self._warned, scored_on=self._scored_on)
+            warns = setting not in self._warned
+            observer = _OfRun(line, label, warns=warns, scored_on=self._scored_on, briefing=self._briefing)
             try:
                 with self._forecasting(observer, specification):
                     yield observer
@@ -144,9 +150,9 @@ class Watcher:
 class _OfRun:
     """Moves the bar of a run at each evaluation, and between evaluations as the training reports."""
 
-    def __init__(self, line: Bar, label: str, warns: bool, scored_on: ScoredOn) -> None:
+    def __init__(self, line: Bar, label: str, warns: bool, scored_on: ScoredOn, briefing: Briefing | None) -> None:
         self._line, self._label, self._warns, self.outcome, self.warned = line, label, warns, "", False
-        self._headline, self._scored_on = ACCURACY, scored_on
+        self._headline, self._scored_on, self._briefing = ACCURACY, scored_on, briefing
         self.share: Callable[[], float] = lambda: nan
         """how much of the training is done"""
 
@@ -156,6 +162,10 @@ class _OfRun:
         self.warned = bool(warnings)
         if self._warns:
             terminal.warn(f"{self._label}: {warning}" for warning in warnings)
+
+    def brief(self, record: Json) -> None:
+        if self._briefing:
+            self._briefing.tell(record, self._label)
 
     def __call__(self, row: Row) -> None:
         skipped, headline = _skipped(row), self._headline
@@ -183,10 +193,10 @@ def _skipped(row: Row) -> str:
 
 
 @contextmanager
-def watching(runs: int, scored_on: ScoredOn = "test") -> Iterator[Watcher]:
+def watching(runs: int, scored_on: ScoredOn = "test", briefing: Briefing | None = None) -> Iterator[Watcher]:
     """Show the progress of this number of runs."""
     with terminal.bar("all", runs, "runs") if runs > 1 else nullcontext(Bar("", runs, "runs")) as whole:
-        yield Watcher(runs, whole, scored_on)
+        yield Watcher(runs, whole, scored_on, briefing)
 
 
 @contextmanager

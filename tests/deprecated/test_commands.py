@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from briefed import without_briefing
 from manyhands import RunView, Specification, train
 from manyhands._deprecated.commands import RENAMED
 from manyhands.cli import compare
@@ -94,7 +95,7 @@ def test_an_old_name_in_a_file_is_shown_once_with_its_line() -> None:
     Path("moving.py").write_text(f"{source}        self.move(node, mean[0])\n")
     program = f"from manyhands.cli.main import main; main({['train', *TINY, '--strategy', 'moving.py:Moving']})"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    (line,) = done.stderr.splitlines()
+    (line,) = without_briefing(done.stderr).splitlines()
     assert line.endswith("moving.py, line 4: Federated.move is deprecated; use apply")
 
 

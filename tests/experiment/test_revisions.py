@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from briefed import without_briefing
 from manyhands import Specification, Task, lab
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
@@ -82,7 +83,7 @@ def test_a_stopped_run_of_a_release_continues(
         lab.resume(run.path)
     assert run.read_run()["resumed"]
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
-    for lines in (capsys.readouterr().err.splitlines(), run.read_run()["warnings"]):
+    for lines in (without_briefing(capsys.readouterr().err).splitlines(), run.read_run()["warnings"]):
         assert ["although manyhands now mixes better" in line for line in lines] == [True] * concerned
 
 

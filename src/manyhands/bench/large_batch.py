@@ -122,7 +122,7 @@ def measure_large_batches(bench: BenchFolder, runs: Sequence[LargeBatchRun], tas
         path = bench.run_path(run.name)
         try:
             with show(run.name, run.specification) as observer:
-                lab.train(run.specification, task=task, out=path, observer=observer)
+                lab.train(run.specification, task=task, out=path, observer=observer, quiet=True)
         except RunError:  # diverged
             if not (path / "run.json").exists():
                 raise

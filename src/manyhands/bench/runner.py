@@ -144,7 +144,7 @@ class Runner:
         return float(value)
 
     def _train(self, run: Specification, out: Path) -> RunView:
-        lab.train(run, task=self.task, out=out, pool=self._pool)
+        lab.train(run, task=self.task, out=out, pool=self._pool, quiet=True)
         shutil.rmtree(out / "checkpoints", ignore_errors=True)  # nobody resumes these runs
         return RunView.read(out)
 

@@ -17,6 +17,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated, Sites
 from manyhands.experiment.specification import Specification, own_code, read_specification
 from manyhands.export import Tool, check_tools
+from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
 from manyhands.runs.format import RunRecord, SitesRecord
 from manyhands.strategies import STRATEGIES, Strategy
@@ -130,7 +131,7 @@ def _train(
     with (
         termination_postponed(training.grace, RunFolder(out).checkpoints, repeated=launcher.is_launched()),
         terminal.silenced(not _speaks(specification)),
-        watching(1) as watcher,
+        watching(1, briefing=Briefing()) as watcher,
         watcher.run(specification.strategy.name, specification) as observer,
     ):
         try:

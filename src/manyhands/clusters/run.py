@@ -14,14 +14,16 @@ from manyhands.config.json_files import Json, flatten
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.recorder import Observer, Starter
+from manyhands.experiment.recorder import Observer, Row, Starter
 from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, own_code, with_defaults
 from manyhands.experiment.stability import warnings
+from manyhands.experiment.understood import understood
 from manyhands.experiment.writer import Run
 from manyhands.nodes.layout import Layout
+from manyhands.runs.briefing import Briefing
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, Stage, new_run_path
 from manyhands.runs.format import timestamp
@@ -32,9 +34,18 @@ from manyhands.training.state import unmark
 
 
 def run_experiment(
-    experiment: Experiment, backend: Backend, path: Path | None, observer: Observer | None, repeated: int | None = None
+    experiment: Experiment,
+    backend: Backend,
+    path: Path | None,
+    observer: Observer | None,
+    repeated: int | None = None,
+    *,
+    quiet: bool = False,
 ) -> Path:
-    """Do what is left of a run, and return its folder; an empty path if another program has it."""
+    """Do what is left of a run, and return its folder; an empty path if another program has it.
+
+    Without an ``observer``, the run says what it has understood, unless it is ``quiet``.
+    """
     if backend.follow(experiment):
         return Path()
     folder = RunFolder(path or new_run_path(Path("runs"), experiment.specification.strategy.name))
@@ -48,6 +59,8 @@ def run_experiment(
             return folder.path
         resume, begun = stage == "stopped", folder.is_begun()
         if resume:
+            if "understood" not in folder.read_run():  # an earlier version has begun it
+                folder.update_run(understood=understood(experiment))
             experiment = replace(experiment, specification=as_chosen(folder, experiment.specification))
         runtime = Runtime(experiment, backend.choose_hardware(experiment))
         described = backend.describe(runtime)
@@ -56,9 +69,21 @@ def run_experiment(
             folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
             if observer is None:  # which would show them
                 terminal.warn(experiment.task.notes)
+        if observer is None and not quiet:
+            observer = _Speaker()
         with _outcome(folder, resume, begun, observer), repeatable(runtime.device):
             backend.run(runtime, Run(folder, observer, resume, repeated))
     return folder.path
+
+
+class _Speaker:
+    """An observer that only says what the run has understood."""
+
+    def __call__(self, row: Row) -> None:
+        pass
+
+    def brief(self, record: Json) -> None:
+        Briefing().tell(record)
 
 
 def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
@@ -150,6 +175,7 @@ def _description(runtime: Runtime, of_backend: Json, path: Path) -> Json:
         **of_backend,
         "model": layout.to_json(),
         "metrics": [metric.to_json() for metric in experiment.task.metrics],
+        "understood": understood(experiment),
         "source": source,
         "nodes": workers + servers,
         "method": specification.strategy.method(),

@@ -61,6 +61,14 @@ class Starter(Protocol):
         """Called with the content of ``run.json``."""
 
 
+@runtime_checkable
+class Briefed(Protocol):
+    """An observer that also wants to know what the run has understood, and what computes it."""
+
+    def brief(self, record: dict[str, Any]) -> None:
+        """Called before the training, once ``run.json`` has the device and the kernels that the nodes really use."""
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Clients:
     """The results of one evaluation for all clients, and for those that trained since the previous one."""
@@ -139,7 +147,9 @@ class Recorder:
     _headline: Measure = ACCURACY
 
     def follow(self, progress: Callable[[], RunProgress]) -> None:
-        """Pass the progress of the training to the observer if it is a `Follower`."""
+        """Tell the observer that the training begins: `Briefed` gets the record, and a `Follower` the progress."""
+        if isinstance(self.observer, Briefed):
+            self.observer.brief(self.folder.read_run())
         if isinstance(self.observer, Follower):
             self.observer.follow(progress)
 

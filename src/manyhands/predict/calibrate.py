@@ -277,7 +277,7 @@ def _trained(strategy: Strategy, experiment: Experiment, batch: int, pool: Proce
     """Seconds of computing per step and node, in a real training of two nodes."""
     with TemporaryDirectory(prefix="manyhands-") as folder:
         specification = _training(strategy, experiment, batch)
-        run = RunFolder(lab.train(specification, task=experiment.task, out=Path(folder) / "run", pool=pool))
+        run = RunFolder(lab.train(specification, task=experiment.task, out=Path(folder) / "run", pool=pool, quiet=True))
         return fmean([node["seconds"]["compute"] for node in run.read_json("ledger.json")["nodes"]]) / TRAINED
 
 

@@ -312,7 +312,7 @@ def measure(case: Case, task: ProfiledTask, pool: ProcessPool, folder: Path) -> 
     specification = case.specification(cluster)
     before = _time_step(task, pool, min(2, case.workers))
     start, others = time.perf_counter(), seconds_of_others()
-    run = RunFolder(lab.train(specification, task=task.task, out=folder, pool=pool))
+    run = RunFolder(lab.train(specification, task=task.task, out=folder, pool=pool, quiet=True))
     disturbance = max(0.0, seconds_of_others() - others) / (time.perf_counter() - start)
     sent = [node["bytes"] for node in run.read_json("ledger.json")["nodes"]]
     steps = EPOCHS * case.steps

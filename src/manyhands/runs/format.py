@@ -80,6 +80,71 @@ class MetricRecord(TypedDict):
     share: bool
 
 
+class SamplesRecord(TypedDict):
+    training: Whole
+    validation: Whole
+    test: Whole
+
+
+class EnvironmentRecord(TypedDict):
+    name: str
+    steps: Whole
+    """of all workers in an epoch"""
+    episodes: Whole
+    """of a test"""
+
+
+class DivisionRecord(TypedDict):
+    """How the workers get their samples."""
+
+    parts: Count
+    """workers that hold a copy of the model together have the same part"""
+    partition: str
+    by_client: bool
+    """whether each part consists of whole datasets of the task's clients"""
+
+
+class ScalingRecord(TypedDict):
+    """What a run does to the first input."""
+
+    divided_by_255: bool | None
+    """None unless its type is uint8"""
+    normalised: bool
+    """with the task's mean and std"""
+
+
+class OptimizerRecord(TypedDict):
+    name: str
+    own: bool
+    """whether it is the task's optimizer of torch, and ``name`` its class"""
+    rates: list[float]
+    """the distinct learning rates of its groups, ascending, before any schedule"""
+    server: str | None
+    """the name of a federated server's own optimizer"""
+
+
+class SchedulerRecord(TypedDict):
+    after: Literal["step", "epoch", "round", "validation"] | None
+    """when the task's scheduler steps; None if the run uses none"""
+    schedule: str
+    warm_up: NotNegative
+
+
+class UnderstoodRecord(TypedDict):
+    """See `manyhands.experiment.understood`."""
+
+    samples: SamplesRecord | None
+    environment: EnvironmentRecord | None
+    clients: Count | None
+    division: DivisionRecord | None
+    classes: Count | None
+    scaling: ScalingRecord | None
+    metric: MetricRecord
+    reduction: Literal["mean", "sum"] | None
+    optimizer: OptimizerRecord
+    scheduler: SchedulerRecord
+
+
 class NodeRecord(TypedDict):
     rank: Whole
     role: NotRequired[str]
@@ -127,6 +192,7 @@ class RunRecord(Formatted):
     source: NotRequired[SourceRecord]
     corrections: NotRequired[list[str]]
     metrics: NotRequired[list[MetricRecord]]
+    understood: NotRequired[UnderstoodRecord]
     nodes: NotRequired[list[NodeRecord]]
     method: NotRequired[dict[str, Any]]
     facts: NotRequired[dict[str, float | str | None]]

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from manyhands.errors import RunError
-from manyhands.experiment.recorder import Follower, Observer, Row, RunProgress, Starter
+from manyhands.experiment.recorder import Briefed, Follower, Observer, Row, RunProgress, Starter
 from manyhands.system import terminal
 from manyhands.system.cores import available_cores, own_cores
 from manyhands.system.forks import fork, interrupt, portable, stand_apart, why_no_fork
@@ -106,6 +106,8 @@ class _Helper:
                 now = content
             elif kind == "start" and isinstance(observer, Starter):
                 observer.start(content[0], resumed=content[1])
+            elif kind == "brief" and isinstance(observer, Briefed):
+                observer.brief(content)
             elif kind == "row" and observer:
                 observer(content)
             elif kind == "end":
@@ -134,6 +136,9 @@ class _Teller:
 
     def start(self, record: dict[str, Any], *, resumed: bool) -> None:
         self.tell("start", (record, resumed))
+
+    def brief(self, record: dict[str, Any]) -> None:
+        self.tell("brief", record)
 
     def __call__(self, row: Row) -> None:
         self.tell("row", row)

@@ -194,8 +194,9 @@ class _Run:
 
     def train(self, observer: Observer | None) -> None:
         """Train, or continue from the last checkpoint. A run that fails says so in its folder."""
+        planned = self.planned
         try:
-            lab.train(self.planned.specification, task=self.planned.given, out=self.folder.path, observer=observer)
+            lab.train(planned.specification, task=planned.given, out=self.folder.path, observer=observer, quiet=True)
         except RunError:
             if not (self.folder.path / "run.json").exists():
                 raise

@@ -10,6 +10,7 @@ import torch
 from federation import NAMES, TRAIN, Federation, events, finish, in_thread, network, own, specified
 from torch import Tensor, nn
 
+from briefed import briefing
 from manyhands import Metric, Node, RunView, Task, lab
 from manyhands.clusters.sites import comparison
 from manyhands.clusters.sites.experiments import with_names
@@ -116,3 +117,21 @@ def test_both_sides_say_what_differs_and_the_site_all_that_leaves(
     assert site_tables(RunView.read(federation.out))[0].rows[0][-1] == differs
     assert "16 statistics that it collects from the data" in told
     assert "loss and accuracy and size on 9 test and 12 validation samples" in told
+
+
+def test_the_server_and_a_site_each_say_what_they_know(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    federation = Federation(tmp_path, NAMES[:1])
+    federation.train(specified("fedavg", 1, workers=1, kernels="torch"))
+    optimizer = ("optimizer", "sgd, lr 0.05; no scheduler")
+    assert briefing(capsys.readouterr().err) == [
+        ("data", "22 training and 9 test samples at this site; 3 classes"),
+        ("inputs", "not scaled by the run"),
+        ("metric", "accuracy, higher is better; the loss of a batch is a mean"),
+        optimizer,
+        ("device", "cpu, fp32, PyTorch's kernels (asked for)"),
+        ("data", "22 training samples at 1 site"),
+        ("metric", "accuracy, higher is better"),
+        optimizer,
+        ("device", "fp32; each site chooses its device and kernels"),
+    ]
+    assert RunView.read(federation.out).record["understood"]["scaling"] is None

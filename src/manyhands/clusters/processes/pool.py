@@ -18,7 +18,7 @@ from torch._C._distributed_c10d import Store, TCPStore
 from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.clusters.processes import program
 from manyhands.clusters.processes.heartbeat import Beat, Monitor
-from manyhands.clusters.processes.store import read_progress
+from manyhands.clusters.processes.store import PROGRESS, read_progress
 from manyhands.clusters.processes.worker_process import (
     Call,
     Failure,
@@ -34,7 +34,7 @@ from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.members import Members
-from manyhands.experiment.recorder import Follower, Observer, RunProgress, Starter
+from manyhands.experiment.recorder import Briefed, Follower, Observer, RunProgress, Starter
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
 from manyhands.system.processes import cause_of_end, is_computing, starter, wait_for_any
@@ -145,12 +145,16 @@ class ProcessPool:
         options, nodes = options_of(experiment.specification), experiment.specification.nodes
         self._fit(options, nodes)
         self._measure(options, folder)
-        shown, progress, watched = len(folder.read_history()), RunProgress(nan), isinstance(observer, Follower)
+        shown, progress, briefed = len(folder.read_history()), RunProgress(nan), False
+        watched = isinstance(observer, Follower | Briefed)
         if isinstance(observer, Follower):
             observer.follow(lambda: progress)
 
         def look(store: Store) -> None:
-            nonlocal shown, progress
+            nonlocal shown, progress, briefed
+            if isinstance(observer, Briefed) and not briefed and store.check([PROGRESS]):
+                observer.brief(folder.read_run())  # the lead notes its hardware there before it reports any progress
+                briefed = True
             if watched:
                 progress = read_progress(store)
             rows = folder.read_history()

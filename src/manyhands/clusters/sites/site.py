@@ -34,7 +34,9 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
+from manyhands.experiment.understood import understood
 from manyhands.measures import ACCURACY, LOSS
+from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import TaskPart
 from manyhands.strategies.federated import Federated
@@ -169,6 +171,7 @@ class Site:
         learner = runtime.make_learner()
         differences = self._compare(job, experiment, learner)
         terminal.warn(experiment.task.notes)
+        Briefing().tell({"understood": understood(experiment, job["rank"]), **runtime.hardware.to_json()})
         self._show_what_leaves(experiment, learner, job["rank"])
         if self._options.show:
             return None

@@ -1,0 +1,139 @@
+"""The lines in which a run says what it has understood, made from its ``run.json``."""
+
+import threading
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from manyhands.config.json_files import Json
+from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
+from manyhands.system import terminal
+
+INDENT = 11
+"""columns of a line's topic"""
+_KERNELS = {
+    "native": "native kernels",
+    "compiled": "kernels from torch.compile",
+    "cuda-graph": "a CUDA graph",
+    "torch": "PyTorch's kernels",
+}
+
+
+class Line(NamedTuple):
+    topic: str
+    text: str
+    reason: str = ""
+
+    def shown(self, label: str = "") -> str:
+        """In 80 columns; with a ``label``, as a line about that run only."""
+        text = f"for {label}: {self.text}" if label else self.text
+        text += f" ({self.reason})" if self.reason else ""
+        return terminal.wrapped(terminal.one_line(text), self.topic.ljust(INDENT), " " * INDENT)
+
+
+class Briefing:
+    """Prints the lines of one run, or of all runs of a study, each only once. Any thread may use it.
+
+    ``workers``, ``rates``: whether to name the workers and the learning rates, in which the runs of a study may differ.
+    """
+
+    def __init__(self, *, workers: bool = True, rates: bool = True) -> None:
+        self._workers, self._rates, self._lock = workers, rates, threading.Lock()
+        self._told: set[tuple[str, str]] = set()
+
+    def tell(self, record: Json, label: str = "") -> None:
+        """Print what is new about a run on standard error. After the first run, lines begin with its ``label``."""
+        with self._lock:
+            label = label if self._told else ""
+            lines = lines_of(record, workers=self._workers, rates=self._rates)
+            if new := [line for line in lines if (line.topic, line.text) not in self._told]:
+                self._told.update((line.topic, line.text) for line in new)
+                terminal.tell("\n".join(line.shown(label) for line in new))
+
+
+def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Iterator[Line]:
+    """The lines of a run. A site's ``record`` has only ``understood``, ``device``, ``precision`` and ``kernels``."""
+    understood: UnderstoodRecord = record["understood"]
+    is_server = not (understood["samples"] or understood["environment"])
+    yield Line("data", _at_sites(record) if is_server else _data(understood))
+    if workers and understood["division"]:
+        yield Line("workers", _workers(understood, record["specification"]["workers"]))
+    if scaling := understood["scaling"]:
+        yield Line("inputs", _inputs(scaling))
+    yield Line("metric", _metric(understood))
+    yield Line("optimizer", f"{_optimizer(understood['optimizer'], rates)}; {_scheduler(understood['scheduler'])}")
+    yield _device(record, is_server)
+
+
+def _count(number: int, thing: str, ending: str = "s") -> str:
+    return f"{number:,} {thing}{ending * (number != 1)}"
+
+
+def _at_sites(record: Json) -> str:
+    joined = [node["samples"] for node in record["nodes"] if node["samples"]]
+    return f"{_count(sum(joined), 'training sample')} at {_count(len(joined), 'site')}"
+
+
+def _data(understood: UnderstoodRecord) -> str:
+    if environment := understood["environment"]:
+        steps, episodes = _count(environment["steps"], "step"), _count(environment["episodes"], "test episode")
+        return f"{steps} in {environment['name']} per epoch; {episodes}"
+    samples = understood["samples"]
+    assert samples
+    validation = f", {samples['validation']:,} validation" if samples["validation"] else ""
+    parts = [f"{samples['training']:,} training{validation} and {_count(samples['test'], 'test sample')}"]
+    if not understood["division"]:
+        parts[0] += " at this site"
+    elif clients := understood["clients"]:
+        parts.append(_count(clients, "client"))
+    if classes := understood["classes"]:
+        parts.append(_count(classes, "class", "es"))
+    return "; ".join(parts)
+
+
+def _workers(understood: UnderstoodRecord, workers: int) -> str:
+    division = understood["division"]
+    assert division
+    parts = division["parts"]
+    if parts == 1:
+        return "1, with all samples" if workers == 1 else f"{workers:,}, which train one model on all samples"
+    who = f"{workers:,}, each" if parts == workers else f"{workers:,} hold {parts:,} copies of the model, each"
+    if division["by_client"]:
+        return f"{who} with the samples of {'one client' if parts == understood['clients'] else 'one or more clients'}"
+    return f"{who} with a part of the samples (--partition {division['partition']})"
+
+
+def _inputs(scaling: ScalingRecord) -> str:
+    divided, normalised = scaling["divided_by_255"], "normalised with the task's mean and std"
+    if divided is None:
+        return normalised if scaling["normalised"] else "not scaled by the run"
+    text = "uint8, divided by 255" if divided else "uint8, not divided by 255"
+    return f"{text}, and {normalised}" if scaling["normalised"] else text
+
+
+def _metric(understood: UnderstoodRecord) -> str:
+    metric, reduction = understood["metric"], understood["reduction"]
+    text = f"{metric['name']}, {'higher' if metric['higher_is_better'] else 'lower'} is better"
+    return f"{text}; the loss of a batch is a {reduction}" if reduction else text
+
+
+def _optimizer(optimizer: OptimizerRecord, with_rates: bool) -> str:
+    text = f"the task's {optimizer['name']}" if optimizer["own"] else optimizer["name"]
+    if with_rates and (rates := optimizer["rates"]):
+        text += f", lr {rates[0]:g}" + f" to {rates[-1]:g} by group" * (len(rates) > 1)
+    return f"{text}, and {optimizer['server']} at the server" if optimizer["server"] else text
+
+
+def _scheduler(scheduler: SchedulerRecord) -> str:
+    parts = [f"its scheduler steps after each {scheduler['after']}"] if scheduler["after"] else []
+    parts += ["warm-up"] * bool(scheduler["warm_up"])
+    parts += [f"schedule {scheduler['schedule']}"] * (scheduler["schedule"] != "constant")
+    return ", ".join(parts) or "no scheduler"
+
+
+def _device(record: Json, is_server: bool) -> Line:
+    precision = record.get("precision", {}).get("chosen", "fp32")  # an old run may lack this, and its kernels
+    if is_server:
+        return Line("device", f"{precision}; each site chooses its device and kernels")
+    kernels = record.get("kernels", {"chosen": "torch"})
+    reason = kernels.get("why", "").removeprefix("auto: ") if kernels["chosen"] == "torch" else ""
+    return Line("device", f"{record['device']['chosen']}, {precision}, {_KERNELS[kernels['chosen']]}", reason)
