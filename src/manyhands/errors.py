@@ -11,3 +11,13 @@ class BusyError(UserError):
 
 class RunError(RuntimeError):
     """A run that had to stop early, e.g. because a node died or the loss is not finite: one line that says where."""
+
+
+class LateChange(RunError):
+    """A model has changed buffers that were constant in its first steps. The arguments are their names."""
+
+    def __str__(self) -> str:
+        return (
+            f"the model has changed '{self.args[0]}', which was constant in its first steps: give the task "
+            f"statistics={self.args!r}, so that each worker has its own"
+        )

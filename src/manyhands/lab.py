@@ -33,6 +33,7 @@ from manyhands.experiment.recorder import Observer
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification, read_specification
+from manyhands.experiment.stored import as_begun
 from manyhands.nodes.faults import Crash
 from manyhands.preparation import outline as outline
 from manyhands.preparation import prepare as prepare
@@ -160,10 +161,10 @@ def replay(
         experiment.members.samplers = [change["samplers"] for change in changes if "samplers" in change]
     if out and RunFolder(Path(out)).is_begun():
         raise UserError(f"{out} has a run already: choose another --out")
-    layout = experiment.layout
-    if saved.get("model") != layout.to_json():
+    examined, experiment = experiment, as_begun(saved, experiment)
+    if saved.get("model") != experiment.layout.to_json():
         raise UserError(f"{folder} has a different model from {experiment.task.name}: use the task of that run")
-    if change := revised(saved, revisions_of(specification, experiment.task, experiment.architecture.meta_module)):
+    if change := revised(saved, revisions_of(specification, examined.task, examined.architecture.meta_module)):
         terminal.warn([f"the replay may end with other weights than {folder}, because {change}"], always=True)
     ranks = range(specification.nodes)
     ends = [0, *(change["outcomes"] for change in changes), len(rows)]
@@ -272,7 +273,7 @@ def evaluate(
     run = RunFolder(Path(folder))
     specification = read_specification(run, trust=trust, trained=False)
     specification = replace(as_chosen(run, specification), kernels="torch")  # the others compute only gradients
-    experiment = prepare_as(Experiment, specification, task, data_dir, trains=False)
+    experiment = as_begun(run.read_run(), prepare_as(Experiment, specification, task, data_dir, trains=False))
     runtime = Runtime(experiment, choose_hardware(experiment))
     learner = runtime.make_learner()
     try:

@@ -48,7 +48,13 @@ def test_a_follower_sees_the_training_move_between_rows(
     samples = torch.zeros(100, 6), torch.arange(100) % 3
     task = Task(model=SlowToTrain, train=samples, test=samples)
     specification = Specification(
-        strategy=strategy, cluster=cluster, workers=2, epochs=epochs, evaluate_every=epochs, batch_size=10
+        strategy=strategy,
+        cluster=cluster,
+        workers=2,
+        epochs=epochs,
+        evaluate_every=epochs,
+        batch_size=10,
+        kernels="torch",
     )
     asking = Asking()
     lab.train(specification, task=task, out=tmp_path / "run", observer=asking)

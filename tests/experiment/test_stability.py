@@ -23,8 +23,7 @@ ASYNC = "parameter-server:consistency=async"
 
 def warned(strategy: str, task: str = "mnist-mini/mlp", **options: Any) -> list[str]:
     specification = Specification(**{"task": task, "workers": 8, "strategy": parse_strategy(strategy)} | options)
-    experiment = lab.prepare(specification)
-    return warnings(specification, experiment.plan, Runtime(experiment).make_learner())
+    return warnings(Runtime(lab.prepare(specification)))
 
 
 @pytest.mark.parametrize("momentum", [0, 0.5, 0.9])

@@ -142,11 +142,6 @@ class Hiding(Twist):
         super().__init__(lambda self, x: x + 9 * self.hidden[0])
         self.hidden = [self.layer.bias]
 
-    def _apply(self, change):
-        """The emulated GPU makes new parameters."""
-        super()._apply(change).hidden = [self.layer.bias]
-        return self
-
 
 class Averaging(Twist):
     def __init__(self):

@@ -1,5 +1,7 @@
 """What belongs to the state of a model, and what a run says if it cannot keep it."""
 
+import re
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -9,9 +11,9 @@ from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop
 from test_random_models import PARTS, Branching, Counted, Masked, of_parts
 from torch import nn
 
-from manyhands import RunView, Simulated, Task, lab, train
+from manyhands import Processes, RunView, Simulated, Task, lab, train
 from manyhands.clusters.shipment import Shipment
-from manyhands.errors import RunError, UserError
+from manyhands.errors import UserError
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import AdamW
@@ -126,13 +128,28 @@ def _late(self, x):
     return x + self.shift
 
 
-def test_a_buffer_that_changes_late_is_named_and_can_be_declared(tmp_path):
+@pytest.mark.parametrize("cluster", [Simulated(), pytest.param(Processes(), marks=pytest.mark.slow)], ids=str)
+def test_a_buffer_that_changes_late_begins_the_run_again_unless_it_is_declared(cluster, tmp_path, capsys):
     build = partial(With, _late, count=torch.tensor(0), shift=torch.zeros(6))
-    specification = specify(epochs=8)
-    with pytest.raises(RunError, match=r"changed 'shift'.*statistics=\('shift',\)"):
-        train(specification, task=Task(model=build, **DATA), out=tmp_path / "first")
-    task = Task(model=build, statistics=("shift",), **DATA)
-    assert_same(trained(specification, task, tmp_path / "second"), own_loop(specification, task, build))
+    task, specification = Task(model=build, **DATA), specify("all-reduce", epochs=16, cluster=cluster)
+    wanted = own_loop(specification, task, build)
+    assert_same(trained(specification, replace(task, statistics=("shift",)), tmp_path / "declared"), wanted)
+    assert "begins again" not in capsys.readouterr().err
+    assert_same(trained(specification, task, tmp_path / "found"), wanted)
+    assert re.search(r"begins again.*changed 'shift'.*statistics=\('shift',\)", capsys.readouterr().err)
+    assert [row["completed"] for row in RunView.read(tmp_path / "found").history] == list(range(17))
+
+
+def test_and_then_it_can_be_resumed(tmp_path, capsys):
+    def stop(row):
+        if row["completed"] == 7:
+            raise KeyboardInterrupt
+
+    task = Task(model=partial(With, _late, count=torch.tensor(0), shift=torch.zeros(6)), **DATA)
+    with pytest.raises(KeyboardInterrupt):
+        train(specify(epochs=8), task=task, out=tmp_path, observer=stop)
+    assert_same(trained(specify(epochs=8), task, tmp_path), own_loop(specify(epochs=8), task, task.model))
+    assert capsys.readouterr().err.count("warning") == 1
 
 
 def _attribute(self, x):

@@ -28,8 +28,6 @@ from manyhands.runs.format import FORMAT
 from manyhands.runs.migrations import migrated_specification
 from manyhands.runs.reading import StudyView
 from manyhands.strategies import FedAsync, Gossip, parse_strategy
-from manyhands.training.kernels import library
-from manyhands.training.layer_table import NoKernel
 from stored.loopback import OWN_TASKS, SITES, joined, started
 from waiting import until
 
@@ -44,10 +42,15 @@ CORRECTED = {
     (FIRST, "elastic-averaging"): "before the pull",
     (FIRST, "fedasync"): "continue during evaluations",
     (FIRST, "fedbuff"): "continue during evaluations",
+    (THIRD, "own+bytes_by_name"): "scales its inputs itself",
+    (THIRD, "own+constant_buffer"): "is seen to change",
+    (THIRD, "own+cumulative_norm"): "watches the state of torch's own layers",
+    (THIRD, "own+late_buffer"): "is seen to change",
+    (THIRD, "own+surrogate"): "keeps the backward pass",
 }
 """the runs that a fix concerns, with words of the warning"""
-DEFECTS = {(THIRD, "own+cumulative_norm"): "a checkpoint lacks the counter of batch norm with momentum=None"}
-"""the stopped runs that do not end as the whole ones, even with their own release"""
+KEPT = ("the time of compression", "scales its inputs itself", "is seen to change")
+"""fixes after which a stopped run still ends with the same weights"""
 FAST = {
     *((FIRST, case) for case in ("gossip", "scaffold", "diloco+top-k", "local-sgd+scaled", "all-reduce+uneven")),
     *((SECOND, case) for case in ("all-reduce+momentum", "streaming-diloco")),
@@ -64,10 +67,7 @@ def stopped_runs() -> list[Any]:
         with tarfile.open(archive) as tar:
             cases = [name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")]
         found += [(release, case) for case in cases if case not in ("sites", "ad-psgd+real", "fedasync+real")]
-    marks = {one: [] if one in FAST else [pytest.mark.slow] for one in found}
-    for one, reason in DEFECTS.items():
-        marks[one].append(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
-    return [pytest.param(*one, marks=marks[one]) for one in found]
+    return [pytest.param(*one, marks=[] if one in FAST else [pytest.mark.slow]) for one in found]
 
 
 @pytest.fixture(scope="module")
@@ -109,17 +109,6 @@ def enter(unpacked: Path, stored: Stored, monkeypatch: pytest.MonkeyPatch) -> It
     sys.modules.pop(Path(OWN_TASKS).stem, None)
 
 
-def skip_unless_repeatable(run: RunFolder, case: str) -> None:
-    """Skip the runs of users' models that differ by more than rounding on this machine."""
-    if case == "own+dropout" and not torch.backends.mkl.is_available():
-        pytest.skip("without MKL, PyTorch draws other masks for dropout")
-    if case == "own+surrogate" and run.read_run()["kernels"]["chosen"] == "native":
-        try:
-            library()
-        except NoKernel as reason:
-            pytest.skip(f"the run has the gradients of native kernels, but {reason}")
-
-
 def contents(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
@@ -141,20 +130,40 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
 ) -> None:
     run, whole = RunFolder(stored(release, f"{case}/stopped")), stored(release, f"{case}/whole")
     created, rows = run.read_run()["created"], run.read_history()[:2]
+    if case == "own+dropout" and not torch.backends.mkl.is_available():
+        pytest.skip("without MKL, PyTorch draws other masks for dropout")
     if is_own := case.startswith("own+"):
-        skip_unless_repeatable(run, case)
         enter(release)
-    lab.resume(run.path, trust=is_own)
+    lab.resume(run.path, trust=is_own, quiet=True)
     assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
     assert run.is_finished()
     warnings, correction = capsys.readouterr().err.splitlines(), CORRECTED.get((release, case))
+    if case == "own+surrogate":
+        assert "without its native kernels" in warnings.pop()
     assert [correction in line for line in warnings if correction] == [True] * bool(correction)
     assert len(warnings) == bool(correction)
-    if correction == "the time of compression":
+    if correction in KEPT:
         assert_same_weights(run.path, whole)
     elif not correction and not read_specification(run).strategy.evaluates_while_training:
         assert_same_weights(run.path, whole)
         assert_same_history(run.path, whole)
+
+
+@pytest.mark.parametrize("case", ["own+bytes_by_name", "own+bytes_by_literal", "own+late_buffer"])
+def test_a_stored_model_scores_what_its_run_has_reported(case: str, stored: Stored, enter: Enter) -> None:
+    run = stored(THIRD, f"{case}/whole")
+    enter(THIRD)
+    assert lab.evaluate(run, trust=True).loss == pytest.approx(RunView.read(run).history[-1]["test_loss"], rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["own+dropout", "own+bytes_by_literal", "own+late_buffer", "own+constant_buffer"])
+def test_a_program_that_was_right_keeps_its_results(case: str, stored: Stored, enter: Enter) -> None:
+    if case == "own+dropout" and not torch.backends.mkl.is_available():
+        pytest.skip("without MKL, PyTorch draws other masks for dropout")
+    run = stored(THIRD, f"{case}/whole")
+    enter(THIRD)
+    assert_same_weights(lab.train(read_specification(RunFolder(run), trust=True), out="again"), run)
 
 
 @pytest.mark.slow
@@ -294,7 +303,7 @@ def test_a_replay_knows_which_methods_were_corrected(
         lab.replay(stored(FIRST, "ad-psgd+real/whole"), out=tmp_path / "refused")
     assert not (tmp_path / "refused").exists()
     run = stored(SECOND, "ad-psgd+real/whole")
-    assert_same_weights(lab.replay(run, out=tmp_path / "same"), run)
+    assert_same_weights(lab.replay(run, out=tmp_path / "same", quiet=True), run)
     assert capsys.readouterr().err == ""
     lab.replay(stored(FIRST, "fedasync+real/whole"), out=tmp_path / "other")
     assert "may end with other weights" in capsys.readouterr().err

@@ -27,6 +27,8 @@ class Backend(ABC):
     """which of the optional calls of `Node` its nodes have"""
     starts_processes: ClassVar[bool] = False
     """whether it sends the task to a process for each node on this machine, where each needs memory of its own"""
+    begins_again: ClassVar[bool] = False
+    """whether it can `run` a second time, from the start, after a `LateChange`"""
 
     def check(self, experiment: Experiment) -> None:
         """Raise UserError if this cluster cannot run the experiment. Nothing has been written yet."""

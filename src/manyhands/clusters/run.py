@@ -11,18 +11,19 @@ from typing import Any
 
 from manyhands.clusters.backend import Backend
 from manyhands.config.json_files import Json, flatten
-from manyhands.errors import RunError, UserError
+from manyhands.errors import LateChange, RunError, UserError
+from manyhands.experiment import checks
+from manyhands.experiment.beginning import Beginning
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.recorder import Observer, Row, Starter
-from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
 from manyhands.experiment.specification import Specification, own_code, with_defaults
 from manyhands.experiment.stability import warnings
+from manyhands.experiment.stored import as_begun
 from manyhands.experiment.understood import understood
 from manyhands.experiment.writer import Run
-from manyhands.nodes.layout import Layout
 from manyhands.runs.briefing import Briefing
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, Stage, new_run_path
@@ -30,7 +31,6 @@ from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.system import terminal
 from manyhands.system.device import read_device, repeatable
-from manyhands.training.state import unmark
 
 
 def run_experiment(
@@ -50,30 +50,54 @@ def run_experiment(
         return Path()
     folder = RunFolder(path or new_run_path(Path("runs"), experiment.specification.strategy.name))
     with folder.locked(), backend.opened(experiment, folder) as experiment:
-        experiment = _as_begun(folder, experiment)
-        stage = _stage(folder, experiment)
+        stored = as_begun(folder.read_run(), experiment) if folder.is_begun() else experiment
+        stage = _stage(folder, stored)
         if stage != "new":
             _warn_of_revisions(folder, experiment, stage)
         if stage == "finished":
-            backend.dismiss(experiment)
+            backend.dismiss(stored)
             return folder.path
-        resume, begun = stage == "stopped", folder.is_begun()
-        if resume:
-            if "understood" not in folder.read_run():  # an earlier version has begun it
-                folder.update_run(understood=understood(experiment))
-            experiment = replace(experiment, specification=as_chosen(folder, experiment.specification))
-        runtime = Runtime(experiment, backend.choose_hardware(experiment))
-        described = backend.describe(runtime)
-        if not resume:
-            record = _description(runtime, described, folder.path)
-            folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
-            if observer is None:  # which would show them
-                terminal.warn(experiment.task.notes)
-        if observer is None and not quiet:
-            observer = _Speaker()
-        with _outcome(folder, resume, begun, observer), repeatable(runtime.device):
-            backend.run(runtime, Run(folder, observer, resume, repeated))
-    return folder.path
+        if observer is None and stage == "new":  # an observer would show them
+            terminal.warn(experiment.task.notes)
+        run = Run(folder, _Speaker() if observer is None and not quiet else observer, stage == "stopped", repeated)
+        begun, trained = folder.is_begun(), stored if run.resume else experiment
+        while True:
+            try:
+                _train(trained, backend, run, begun, examined=experiment)
+                return folder.path
+            except LateChange as change:
+                if not backend.begins_again or repeated is not None:
+                    raise
+                trained, run = _with_statistics(experiment, trained, change), replace(run, resume=False)
+                folder.forget_checkpoints()
+
+
+def _train(experiment: Experiment, backend: Backend, run: Run, begun: bool, examined: Experiment) -> None:
+    """``begun``: whether an earlier command has made the folder. ``examined``: the experiment without its beginning."""
+    folder = run.folder
+    if run.resume:
+        if "understood" not in folder.read_run():  # an earlier version has begun it
+            folder.update_run(understood=understood(experiment))
+        experiment = replace(experiment, specification=as_chosen(folder, experiment.specification))
+    runtime = Runtime(experiment, backend.choose_hardware(experiment))
+    described = backend.describe(runtime)
+    if not run.resume:
+        record = _description(runtime, _source(examined), described, folder.path)
+        folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
+    with _outcome(folder, run.resume, begun, run.observer), repeatable(runtime.device):
+        backend.run(runtime, run)
+
+
+def _with_statistics(examined: Experiment, failed: Experiment, change: LateChange) -> Experiment:
+    """The experiment in which each worker has its own copy of the buffers that have changed."""
+    assert failed.task.profile
+    if any(failed.task.profile.state.changes.get(name, True) for name in change.args):
+        raise change  # a part of a divided model has its own names
+    experiment = examined.begun_with(Beginning(statistics=(*failed.beginning.statistics, *change.args)))
+    checks.check_task(experiment)
+    checks.check_strategy(experiment)
+    terminal.warn([f"the run begins again, because {change} from the start"], always=True)
+    return experiment
 
 
 class _Speaker:
@@ -84,24 +108,6 @@ class _Speaker:
 
     def brief(self, record: Json) -> None:
         Briefing().tell(record)
-
-
-def _as_begun(folder: RunFolder, experiment: Experiment) -> Experiment:
-    """The experiment with the vectors of weights that the run has.
-
-    In version 0.1.0, they included constant buffers, and ZeRO divided only an nn.Sequential into blocks.
-    """
-    if not folder.is_begun():
-        return experiment
-    record, model = folder.read_run(), experiment.architecture.meta_module
-    began_with = (record.get("source") or {}).get("revisions", ())
-    if IN_BLOCKS not in began_with and REVISIONS[IN_BLOCKS].concerns(experiment.specification, experiment.task, model):
-        experiment = replace(experiment, one_block=True)
-    buffers = record.get("model", {}).get("buffers")
-    if buffers in (None, experiment.layout.buffers):
-        return experiment
-    earlier = replace(experiment, task=experiment.task.with_model(unmark))
-    return earlier if earlier.layout.buffers == buffers else experiment
 
 
 def _stage(folder: RunFolder, experiment: Experiment) -> Stage:
@@ -144,17 +150,15 @@ def _source(experiment: Experiment) -> dict[str, Any]:
     return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
 
 
-def _description(runtime: Runtime, of_backend: Json, path: Path) -> Json:
+def _description(runtime: Runtime, source: Json, of_backend: Json, path: Path) -> Json:
     """The content of ``run.json``."""
     experiment, specification = runtime.experiment, runtime.experiment.specification
-    source = _source(experiment)
-    learner = runtime.make_learner()
-    layout = Layout.of(learner.module)
+    layout = experiment.layout
     samples = experiment.split.sizes
     workers = [{"rank": rank, "role": "worker", "samples": samples[rank]} for rank in experiment.workers]
     servers = [{"rank": rank, "role": "server", "samples": 0} for rank in experiment.servers]
     with repeatable(runtime.device):
-        warned = warnings(specification, experiment.plan, learner)
+        warned = warnings(runtime)
     tested = {"tested": OWN_MODELS} if specification.strategy.personal(layout) is not None else {}
     learning = {"algorithm": experiment.task.acting.algorithm.name} if experiment.task.acting else {}
     arranged = {"mesh": str(experiment.mesh)} if experiment.mesh.holders > 1 else {}
@@ -182,6 +186,8 @@ def _description(runtime: Runtime, of_backend: Json, path: Path) -> Json:
         "facts": specification.strategy.facts(specification.size, specification.total) | tested | arranged | learning,
         "warnings": [*experiment.task.notes, *warned],
     }
+    if late := experiment.beginning.statistics:
+        record["late_statistics"] = list(late)
     if all(name.endswith(".py") or " " in name for name in source["files"]) and not specification.task.startswith(
         "custom/"
     ):

@@ -1,13 +1,14 @@
 """A specification with its task: all that follows from them, and is the same in every process and on any hardware."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field, fields
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property, partial
 from math import ceil
-from typing import Any
+from typing import Any, Self
 
 from torch import nn
 
+from manyhands.experiment.beginning import Beginning
 from manyhands.experiment.members import Members
 from manyhands.experiment.placement import Architecture, Placement, place_model
 from manyhands.experiment.specification import Specification
@@ -36,12 +37,18 @@ class Experiment:
     _: KW_ONLY
     membership: Mapping[str, Any] = field(default_factory=dict)
     """who has crashed so far, see `Members.state`"""
-    one_block: bool = False
-    """see `Architecture.one_block`"""
+    beginning: Beginning = field(default_factory=Beginning)
+    """what `begun_with` has changed"""
 
     def __getstate__(self) -> dict[str, Any]:
         """Another process finds out the rest by itself."""
         return {one.name: getattr(self, one.name) for one in fields(self)}
+
+    def begun_with(self, beginning: Beginning) -> Self:
+        """The experiment of a run that has begun like this."""
+        if beginning == self.beginning:
+            return self
+        return replace(self, task=beginning.applied_to(self.task), beginning=beginning)
 
     # ---- the data and the model
 
@@ -56,7 +63,7 @@ class Experiment:
 
     @cached_property
     def architecture(self) -> Architecture:
-        return Architecture(self.task, self.loss, self.one_block)
+        return Architecture(self.task, self.loss, self.beginning.one_block)
 
     @cached_property
     def placement(self) -> Placement:

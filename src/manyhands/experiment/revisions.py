@@ -198,6 +198,8 @@ def _timed_evaluation_mode(specification: Specification, task: "Task", model: "n
 
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
+OBSERVED_SCALING = 9
+"""and one that began before this keeps the scaling of its inputs, because its weights were trained on them"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -208,7 +210,7 @@ REVISIONS: dict[int, Revision] = {
     6: Revision("does not split layers that have hooks or another forward pass", _split_changed_layers),
     7: Revision("keeps the backward pass of an autograd.Function", _has("CUSTOM_BACKWARD"), ("native",)),
     8: Revision("calls hooks in every step on a GPU", _has("HOOKS"), ("cuda-graph", "cohorts")),
-    9: Revision("observes whether a model scales its inputs itself", _guessed_scaling),
+    OBSERVED_SCALING: Revision("observes whether a model scales its inputs itself", _guessed_scaling),
     10: Revision("sends only the buffers that a model is seen to change", _guessed_buffers),
     11: Revision("watches the state of torch's own layers like that of any other", _skipped_known_layers),
     12: Revision("simulates the time of what a model computes only in training mode", _timed_evaluation_mode),

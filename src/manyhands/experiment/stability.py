@@ -13,8 +13,7 @@ from manyhands.optim.optimizers import SGD, largest_step
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.experiment.specification import Specification
-    from manyhands.optim.schedule import Plan
+    from manyhands.experiment.runtime import Runtime
     from manyhands.training.learner import Learner
 
 MARGIN = 2.0
@@ -57,22 +56,24 @@ def curvature(learner: "Learner") -> float:
     return min(float(near), float(far)) / norm
 
 
-def warnings(specification: "Specification", plan: "Plan", learner: "Learner") -> list[str]:
+def warnings(runtime: "Runtime") -> list[str]:
     """A line for each option that will probably make the training diverge, with its largest safe value.
 
     The curvature is estimated only where it is needed: for SGD without clipping, if gradients are old, or if the
     learning rate is scaled up without a warm-up.
     """
+    experiment = runtime.experiment
+    specification, plan = experiment.specification, experiment.plan
     strategy, optimizer, workers = specification.strategy, specification.chosen_optimizer, specification.size
     found = [
         _warning(f"--strategy.{option.replace('_', '-')}", getattr(strategy, option), limit)
-        for option, limit in strategy.limits(workers, learner.shapes).items()
+        for option, limit in strategy.limits(workers, experiment.layout.shapes).items()
         if getattr(strategy, option) > MARGIN * limit
     ]
     lr, delay = specification.chosen_lr, strategy.delay(workers)
     rate = plan.lr if delay else plan.lr_at(0)
-    if isinstance(optimizer, SGD) and not optimizer.clip_norm and (delay or rate > lr) and learner.task.has_data:
-        times = rate * curvature(learner) / largest_step(delay, optimizer.momentum)  # as large as the limit
+    if isinstance(optimizer, SGD) and not optimizer.clip_norm and (delay or rate > lr) and experiment.task.has_data:
+        times = rate * curvature(runtime.make_learner()) / largest_step(delay, optimizer.momentum)  # of the limit
         if times > LR_MARGIN:
             old = f" for gradients that are {delay:g} updates old" if delay else ""
             scaled = f" with --lr-scaling {specification.lr_scaling}" if rate > lr else ""

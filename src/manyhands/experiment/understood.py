@@ -68,8 +68,7 @@ def _scaling(task: Task) -> ScalingRecord:
     """What `Task.unpack` does to the first input."""
     batch, normalised = task.train.example(2), task.mean is not None
     inputs = [tensor for tensor in tensors_in(batch) if tensor is not targets_of(batch)]
-    is_prepared = is_flat(batch) and bool(task.step is None or task.augmentation or normalised)
-    divided = is_prepared and not (task.traits and task.traits.scales_bytes)
+    divided = is_flat(batch) and task.prepares_inputs and not (task.traits and task.traits.scales_bytes)
     return {"divided_by_255": divided if inputs and inputs[0].dtype == torch.uint8 else None, "normalised": normalised}
 
 

@@ -99,6 +99,12 @@ class RunFolder:
                 self.clear()
             raise
 
+    def forget_checkpoints(self) -> None:
+        """Delete them, so that the run can begin again with `fill`."""
+        with self._changing():
+            for path in self.checkpoints():
+                when_closed(shutil.rmtree, path)
+
     def clear(self) -> None:
         """Delete what is in the folder, ``run.json`` last: whatever a crash leaves is still known as a run."""
         with self._changing():

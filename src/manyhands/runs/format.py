@@ -189,6 +189,7 @@ class RunRecord(Formatted):
     precision: NotRequired[PrecisionRecord]
     kernels: NotRequired[KernelsRecord]
     model: NotRequired[dict[str, Any]]
+    late_statistics: NotRequired[list[str]]
     source: NotRequired[SourceRecord]
     corrections: NotRequired[list[str]]
     metrics: NotRequired[list[MetricRecord]]

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from manyhands.errors import RunError
+from manyhands.errors import LateChange, RunError
 from manyhands.system.tensors import CALLED, MARKS, bytes_of, cut, statistics_of, trainable
 
 EXACT = 2**24
@@ -156,7 +156,7 @@ def untrained(module: nn.Module) -> dict[str, tuple[nn.Module, str]]:
 
 def checksum(tensor: Tensor | None) -> object:
     """A value that changes with the content of a tensor. Whole numbers are added, so their order does not matter."""
-    if tensor is None:
+    if tensor is None or tensor.is_meta:
         return None
     content = bytes_of(tensor)
     words = content.view(torch.int32) if len(content) % 4 == content.storage_offset() % 4 == 0 else content.int()
@@ -176,16 +176,16 @@ class Constants:
         self._steps = 0
 
     def check(self) -> None:
-        """After a step: raise RunError if one has changed. A change through ``.data`` shows only in the content."""
+        """After a step: raise LateChange if any has changed. A change through ``.data`` shows only in the content."""
         self._steps += 1
         thorough = self._steps % CHECKED_EVERY == 0 or self._steps.bit_count() == 1
+        changed = []
         for path, layer, name, tensor, version, content in self._watched:
             now = getattr(layer, name)
             if (thorough or now is not tensor or now._version != version) and checksum(now) != content:
-                raise RunError(
-                    f"the model has changed '{path}', which was constant in its first steps: give the task "
-                    f"statistics=({path!r},), so that each worker has its own"
-                )
+                changed.append(path)
+        if changed:
+            raise LateChange(*changed)
 
 
 def mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:

@@ -4,7 +4,7 @@ import json
 import os
 import sys
 import time
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import NoReturn
 
@@ -26,6 +26,7 @@ from manyhands.clusters.processes.worker_process import (
 )
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError, UserError
+from manyhands.experiment.beginning import Beginning
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU, Hardware
 from manyhands.experiment.runtime import Runtime
@@ -42,7 +43,7 @@ class ProcessBackend(Backend):
     """
 
     offers = frozenset(CALLS)
-    starts_processes = True
+    starts_processes = begins_again = True
 
     def __init__(self, pool: ProcessPool | None = None) -> None:
         self._pool = pool
@@ -72,7 +73,7 @@ class ProcessBackend(Backend):
 class TorchrunBackend(ProcessBackend):
     """Runs the node that torchrun, or another launcher, has given to this process. Only the lead has the folder."""
 
-    starts_processes = False
+    starts_processes = begins_again = False
 
     def __init__(self, place: ProcessRank, name: str = "torchrun") -> None:
         """``name``: of the launcher, for messages."""
@@ -135,11 +136,12 @@ def _take_part(experiment: Experiment, meeting: Meeting, stage: Stage | None, ru
     form_group(meeting.place, store)
     if stage:
         chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}
-        store.set("stage", json.dumps([stage, chosen, experiment.one_block]))
-    stage, chosen, one_block = json.loads(store.get("stage"))
+        store.set("stage", json.dumps([stage, chosen, asdict(experiment.beginning)]))
+    stage, chosen, beginning = json.loads(store.get("stage"))
     if stage != "finished":
         specification = replace(experiment.specification, **chosen)
-        experiment = replace(experiment, specification=specification, one_block=one_block)
+        experiment = replace(experiment, specification=specification)
+        experiment = experiment.begun_with(Beginning(**beginning | {"statistics": tuple(beginning["statistics"])}))
         run_node(experiment, meeting.place, store, run, resume=stage == "stopped")
     with waiting():
         dist.barrier()  # the store may end with rank 0

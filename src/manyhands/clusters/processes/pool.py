@@ -355,9 +355,9 @@ class ProcessPool:
 def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], late: bool) -> None:
     """Raise RunError if it is clear why a call failed."""
     failures = sorted((worker.failure for worker in workers if worker.failure), key=lambda failure: failure.when)
-    own = [failure.text for failure in failures if not failure.lost]
+    own = [failure for failure in failures if not failure.lost]
     if own:
-        raise RunError(own[0])
+        raise own[0].late or RunError(own[0].text)
     silent = [rank for rank in died if not workers[rank].failure]
     if silent:
         raise Killed(f"node {silent[0]} died ({cause_of_end(codes[silent[0]])}){STOPPED}")

@@ -25,7 +25,7 @@ from manyhands.clusters.processes.heartbeat import FOREVER, beating, waiting
 from manyhands.clusters.processes.store import ProgressWriter
 from manyhands.clusters.processes.wire import PeerLost
 from manyhands.clusters.shipment import Shipment
-from manyhands.errors import RunError, UserError
+from manyhands.errors import LateChange, RunError, UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import Hardware, choose_hardware, step_seconds
@@ -107,6 +107,8 @@ class Failure:
     text: str
     when: float
     """seconds, on the clock that all processes of a machine share"""
+    late: LateChange | None = None
+    """the error, if the run may begin again after it"""
 
 
 def serve(
@@ -150,7 +152,8 @@ def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> 
         with beating(pipe.send, call.options.timeout):
             return _work(call, place, store)
     except BaseException as error:
-        failure = Failure(is_loss(error), describe_failure(error, place.rank), time.monotonic())
+        late = error if isinstance(error, LateChange) else None
+        failure = Failure(is_loss(error), describe_failure(error, place.rank), time.monotonic(), late)
         status = 2 if isinstance(error, UserError | RunError) else 1
         if status == 1 and not (failure.lost and pipe.poll(1.0)):  # otherwise the launcher has ended, and its store too
             traceback.print_exc()

@@ -21,6 +21,7 @@ class SimulatedBackend(Backend):
     """All nodes in this process. ``orders``: of a run that is to be repeated, as `Simulation` takes them."""
 
     offers = frozenset(CALLS)
+    begins_again = True
 
     def __init__(self, orders: Sequence[Mapping[int, Sequence[int]]] | None = None) -> None:
         self._orders = orders

@@ -7,7 +7,7 @@
 
 enum Kind : i64 { CONVOLUTION, LINEAR, POOLING, RELU, DROPOUT };
 
-struct Layer {                         // a row of the table in kernels.py
+struct Layer {                         // a row of the table in layer_table.py
   i64 kind, x, y;                      // x and y: where inputs and outputs start, in numbers per sample
   i64 channels, height, width;         // of the inputs
   i64 outputs, rows, columns;          // of the outputs
@@ -277,7 +277,7 @@ static double cross_entropy(const float *z, float *d, i64 classes, const i64 *ta
 // Add the gradient of a batch, which is `share` times the sum over its samples, and return the loss in the same way.
 //
 // numbers: of all activations, per sample. inputs: [samples, channels, height, width]. masks: one for each dropout, in
-// the shape of its outputs. At most `together` samples, a multiple of 16, are computed at once. kernels.py allocates
+// the shape of its outputs. At most `together` samples, a multiple of 16, are computed at once. native.py allocates
 // the arena.
 extern "C" float manyhands_gradient(const Layer *layers, i64 depth, i64 numbers, const float *model, float *gradient,
                                     const float *inputs, const i64 *targets, i64 samples, float share, float smoothing,
@@ -337,7 +337,7 @@ extern "C" float manyhands_gradient(const Layer *layers, i64 depth, i64 numbers,
 
 // ---- steps
 
-struct Descent {  // of optimizer.py, with the other terms of loss.py; a missing vector is null
+struct Descent {  // of optimizers.py, with the other terms of loss.py; a missing vector is null
   const float *offset, *anchor;
   float *velocity;
   float pull, lr, momentum, decay;  // decay: of the weights, per step

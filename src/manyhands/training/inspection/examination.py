@@ -53,7 +53,7 @@ def examine(task: Task, adopted: Adopted | None = None, *, batch_size: int = FEW
         with suppress(Exception):  # not every model works without weights, so only a failure with them counts
             return _examine(task, adopted, without_weights(task.model), batch_size)
     size = sum(one.nbytes * (3 + one.requires_grad) for one in outline.parameters() if not is_lazy(one))  # in 3 copies
-    check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Its trial needs", "model")
+    check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Training needs at least", "model")
     return _examine(task, adopted, build(task), batch_size)
 
 

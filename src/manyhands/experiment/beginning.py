@@ -1,0 +1,36 @@
+"""How a run that has begun treats its task, if the examination alone would treat it differently."""
+
+from dataclasses import dataclass, replace
+from functools import partial
+
+from manyhands.tasks.profile import Feature
+from manyhands.tasks.task import Task
+from manyhands.training.state import mark, unmark
+
+
+@dataclass(frozen=True, kw_only=True)
+class Beginning:
+    """A run keeps these to its end, because its weights and checkpoints depend on them. A new run has none."""
+
+    one_block: bool = False
+    """see `Architecture.one_block`"""
+    scales_bytes: bool | None = None
+    """replaces the trait"""
+    statistics: tuple[str, ...] = ()
+    """the names of buffers that are in the vector of weights, although the examination has seen no change in them"""
+    all_buffers: bool = False
+    """whether that vector has all buffers of real numbers, and no others"""
+
+    def applied_to(self, task: Task) -> Task:
+        """The task as the run trains it."""
+        if (profile := task.profile) and self.scales_bytes is not None:
+            profile = replace(profile, traits=replace(profile.traits, scales_bytes=self.scales_bytes, takes_bytes=True))
+            task = replace(task, profile=profile)
+        if profile and (marks := dict.fromkeys(self.statistics, True)):
+            features = profile.traits.features | {Feature.OWN_BUFFERS}
+            traits = replace(profile.traits, features=features, known=False, draws=True, draws_in_evaluation=True)
+            state = replace(profile.state, changes={**profile.state.changes, **marks})
+            task = replace(
+                task.with_model(partial(mark, marks=marks)), profile=replace(profile, state=state, traits=traits)
+            )
+        return task.with_model(unmark) if self.all_buffers else task
