@@ -12,8 +12,6 @@ from manyhands.training.state import mark, unmark
 class Beginning:
     """A run keeps these to its end, because its weights and checkpoints depend on them. A new run has none."""
 
-    one_block: bool = False
-    """see `Architecture.one_block`"""
     scales_bytes: bool | None = None
     """replaces the trait"""
     statistics: tuple[str, ...] = ()

@@ -37,6 +37,8 @@ class Experiment:
     _: KW_ONLY
     membership: Mapping[str, Any] = field(default_factory=dict)
     """who has crashed so far, see `Members.state`"""
+    one_block: bool = False
+    """see `Architecture.one_block`"""
     beginning: Beginning = field(default_factory=Beginning)
     """what `begun_with` has changed"""
 
@@ -63,7 +65,7 @@ class Experiment:
 
     @cached_property
     def architecture(self) -> Architecture:
-        return Architecture(self.task, self.loss, self.beginning.one_block)
+        return Architecture(self.task, self.loss, self.one_block)
 
     @cached_property
     def placement(self) -> Placement:

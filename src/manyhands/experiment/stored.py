@@ -17,13 +17,12 @@ def as_begun(record: Json, experiment: Experiment) -> Experiment:
     def lacks(number: int) -> bool:
         return number not in began_with and REVISIONS[number].concerns(experiment.specification, task, model)
 
+    has_guessed = "revisions" in record.get("source", {}) and lacks(OBSERVED_SCALING)
     beginning = Beginning(
-        one_block=lacks(IN_BLOCKS),
-        scales_bytes=left_bytes_alone(task, model)
-        if "revisions" in record.get("source", {}) and lacks(OBSERVED_SCALING)
-        else None,
+        scales_bytes=left_bytes_alone(task, model) if has_guessed else None,
         statistics=tuple(record.get("late_statistics", ())),
     )
+    experiment = replace(experiment, one_block=True) if lacks(IN_BLOCKS) else experiment
     begun = experiment.begun_with(beginning)
     buffers = record.get("model", {}).get("buffers")
     if buffers in (None, begun.layout.buffers):

@@ -179,11 +179,12 @@ class Constants:
         """After a step: raise LateChange if any has changed. A change through ``.data`` shows only in the content."""
         self._steps += 1
         thorough = self._steps % CHECKED_EVERY == 0 or self._steps.bit_count() == 1
-        changed = []
-        for path, layer, name, tensor, version, content in self._watched:
-            now = getattr(layer, name)
-            if (thorough or now is not tensor or now._version != version) and checksum(now) != content:
-                changed.append(path)
+        changed = [
+            path
+            for path, layer, name, tensor, version, content in self._watched
+            if (thorough or getattr(layer, name) is not tensor or tensor._version != version)
+            and checksum(getattr(layer, name)) != content
+        ]
         if changed:
             raise LateChange(*changed)
 

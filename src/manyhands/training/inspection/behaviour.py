@@ -171,10 +171,9 @@ class Behaviour:
     def traits(self, task: Task, module: nn.Module) -> Traits:
         """All traits of the task, from the model once it is trained and marked."""
         assert task.traits
-        step, known = TaskStep(task, loss_of(task)), self._has_known_code(task)
+        step, known, count = TaskStep(task, loss_of(task)), self._has_known_code(task), Count()
         features = self._features | _visible_features(task, module)
         touches, differentiates, draws, sums = False, False, False, task.traits.sums
-        count = Count()
         if not self._dry:
             touches, repeats = _in_training(step, module)
             with nullcontext() if known else counting_flops(count):

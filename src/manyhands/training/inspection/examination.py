@@ -107,9 +107,7 @@ def _item_seconds(task: Task) -> float:
 
 def profile_of(task: Task) -> Profile:
     """That of a task, which is examined now if it has none."""
-    profile = task.profile or examine(task, predicts=True).profile
-    assert profile
-    return profile
+    return task.profile or profile_of(examine(task, predicts=True))
 
 
 def passes_of(task: Task, precision: Precision = FP32, *, as_on_gpu: bool = False) -> Passes:
