@@ -208,6 +208,7 @@ SCALES = {
     "a tensor": lambda x: (x - torch.tensor(120.0)) / torch.tensor(60.0),
     "a threshold": lambda x: (x > 127).float(),
     "bits": lambda x: (x >> 6).float(),
+    "and a root": lambda x: (x / PIXEL_MAX).sqrt(),
     "if bytes": lambda x: x / 256 if x.dtype == torch.uint8 else x,
 }
 
@@ -221,7 +222,20 @@ def test_also_if_it_needs_them_as_real_numbers(tmp_path):
     assert not check_inputs(lambda x: x.clone().div_(PIXEL_MAX), PIXELS.float(), tmp_path)
 
 
-@pytest.mark.parametrize("scale", [torch.Tensor.float, lambda x: (x - 0.5) / 0.25, lambda x: x / (x.max() + 0.0)])
+def test_categories_stay_as_they_are(tmp_path):
+    def model():
+        return Scaling(lambda x: F.one_hot(x.long(), 4)[..., 1].float())
+
+    task = Task(model=model, train=(PIXELS[:48] % 4, Y[:48]), test=(PIXELS[48:] % 4, Y[48:]))
+    assert lab.prepare(specify(), task).task.traits.scales_bytes
+
+
+CURVES = [torch.sqrt, torch.log1p, lambda x: (x - 0.5).tanh(), lambda x: (x * 255).float().round() / 255]
+
+
+@pytest.mark.parametrize(
+    "scale", [torch.Tensor.float, lambda x: (x - 0.5) / 0.25, lambda x: x / (x.max() + 0.0), *CURVES]
+)
 def test_other_models_get_them_scaled_and_a_line_says_so(scale, tmp_path):
     (line,) = check_inputs(scale, PIXELS / 255, tmp_path)
     assert "scale_inputs=False" in line

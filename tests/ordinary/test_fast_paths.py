@@ -79,6 +79,11 @@ def test_a_path_gives_the_plain_loop_or_its_reason(name, path, tmp_path):
     assert chosen in used.values() or re.search(reason, used["why"])
 
 
+def test_an_unknown_way_to_call_a_layer_falls_back(tmp_path):
+    task = Task(model=partial(Dense, twist(lambda self, x: torch.relu(input=x))), **DATA)
+    assert_same(trained(specify(), task, tmp_path), own_loop(specify(), task, task.model))
+
+
 class LeNet(nn.Module):
     def __init__(self, last=lambda x: x):
         super().__init__()

@@ -140,6 +140,17 @@ def test_a_buffer_that_changes_late_begins_the_run_again_unless_it_is_declared(c
     assert [row["completed"] for row in RunView.read(tmp_path / "found").history] == list(range(17))
 
 
+def test_a_late_change_through_data_is_not_lost(tmp_path):
+    def change(self, x):
+        self.count += self.training
+        if self.training and self.count > 40:
+            self.shift.data.add_(0.1)
+        return x + self.shift
+
+    task = Task(model=partial(With, change, count=torch.tensor(0), shift=torch.zeros(6)), **DATA)
+    assert_same(trained(specify(epochs=8), task, tmp_path), own_loop(specify(epochs=8), task, task.model))
+
+
 def test_and_then_it_can_be_resumed(tmp_path, capsys):
     def stop(row):
         if row["completed"] == 7:

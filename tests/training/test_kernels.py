@@ -276,7 +276,7 @@ def test_auto_uses_the_kernels_for_small_models() -> None:
     def large() -> nn.Module:
         return nn.Sequential(nn.Flatten(), nn.Linear(198, 3000), nn.Linear(3000, CLASSES))
 
-    assert choice(large).why == "auto: as fast for models with more than 500,000 weights"
+    assert choice(large).why == "auto: native kernels are no faster above 500,000 weights"
     assert choice(large, "native").name == "native"
     assert choice(odd, threads=8).why == "auto: each process has 8 threads, and the kernels use only one"
     divided = lab.prepare(Specification(strategy=STRATEGIES["zero"](), workers=2), make_task(odd, (2, 11, 9)))

@@ -168,7 +168,7 @@ def test_auto_uses_the_kernels_for_small_transformers_unless_the_run_is_short() 
     assert choice(Written).name == choice(Written, "native", steps=1).name == "native"
     assert choice(Written, steps=199).why == "auto: native kernels gain little in fewer than 200 steps"
     assert (
-        choice(partial(gpt, 24, TOKENS, width=256)).why == "auto: as fast for models with more than 2,000,000 weights"
+        choice(partial(gpt, 24, TOKENS, width=256)).why == "auto: native kernels are no faster above 2,000,000 weights"
     )
     assert choice(partial(gpt, 300, TOKENS, width=8), context=300).name == "torch"
 

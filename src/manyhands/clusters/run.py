@@ -96,7 +96,8 @@ def _with_statistics(examined: Experiment, failed: Experiment, change: LateChang
     experiment = examined.begun_with(Beginning(statistics=(*failed.beginning.statistics, *change.args)))
     checks.check_task(experiment)
     checks.check_strategy(experiment)
-    terminal.warn([f"the run begins again, because {change} from the start"], always=True)
+    advice = f"to avoid this, give the task statistics={experiment.beginning.statistics!r}"
+    terminal.warn([f"the run begins again, because the model has changed '{change.args[0]}'; {advice}"], always=True)
     return experiment
 
 

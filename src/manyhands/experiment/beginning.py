@@ -1,16 +1,19 @@
-"""How a run that has begun treats its task, if the examination alone would treat it differently."""
+"""Settings that a started run keeps. They override the profile of its task."""
 
 from dataclasses import dataclass, replace
 from functools import partial
 
+from torch import nn
+
+from manyhands.system.tensors import CALLED, MARKS
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.task import Task
-from manyhands.training.state import mark, unmark
+from manyhands.training.state import mark
 
 
 @dataclass(frozen=True, kw_only=True)
 class Beginning:
-    """A run keeps these to its end, because its weights and checkpoints depend on them. A new run has none."""
+    """A run keeps these to its end, because its weights and checkpoints depend on them."""
 
     scales_bytes: bool | None = None
     """replaces the trait"""
@@ -32,3 +35,11 @@ class Beginning:
                 task.with_model(partial(mark, marks=marks)), profile=replace(profile, state=state, traits=traits)
             )
         return task.with_model(unmark) if self.all_buffers else task
+
+
+def unmark(module: nn.Module) -> nn.Module:
+    """The model with all its buffers of real numbers as statistics, as in the checkpoints of version 0.1.0."""
+    for layer in module.modules():
+        vars(layer).pop(MARKS, None)
+        vars(layer).pop(CALLED, None)
+    return module

@@ -162,9 +162,10 @@ def _check_messages(experiment: Experiment) -> None:
                 "each sample: use all-reduce"
             )
     averages = spec.nodes > 1 and not spec.strategy.averages_gradients
-    if averages and task.profile and task.profile.state.infinite:
+    infinite = [one for one in task.profile.state.infinite if task.profile.state.changes[one]] if task.profile else []
+    if averages and infinite:
         raise UserError(
-            f"workers cannot average the changes of the buffer '{task.profile.state.infinite[0]}', because it starts "
+            f"workers cannot average the changes of the buffer '{infinite[0]}', because it starts "
             "with an infinite value: start with a large number instead"
         )
 

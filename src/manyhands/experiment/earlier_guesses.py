@@ -1,6 +1,7 @@
 """What releases up to format 2 have concluded from the text of your code.
 
-Their stored runs need this to go on as they began, and to find out if a revision concerns them. No new run uses it.
+Their stored runs need this to go on as they began, and to find out if a revision concerns them. No result of a
+new run depends on it.
 """
 
 import dis

@@ -17,7 +17,7 @@ from manyhands.tasks.profile import EXAMPLES, FEW
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
 from manyhands.training.fast.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
-from manyhands.training.fast.gate import admit, check_features, probe
+from manyhands.training.fast.gate import admit, check_features, probe, reason_of
 from manyhands.training.fast.learners import (
     CompiledLearner,
     FastLearner,
@@ -163,9 +163,9 @@ class _Trial:
 
     def _check_gain(self, tokens: bool) -> None:
         if self.experiment.layout.parameters > (most := MOST_TRANSFORMER_WEIGHTS if tokens else MOST_WEIGHTS):
-            raise Unsupported(f"as fast for models with more than {most:,} weights")
+            raise Unsupported(f"native kernels are no faster above {most:,} weights")
         if tokens and self.experiment.task.example(FEW)[0].shape[1] > LONGEST_TEXT:
-            raise Unsupported(f"needs less memory for texts of more than {LONGEST_TEXT} tokens")
+            raise Unsupported(f"PyTorch needs less memory for texts of more than {LONGEST_TEXT} tokens")
         if self.threads > MOST_THREADS:
             raise Unsupported(f"each process has {self.threads} threads, and the kernels use only one")
         if tokens and gradients_in(self.experiment) < FEWEST_TRANSFORMER_STEPS:
@@ -179,7 +179,8 @@ class _Trial:
             task = replace(task, model=partial(borrowed, task))
         elif isinstance(task.loss, torch.nn.Module):
             task = task.first(specification.batch_size).first_tests(1).to(self.device)
-        return kind(
+        make = partial(
+            kind,
             task,
             loss=loss_of(task, specification.loss),
             precision=self.precision,
@@ -187,6 +188,10 @@ class _Trial:
             seed=specification.seed,
             micro_batch=specification.batch_size,
         )
+        try:
+            return make()
+        except (TypeError, IndexError, KeyError) as error:  # a layer is called in a way that the path does not know
+            raise Unsupported(reason_of(error)) from None
 
     def _admit(self, learner: FastLearner) -> None:
         """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest."""

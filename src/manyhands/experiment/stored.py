@@ -17,7 +17,7 @@ def as_begun(record: Json, experiment: Experiment) -> Experiment:
     def lacks(number: int) -> bool:
         return number not in began_with and REVISIONS[number].concerns(experiment.specification, task, model)
 
-    has_guessed = "revisions" in record.get("source", {}) and lacks(OBSERVED_SCALING)
+    has_guessed = "revisions" in (record.get("source") or {}) and lacks(OBSERVED_SCALING)
     beginning = Beginning(
         scales_bytes=left_bytes_alone(task, model) if has_guessed else None,
         statistics=tuple(record.get("late_statistics", ())),

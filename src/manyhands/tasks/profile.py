@@ -179,7 +179,7 @@ class State:
     changes: Mapping[str, bool]
     """for each buffer and frozen parameter, by its name, whether the model changes it"""
     infinite: tuple[str, ...] = ()
-    """those that it changes, and that start with a value that is not finite"""
+    """those that start with a value that is not finite"""
     dense_order: tuple[str, ...] = ()
     """the names of its dense layers, in the order of their calls"""
 

@@ -508,7 +508,7 @@ class Task:
     def _scaling(self) -> Tensor:
         """``mean`` and ``std`` on the device of the samples, float32 [2, C]."""
         device = self.train.inputs.device if isinstance(self.train, Samples) else "cpu"
-        return torch.tensor([self.mean, self.std], device=device)
+        return torch.tensor([self.mean, self.std], dtype=torch.float32, device=device)
 
 
 def _check_alike(train: Samples, other: Samples, name: str) -> None:

@@ -164,12 +164,18 @@ def checksum(tensor: Tensor | None) -> object:
     return tensor.shape, int(words.sum(dtype=torch.int32)), few.cpu().numpy().tobytes()
 
 
+def _glance(tensor: Tensor) -> object:
+    """The `checksum` of a few thousand numbers from all over a tensor; None if reading them would wait for a GPU."""
+    is_cheap = tensor.is_cpu and tensor.layout == torch.strided
+    return checksum(tensor.detach().flatten()[:: tensor.numel() // 4096 | 1].clone()) if is_cheap else None
+
+
 class Constants:
     """Watches the tensors that are saved with a model, and not in its vector: all workers would share a change."""
 
     def __init__(self, module: nn.Module) -> None:
         self._watched = [
-            (path, layer, name, tensor := getattr(layer, name), tensor._version, checksum(tensor))
+            (path, layer, name, tensor := getattr(layer, name), tensor._version, checksum(tensor), _glance(tensor))
             for path, (layer, name) in untrained(module).items()
             if vars(layer).get(MARKS, {}).get(name) is False and name not in layer._non_persistent_buffers_set
         ]
@@ -181,9 +187,9 @@ class Constants:
         thorough = self._steps % CHECKED_EVERY == 0 or self._steps.bit_count() == 1
         changed = [
             path
-            for path, layer, name, tensor, version, content in self._watched
-            if (thorough or getattr(layer, name) is not tensor or tensor._version != version)
-            and checksum(getattr(layer, name)) != content
+            for path, layer, name, tensor, version, content, glance in self._watched
+            if thorough or getattr(layer, name) is not tensor or (tensor._version, _glance(tensor)) != (version, glance)
+            if checksum(getattr(layer, name)) != content
         ]
         if changed:
             raise LateChange(*changed)
@@ -206,11 +212,3 @@ def marks_of(module: nn.Module) -> tuple[dict[str, bool], list[str]]:
     marks = {path: vars(layer).get(MARKS, {}).get(name) for path, (layer, name) in untrained(module).items()}
     places = {name: vars(layer)[CALLED] for name, layer in module.named_modules() if CALLED in vars(layer)}
     return {path: one for path, one in marks.items() if one is not None}, sorted(places, key=places.__getitem__)
-
-
-def unmark(module: nn.Module) -> nn.Module:
-    """The model with all its buffers of real numbers as statistics, as in the checkpoints of version 0.1.0."""
-    for layer in module.modules():
-        vars(layer).pop(MARKS, None)
-        vars(layer).pop(CALLED, None)
-    return module

@@ -23,8 +23,12 @@ from manyhands.predict.plan.step import StepModel
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.tasks.models.shapes import without_weights
+from manyhands.tasks.profile import Profile, State
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
+from manyhands.training.inspection.measurement import measure_passes
+from manyhands.training.learner import UNEXAMINED
 from manyhands.updates.compression import Uncompressed
 
 USUAL = (
@@ -121,6 +125,10 @@ def _simulate(job: TrainingJob, plan: PredictedPlan, strategy: Strategy) -> Pred
     size = 2 * steps * layout.data
     samples = Samples(torch.zeros(()).expand(size, 1), torch.zeros((), dtype=torch.int64).expand(size))
     task = Task(model=lambda: _Weights(parameters), train=samples, test=samples, classes=("0", "1"))
+    passes = measure_passes(task, without_weights(task.model))  # the rest of an examination would need a gradient
+    task = replace(
+        task, profile=Profile(state=State(parameters=round(parameters), changes={}), traits=UNEXAMINED, passes=passes)
+    )
     outline = Outline(run, task, counts_activations=False, in_hosts=True)
     alone = plan.time._replace(data=0.0, stragglers=0.0)
     profile = replace(job.machines.profile, overhead_seconds=alone.seconds - StepModel(job, layout).update_seconds)

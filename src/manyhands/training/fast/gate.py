@@ -1,4 +1,4 @@
-"""The one gate for fast paths: none computes for a run unless `admit` has let it pass.
+"""The one gate for fast paths: a run uses one only if `admit` accepts it.
 
 A path declares which features of a task it supports. It must also give the gradients of eager PyTorch, tensor by
 tensor. Neither check is enough alone: a hook may change one weight in a thousand, and no list of features is complete.

@@ -76,7 +76,7 @@ class Behaviour:
         return State(
             parameters=sum(map(Tensor.numel, trainable(self._module))),
             changes=changes,
-            infinite=tuple(path for path in changes if changes[path] and path in self._infinite),
+            infinite=tuple(path for path in changes if path in self._infinite),
             dense_order=tuple(self._dense),
         )
 

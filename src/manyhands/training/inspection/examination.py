@@ -1,7 +1,7 @@
 """Examines a task before anything else happens, and gives it its classes, metrics and profile.
 
-All models go through the same steps, whatever their layers and their size. These observe what the model does; none
-reads its code. Only for a prediction does a large model stay without weights.
+All models go through the same stages; small ones with code of their own take more training steps. No stage reads a
+model's code. Only for a prediction does a large model stay without weights.
 """
 
 import timeit
@@ -106,7 +106,7 @@ def _item_seconds(task: Task) -> float:
 
 
 def profile_of(task: Task) -> Profile:
-    """That of a task, which is examined now if it has none."""
+    """The profile of a task; it is examined first if it has none."""
     return task.profile or profile_of(examine(task, predicts=True))
 
 

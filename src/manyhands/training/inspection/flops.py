@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import flop_registry
 
+from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import ForwardWork
 from manyhands.training.inspection.activations import storage_of
 
@@ -90,15 +91,6 @@ def counting_flops(count: Count) -> Iterator[None]:
 def uncompiled() -> AbstractContextManager[Any]:
     """The context in which compiled models compute eagerly. Nothing is compiled unless the compiler is imported."""
     return torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
-
-
-def tensors_in(value: Any) -> list[Tensor]:
-    """The tensors among the arguments or results of one of torch's functions."""
-    if isinstance(value, dict):
-        value = list(value.values())
-    if isinstance(value, tuple | list):
-        return [tensor for one in value for tensor in tensors_in(one)]
-    return [value] if isinstance(value, Tensor) else []
 
 
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 from math import isclose
 from typing import Any
 
@@ -13,10 +14,10 @@ from torch.overrides import TorchFunctionMode
 from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.system.tensors import evaluation_mode
-from manyhands.tasks.batches import is_flat, on_device
+from manyhands.tasks.batches import is_flat, on_device, tensors_in
 from manyhands.tasks.profile import FEW, Traits
 from manyhands.tasks.task import Task
-from manyhands.training.inspection.flops import tensors_in, uncompiled
+from manyhands.training.inspection.flops import uncompiled
 from manyhands.training.inspection.models import device_of
 
 SCALED = "the run scales inputs of type uint8 to 0 to 1"
@@ -36,12 +37,16 @@ def with_scaling(task: Task, module: nn.Module) -> Task:
         return replace(task, traits=Traits(scales_bytes=wanted is False))
     low = torch.randint(128, batch[0].shape, dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     for kind in (torch.uint8, torch.float32):
-        with suppress(Exception):  # the model does not take this type
-            one, other = (_observe(module, (factor * low).to(kind), batch[1:-1]) for factor in (1, 2))
-            if wanted is False or one.scales(other, int(low.max())):
-                return replace(task, traits=Traits(scales_bytes=True, takes_bytes=kind == torch.uint8))
+        left_alone = replace(task, traits=Traits(scales_bytes=True, takes_bytes=kind == torch.uint8))
+        with suppress(Exception):  # the model does not take this type, or not all its values
+            zero, one, two = (_observe(module, (factor * low).to(kind), batch[1:-1]) for factor in range(3))
+            if wanted is False or one.scales(zero, two, int(low.max())):
+                return left_alone
             note = f"{SCALED}; if the model wants them as they are, give the task scale_inputs=False"
             return replace(task, notes=(*task.notes, note)) if kind == torch.uint8 else task
+        with suppress(Exception):  # if it takes only the values of its data, they are tokens or categories
+            _observe(module, batch[0].to(kind), batch[1:-1])
+            return left_alone
     return task if wanted is None else replace(task, traits=Traits(scales_bytes=True))
 
 
@@ -60,8 +65,8 @@ class _Inputs(TorchFunctionMode):
         self._derived = {inputs}
         self.arrived: Tensor | None = None
         """what that layer gets"""
-        self.divides = False
-        """whether the model divides anything by 255"""
+        self._factor = 1.0
+        """the product of its multiplications and divisions of the inputs by 255"""
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
@@ -70,15 +75,22 @@ class _Inputs(TorchFunctionMode):
         derived = [tensor for tensor in tensors if tensor in self._derived] if self.arrived is None else []
         if derived and not name.startswith(_ARITHMETIC) and any(isinstance(one, nn.Parameter) for one in tensors):
             self.arrived = derived[0].clone()
-        if name.startswith(_ARITHMETIC) and len(arguments) == 2 and isinstance(number := arguments[1], int | float):
-            self.divides |= isclose(number, 255 if "div" in name else 1 / 255, rel_tol=1e-4)
+        number = arguments[-1] if derived and arguments and isinstance(arguments[-1], int | float) else 1
+        if name.startswith(("mul", "div", "true")) and any(
+            isclose(number, one, rel_tol=1e-4) for one in (255, 1 / 255)
+        ):
+            self._factor *= number if name.startswith("mul") else 1 / number
         result = function(*arguments, **(options or {}))
         self._derived.update(tensors_in(result) if derived else ())
         return result
 
-    def scales(self, other: "_Inputs", difference: int) -> bool:
-        """Whether the model wants the whole range of a byte. The ``other`` inputs differ by at most so much."""
-        if self.divides or self.arrived is None or other.arrived is None or self.arrived.is_meta:
-            return self.divides
-        slope = float((other.arrived.float() - self.arrived.float()).abs().max()) / difference
-        return not self.arrived.is_floating_point() or SLOPES[0] < slope <= SLOPES[1]
+    def scales(self, zero: "_Inputs", double: "_Inputs", largest: int) -> bool:
+        """Whether the model wants the whole range of a byte, from its response to none and to twice these inputs."""
+        if (divides := self._factor < 0.01) or self.arrived is None or zero.arrived is None or double.arrived is None:
+            return divides
+        if self.arrived.is_meta or not self.arrived.is_floating_point():
+            return not self.arrived.is_meta
+        first, second = (b.float() - a.float() for a, b in pairwise((zero.arrived, self.arrived, double.arrived)))
+        rise = float(second.abs().max())  # a curve such as sqrt also rises little, but not evenly and not in steps
+        is_even = float((second - first).abs().max()) <= 0.05 * rise or double.arrived.equal(double.arrived.round())
+        return is_even and SLOPES[0] < rise / largest <= SLOPES[1]

@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands.config.own_code import is_installed
+from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.profile import Feature
 from manyhands.training.inspection.activations import storage_of
-from manyhands.training.inspection.flops import tensors_in
 from manyhands.training.known_layers import is_of_library
 
 GENERATORS = (torch._C.Generator, np.random.Generator, np.random.RandomState, random.Random)

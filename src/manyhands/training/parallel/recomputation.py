@@ -17,11 +17,11 @@ from torch import Tensor, nn
 
 from manyhands.errors import RunError
 from manyhands.system.tensors import count_parameters, statistics_of
+from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.models.shapes import blocks_of
 from manyhands.tasks.models.text import Embedding
 from manyhands.tasks.models.vocabulary import Head
 from manyhands.tasks.profile import ForwardPass, Moment
-from manyhands.training.inspection.flops import tensors_in
 
 _COUNTER = "num_batches_tracked"
 _FLOPS = "_manyhands_recomputed"
