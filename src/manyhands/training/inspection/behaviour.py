@@ -70,8 +70,7 @@ class Behaviour:
             if longer and task.traits.direct:  # the code may depend on the size of the batch
                 self._step(step, tuple(one[torch.arange(max(FEW, batch_size)) % EXAMPLES] for one in batches[1]), 1)
                 self._step(step, task.example(FEW), 0)
-            if variables(owners) != remembered:
-                self._features.add(Feature.REMEMBERS)
+            self._features |= {Feature.REMEMBERS} if variables(owners) != remembered else set()
         changes = self._changes(task)
         return State(
             parameters=sum(map(Tensor.numel, trainable(self._module))),
