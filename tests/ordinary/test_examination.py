@@ -36,6 +36,12 @@ def test_a_run_of_one_worker_builds_a_small_model_five_times(kind, optimizer, op
     assert len(built) <= 5
 
 
+def test_also_with_a_server(tmp_path):
+    built = []
+    train(specify("fedavg", workers=1), task=Task(model=lambda: built.append(0) or dense(), **DATA), out=tmp_path)
+    assert len(built) <= 5
+
+
 # ---- the same answers
 
 
