@@ -78,7 +78,7 @@ def _optimizer(experiment: Experiment) -> OptimizerRecord:
     if not isinstance(optimizer, TorchOptimizer):
         return {"name": str(optimizer), "own": False, "rates": [lr], "server": server}
     flat = optimizer.flat
-    # Most schedulers multiply initial_lr. OneCycleLR and CyclicLR replace the optimizer's rate, and rise to max_lr.
+    # Most schedulers multiply initial_lr. OneCycleLR replaces the optimizer's rate, and rises to max_lr.
     given = [group.get("max_lr") or group.get("initial_lr") or group.get("lr") for group in flat.scheduled.at(0)]
     rates = sorted({float(rate) * (lr / flat.base) for rate in given if rate is not None})
     return {"name": type(flat.torch).__name__, "own": True, "rates": rates, "server": server}
