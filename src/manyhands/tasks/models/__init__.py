@@ -28,7 +28,7 @@ TEXT: dict[str, tuple[str, ...]] = {
 _SWITCHES = ("gated", "tied")
 _LARGEST = {"width": 99_999, "hidden": 999_999, "vocabulary": 9_999_999, "theta": 999_999_999, "context": 100_000}
 """of the options of language models that can have more than four digits"""
-RESNET_OPTIONS = ("block", "depths", "width", "norm")
+RESNET_OPTIONS = ("block", "depths", "width", "norm", "residual")
 MODEL_NAMES: tuple[str, ...] = (*SIMPLE, *RESNETS)
 
 

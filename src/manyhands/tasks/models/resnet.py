@@ -69,12 +69,15 @@ def resnet(
     depths: str | Sequence[int],
     width: str | int = 64,
     norm: str = "batch",
+    residual: str = "random",
 ) -> nn.Sequential:
     """Stages of residual blocks; each stage after the first halves the image and doubles the channels.
 
     ``block`` is basic or bottleneck, ``depths`` the number of blocks per stage, ``width`` the number of channels in the
-    first stage and ``norm`` batch or group. Maps images [b, *input_shape] to logits [b, classes]. Raises UserError if a
-    value is wrong.
+    first stage and ``norm`` batch or group. With ``residual="zero"``, the last norm of each block starts with gain 0,
+    so that the block starts as its shortcut (Goyal et al. 2017, https://arxiv.org/abs/1706.02677, section 5.1).
+
+    Maps images [b, *input_shape] to logits [b, classes]. Raises UserError if a value is wrong.
     """
     make = BLOCKS[read("block", Literal["basic", "bottleneck"], block)]
     norm = read("norm", Literal["batch", "group"], norm)
@@ -89,6 +92,9 @@ def resnet(
             stride = 2 if stage > 0 and index == 0 else 1
             blocks.append(make(inputs, channels, stride, norm))
             inputs = channels * make.expansion
+    if read("residual", Literal["random", "zero"], residual) == "zero":
+        for one in blocks:
+            nn.init.zeros_(one.get_parameter("norm2.weight" if make is Basic else "norm3.weight"))
     return nn.Sequential(
         OrderedDict(
             conv=first,
