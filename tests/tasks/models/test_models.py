@@ -36,6 +36,9 @@ def parameters(name: str, input_shape: tuple[int, ...], **options: str | int) ->
         ("resnet50", CIFAR, 23_520_842),
         ("resnet101", CIFAR, 42_512_970),
         ("resnet152", CIFAR, 58_156_618),
+        ("resnet20", CIFAR, 272_474),
+        ("vgg11", CIFAR, 9_228_362),
+        ("quicknet", CIFAR, 585_472),
     ],
 )
 def test_published_numbers_of_parameters(name: str, input_shape: tuple[int, ...], count: int) -> None:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 SIMPLE = ("logistic", "mlp", "cnn", "lenet5", "niid-cnn", "pfl-cnn")
 RESNETS: dict[str, tuple[str, tuple[int, ...]]] = {  # block and depths: He et al. 2016, table 1
     "resnet18": ("basic", (2, 2, 2, 2)),
+    "resnet20": ("basic", (3, 3, 3)),  # their section 4.2, but with projections as shortcuts (option B)
     "resnet34": ("basic", (3, 4, 6, 3)),
     "resnet50": ("bottleneck", (3, 4, 6, 3)),
     "resnet101": ("bottleneck", (3, 4, 23, 3)),
@@ -29,29 +30,35 @@ _SWITCHES = ("gated", "tied")
 _LARGEST = {"width": 99_999, "hidden": 999_999, "vocabulary": 9_999_999, "theta": 999_999_999, "context": 100_000}
 """of the options of language models that can have more than four digits"""
 RESNET_OPTIONS = ("block", "depths", "width", "norm", "residual")
-MODEL_NAMES: tuple[str, ...] = (*SIMPLE, *RESNETS)
+_OPTIONS = {**dict.fromkeys(RESNETS, RESNET_OPTIONS), "vgg11": ("norm",), "quicknet": ("width", "norm"), **TEXT}
+MODEL_NAMES: tuple[str, ...] = (*SIMPLE, *RESNETS, "vgg11", "quicknet")
 
 
 def build(name: str, input_shape: tuple[int, ...], classes: int, **options: str | int) -> nn.Sequential:
     """A new sequence of layers that maps inputs [b, *input_shape] to logits [b, classes], with random weights.
 
-    Models of texts return [b, characters, classes]. They and ResNets take options, also as text, such as
+    Models of texts return [b, characters, classes]. Some models take options, also as text, such as
     ``depths="2-2-2-2"`` and ``width="32"``. The weights come from torch's global random generator. Raises UserError if
     the name, an option or the input shape is wrong.
     """
     if name not in (*MODEL_NAMES, *TEXT):
         raise UserError(f"unknown model '{name}': choose from {', '.join((*MODEL_NAMES, *TEXT))}")
-    takes = RESNET_OPTIONS if name in RESNETS else TEXT.get(name, ())
+    takes = _OPTIONS.get(name, ())
     for option in options:
         if option.replace("-", "_") not in takes:
             raise UserError(f"model '{name}' has no option '{option}'; it takes {', '.join(takes) or 'none'}")
+    chosen: dict[str, Any] = options
     try:
         if name in RESNETS:
             from manyhands.tasks.models import resnet
 
             block, depths = RESNETS[name]
-            chosen: dict[str, Any] = {"block": block, "depths": depths, **options}
+            chosen = {"block": block, "depths": depths, "width": 16 if name == "resnet20" else 64, **options}
             return resnet.resnet(input_shape, classes, **chosen)
+        if name in ("vgg11", "quicknet"):
+            from manyhands.tasks.models import quicknet, vgg
+
+            return (vgg.vgg11 if name == "vgg11" else quicknet.quicknet)(input_shape, classes, **chosen)
         if name in TEXT:
             from manyhands.tasks.models import llama, text
 
