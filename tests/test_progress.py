@@ -43,9 +43,9 @@ def test_a_run_has_a_bar_and_in_a_log_a_line(
 ) -> None:
     with Watcher(4, Bar("all", 4, "runs")).run("fedavg", SPECIFICATION) as observe:
         observe(ROW | figures)
-    assert opened[0].state == f"50.0\u00a0% at 1.00\u00a0s{said}"
+    assert opened[0].state == f"50.0\u00a0% at 1.00\u00a0s (simulated){said}"
     assert (opened[0].completed, opened[0].total, opened[0].unit) == (3, 4, "epochs")
-    assert capsys.readouterr().err == f"1/4 fedavg: test accuracy 50.00\u00a0%{said} (0 s)\n"
+    assert capsys.readouterr().err == f"1/4 fedavg: test accuracy 50.00\u00a0%{said} (measured wall time 0 s)\n"
 
 
 def test_one_run_needs_no_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -97,7 +97,10 @@ def test_failures_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
         raise RunError("it diverged")
     with pytest.raises(KeyboardInterrupt), watcher.run("gossip", SPECIFICATION):
         raise KeyboardInterrupt
-    assert capsys.readouterr().err == "1/2 gossip: failed: it diverged (0 s)\n2/2 gossip: stopped (0 s)\n"
+    assert (
+        capsys.readouterr().err == "1/2 gossip: failed: it diverged (measured wall time 0 s)\n"
+        "2/2 gossip: stopped (measured wall time 0 s)\n"
+    )
 
 
 def test_things_are_counted_as_they_begin(opened: list[Bar]) -> None:

@@ -14,7 +14,7 @@ from manyhands.experiment.recorder import Observer, Row, RunProgress
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, headline_of
 from manyhands.report.clients import counted
-from manyhands.report.numbers import count, duration, measured
+from manyhands.report.numbers import count, measured, timed
 from manyhands.runs.briefing import Briefing
 from manyhands.studies.grid import ScoredOn
 from manyhands.system import terminal
@@ -107,7 +107,14 @@ class Watcher:
             self._lines.append(line)
             setting = replace(specification, seed=0)
             warns = setting not in self._warned
-            observer = _OfRun(line, label, warns=warns, scored_on=self._scored_on, briefing=self._briefing)
+            observer = _OfRun(
+                line,
+                label,
+                specification.cluster.clock,
+                warns=warns,
+                scored_on=self._scored_on,
+                briefing=self._briefing,
+            )
             try:
                 with self._forecasting(observer, specification):
                     yield observer
@@ -123,7 +130,8 @@ class Watcher:
                 self._lines.remove(line)
                 self._warned += [setting] * observer.warned
                 if self._runs > 1:
-                    terminal.tell(f"{self._done}/{self._runs} {label}: {outcome} ({time.monotonic() - start:.0f} s)")
+                    took = f"measured wall time {time.monotonic() - start:.0f} s"
+                    terminal.tell(f"{self._done}/{self._runs} {label}: {outcome} ({took})")
 
     @contextmanager
     def _forecasting(self, run: "_OfRun", specification: Specification) -> Iterator[None]:
@@ -150,9 +158,11 @@ class Watcher:
 class _OfRun:
     """Moves the bar of a run at each evaluation, and between evaluations as the training reports."""
 
-    def __init__(self, line: Bar, label: str, warns: bool, scored_on: ScoredOn, briefing: Briefing | None) -> None:
+    def __init__(
+        self, line: Bar, label: str, clock: str, warns: bool, scored_on: ScoredOn, briefing: Briefing | None
+    ) -> None:
         self._line, self._label, self._warns, self.outcome, self.warned = line, label, warns, "", False
-        self._headline, self._scored_on, self._briefing = ACCURACY, scored_on, briefing
+        self._headline, self._scored_on, self._briefing, self._clock = ACCURACY, scored_on, briefing, clock
         self.share: Callable[[], float] = lambda: nan
         """how much of the training is done"""
 
@@ -172,7 +182,7 @@ class _OfRun:
         score = row.get(headline.validation_key if self._scored_on == "validation" else headline.key)
         data = "test" if self._scored_on == "test" else "validation"
         self.outcome = f"{data} {headline.name} {measured(headline, score)}{skipped}"
-        state = f"{measured(headline, score, 1)} at {duration(row['seconds'])}{skipped}"
+        state = f"{measured(headline, score, 1)} at {timed(row['seconds'], self._clock)}{skipped}"
         self._line.move(row["completed"], state=state)
 
     def follow(self, progress: Callable[[], RunProgress]) -> None:

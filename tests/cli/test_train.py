@@ -37,9 +37,7 @@ def test_two_runs_get_two_folders(capsys: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):
         assert main([*TINY, "--epochs", "1"]) == 0
         summary, place = lines(capsys)
-        assert re.fullmatch(
-            r"test accuracy \d+\.\d\d\s%, loss \d\.\d{4} after 1 epoch, .+ on the cluster's clock", summary
-        )
+        assert re.fullmatch(r"test accuracy \d+\.\d\d\s%, loss \d\.\d{4} after 1 epoch, .+ \(simulated\)", summary)
         folders.append(place)
     assert len(set(folders)) == 2
     assert all(RunFolder(Path(folder)).read_run()["status"] == "finished" for folder in folders)

@@ -80,7 +80,7 @@ def test_real_seconds_are_not_in_the_column_of_simulated_ones(rows: list[Row]) -
     (found,) = find_answers(rows)
     real = [row for row in found.shown if row.series.clock == "real"]
     assert [found.columns[1].text(row) for row in real] == ["–", "–"]
-    (note,) = [note for note in found.notes if "on the real clock" in note]
+    (note,) = [note for note in found.notes if "Measured time" in note]
     assert all(f"{row.series.strategy} {numbers.duration(row.seconds_to_target)}" in note for row in real)
 
 
@@ -108,7 +108,7 @@ def test_what_cannot_be_compared_is_apart(rows: list[Row]) -> None:
     (found,) = find_answers(rows)
     assert labels(found.rows) == ["local-sgd", "parameter-server", "gossip", "fedavg"]
     said = found.circumstances.replace("\u00a0", " ")
-    assert said == "8 workers, skewed data (dirichlet:0.3), simulated clock, 1 Gbit/s, 2 seeds"
+    assert said == "8 workers, skewed data (dirichlet:0.3), simulated time, 1 Gbit/s, 2 seeds"
     assert {reason.replace("\u00a0", " "): labels(group) for reason, group in found.apart} == {
         "one worker, real processes": ["single · real"],
         "one worker": ["single · simulated"],
@@ -120,7 +120,7 @@ def test_different_networks_are_not_named_as_one(fake: ModuleType, tmp_path: Pat
     for name in ("1Gbit/s", "10Gbit/s"):
         fake.write_run(tmp_path / name[:2], "gossip", cluster={"name": "simulated", "bandwidth": name})
     (found,) = find_answers(rows_of(tmp_path))
-    assert found.circumstances.endswith("simulated clock")
+    assert found.circumstances.endswith("simulated time")
 
 
 def test_unfinished_runs_and_runs_without_history_do_not_compete(
@@ -145,7 +145,7 @@ def test_under_several_conditions_the_undisturbed_one_is_ranked(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf
 ) -> None:
     (found,) = find_answers(rows_of(fake.conditions(tmp_path)))
-    assert found.circumstances.endswith("iid data, simulated clock, 1\u00a0Gbit/s, 2\u00a0seeds")
+    assert found.circumstances.endswith("iid data, simulated time, 1\u00a0Gbit/s, 2\u00a0seeds")
     assert [reason for reason, _ in found.apart] == [
         "one worker",
         "slow 0:4",

@@ -172,13 +172,14 @@ def test_evaluations_that_are_far_apart_give_no_speedup(run: Write, said: Said) 
     run("single", 12, steps=100)
     run("gossip", 4)
     assert (
-        said()
-        == "gossip reaches 90 % accuracy in 4.00 s. One worker needs 6.00–12.0 s: too few evaluations for a speedup."
+        said() == "gossip reaches 90 % accuracy in 4.00 s (simulated). "
+        "One worker needs 6.00–12.0 s: too few evaluations for a speedup."
     )
     assert said(0.4).endswith("One worker needs at most 6.00 s: too few evaluations for a speedup.")
     run("local-sgd", 5, steps=100)
     assert said().startswith(
-        "gossip and local-sgd reach 90 % accuracy in 4.00 s and 2.50–5.00 s; these runs cannot tell which is faster."
+        "gossip and local-sgd reach 90 % accuracy in 4.00 s and 2.50–5.00 s (simulated); "
+        "these runs cannot tell which is faster."
     )
 
 
@@ -203,7 +204,7 @@ def test_a_model_that_has_learned_nothing_is_named_first(run: Write, said: Said)
     assert "times" not in said(None)
     run("gossip", 4)
     assert said().startswith("all-reduce and single have learned nothing: ")
-    assert said().endswith("gossip reaches 90 % accuracy in 4.00 s.")
+    assert said().endswith("gossip reaches 90 % accuracy in 4.00 s (simulated).")
 
 
 def test_more_workers_that_do_not_reach_the_target(run: Write, said: Said) -> None:
@@ -218,9 +219,9 @@ def test_more_workers_that_do_not_reach_the_target(run: Write, said: Said) -> No
 
 def test_a_study_without_one_worker(run: Write, said: Said) -> None:
     run("gossip", 4)
-    assert said() == "gossip reaches 90 % accuracy in 4.00 s."
+    assert said() == "gossip reaches 90 % accuracy in 4.00 s (simulated)."
     run("local-sgd", 3)
-    assert said() == "local-sgd reaches 90 % accuracy first, in 3.00 s."
+    assert said() == "local-sgd reaches 90 % accuracy first, in 3.00 s (simulated)."
 
 
 def test_real_runs_alone(run: Write, said: Said) -> None:
@@ -235,7 +236,7 @@ def test_an_accuracy_that_falls_again(run: Write, said: Said, tmp_path: Path) ->
     last = json.loads(history.read_text().splitlines()[-1])
     with history.open("a") as file:
         file.write(json.dumps(last | {"test_accuracy": 0.6, "seconds": 5}) + "\n")
-    assert said() == "gossip reaches 90 % accuracy in 4.00 s, but ends with 60.00 %."
+    assert said() == "gossip reaches 90 % accuracy in 4.00 s (simulated), but ends with 60.00 %."
 
 
 def test_nobody_reaches_the_target(run: Write, said: Said) -> None:
@@ -263,7 +264,7 @@ def test_there_is_no_target(run: Write, said: Said) -> None:
 
 def test_one_worker_alone(run: Write, said: Said) -> None:
     run("single", 12)
-    assert said() == "single reaches 90 % accuracy in 12.0 s."
+    assert said() == "single reaches 90 % accuracy in 12.0 s (simulated)."
 
 
 def test_communication_is_named_too_if_they_would_be_faster_without_it(run: Write, said: Said) -> None:

@@ -60,8 +60,8 @@ def test_figures_say_for_which_data_they_are(fake: ModuleType, tmp_path: Path) -
         for partition in ("iid", "dirichlet:0.1")
     ]
     text = words(write_pdf(Contents.read(runs), tmp_path / "report.pdf"))
-    assert "simulated clock: iid" in text
-    assert "simulated clock: dirichlet:0.1" in text
+    assert "simulated: iid" in text
+    assert "simulated: dirichlet:0.1" in text
 
 
 def test_notes_are_sentences(fake: ModuleType, tmp_path: Path) -> None:

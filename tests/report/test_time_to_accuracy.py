@@ -180,7 +180,7 @@ def test_tasks_and_clocks_have_tables_of_their_own(fake: ModuleType, tmp_path: P
 def test_the_page_has_the_table(fake: ModuleType, tmp_path: Path) -> None:
     page = write_report([fake.conditions(tmp_path)], tmp_path / "report.html", 0.9).read_text(encoding="utf-8")
     text = page.replace("\u00a0", " ")
-    assert "Time to 90 %, simulated clock" in text
+    assert "Time to 90 %, simulated" in text
     assert all(f'<th scope="col">{name}</th>' in text for name in CONDITIONS)
     assert "<small>1.20×</small>" in text
     assert "<em>not reached</em>" in text
@@ -192,7 +192,7 @@ def test_the_terminal_table_fits_80_columns(fake: ModuleType, tmp_path: Path, ro
     output = StringIO()
     Console(file=output, width=80).print(table.for_terminal())
     text = output.getvalue().replace("\u00a0", " ")
-    assert "Time to 90 %, simulated clock; in brackets: relative to iid" in text
+    assert "Time to 90 %, simulated; in brackets: relative to iid" in text
     assert "(1.20×)" in text
     assert "…" not in text
     assert len(text.splitlines()) == 3 + 1 + 5
@@ -259,7 +259,7 @@ def test_the_table_fits_a_terminal_and_stands_on_the_page(fake: ModuleType, tmp_
     assert max(map(len, capture.get().splitlines())) <= 80
     assert "fedavg · batch 600" in capture.get()
     page = write_report([tmp_path], tmp_path / "page.html", 0.8).read_text()
-    assert "Rounds to 80\u00a0%, mnist-mini/lenet5, simulated clock" in page
+    assert "Rounds to 80\u00a0%, mnist-mini/lenet5, simulated time" in page
 
 
 def test_a_study_brings_its_target(fake: ModuleType, tmp_path: Path) -> None:

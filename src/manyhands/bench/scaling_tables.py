@@ -22,7 +22,7 @@ SCALING = (
     WORKERS,
     ResultColumn("batch", "Batch per worker").means("Samples that a worker computes on in a step."),
     ResultColumn("time", "Time per epoch", short="time/\nepoch", spread=True, unit="s").means(
-        "Tₙ, on the cluster's clock, without evaluations. " + MEDIAN
+        "Tₙ, without evaluations. " + MEDIAN
     ),
     ResultColumn("speedup", "Speedup", short="speed-\nup", unit="×"),
     ResultColumn("efficiency", "Efficiency", short="effi-\nciency", unit="share"),

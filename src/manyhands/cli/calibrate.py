@@ -89,7 +89,7 @@ def _show(profile: "DeviceProfile") -> None:
     from manyhands.config.units import format_seconds
 
     console = terminal.console()
-    headings = ("batch", "step", "± 95 %", "forward", "backward", "optimizer")
+    headings = ("batch", "measured step", "± 95 %", "forward", "backward", "optimizer")
     table = Table(*headings, title=profile.description, min_width=60)
     for point in profile.measured["steps"]:
         parts = (format_seconds(point[name]) for name in ("forward", "backward", "optimizer"))
@@ -118,5 +118,6 @@ def _show(profile: "DeviceProfile") -> None:
         "95 % interval: computing, link": f"± {profile.compute_spread:.1%}, ± {profile.link_spread:.1%}",
         "digest": profile.digest,
     }
+    console.print("From the measured times:")
     for name, value in rows.items():
         console.print(f"{name:<36} {value}", highlight=False)

@@ -42,7 +42,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.predict.networks import parse_network
     from manyhands.predict.predictor import check_profile
     from manyhands.predict.retime import retime
-    from manyhands.report.numbers import duration, measured
+    from manyhands.report.numbers import measured, timed
     from manyhands.runs.folder import RunFolder
 
     network, output = parse_network(options.network) if options.network else None, options.output
@@ -80,8 +80,8 @@ def run(argv: Sequence[str]) -> int:
         clock = clock_of(record)
         headline = headline_of(record)
         print(
-            f"test {headline.name} {measured(headline, after[headline.key])} after {duration(after['seconds'])} on the "
-            f"simulated clock; the original run took {duration(before['seconds'])} on the {clock} clock"
+            f"test {headline.name} {measured(headline, after[headline.key])} after "
+            f"{timed(after['seconds'], 'simulated')}; the original run took {timed(before['seconds'], clock)}"
         )
     print(folder)
     return 0

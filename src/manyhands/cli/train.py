@@ -15,11 +15,11 @@ from manyhands.config.json_files import read_json
 from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated, Sites
-from manyhands.experiment.specification import Specification, own_code, read_specification
+from manyhands.experiment.specification import Specification, own_code, read_specification, usual_optimizer
 from manyhands.export import Tool, check_tools
 from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
-from manyhands.runs.format import RunRecord, SitesRecord
+from manyhands.runs.format import RunRecord, SitesRecord, clock_of
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.system import launcher, shell, terminal
 from manyhands.system.signals import termination_postponed
@@ -64,8 +64,8 @@ def parse_specification(argv: Sequence[str], prog: str, description: str, start:
     """Read the options of a run; those that are not given have the values of ``start``."""
     named = split_name(value_of(argv, "--strategy", start.strategy.name if start else ""))[0]
     strategy = STRATEGIES.get(STRATEGIES.load(named), Strategy)
-    optimizer = start.optimizer.name if start and start.optimizer else strategy.default_optimizer
-    if start and split_name(value_of(argv, "--optimizer", optimizer))[0] != optimizer:
+    optimizer = (start and start.optimizer) or usual_optimizer(value_of(argv, "--task"), strategy)
+    if start and split_name(value_of(argv, "--optimizer", optimizer.name))[0] != optimizer.name:
         start = replace(start, lr=None)  # another optimizer needs another learning rate
     default = Train(specification=start) if start else None
     return parse(Train, argv, prog, description, default=default, usual={"optimizer": optimizer})
@@ -88,7 +88,7 @@ def run(argv: Sequence[str]) -> int:
         specification = read_specification(RunFolder(replay), trust=trust, task=with_data)
         if (task := value_of(argv, "--task", specification.task)) != specification.task:
             raise UserError(f"{replay} is a run of {specification.task}, so it cannot be replayed with {task}")
-        if replace(training.specification, task=Specification().task) != Specification() or saved:
+        if training.specification != Specification(task=training.specification.task) or saved:
             raise UserError("--replay repeats a run as it was: remove the options of a new run")
         return _train(specification, training, replay=replay)
     repeated = _record_of(Path(saved)) if training.specification == start else None
@@ -185,14 +185,14 @@ def how_to_resume(folder: str) -> str:
     return f"continue with: {shell.join(['manyhands', 'train', '--resume', folder, *trust])}"
 
 
-def _told(change: Mapping[str, Any]) -> str:
+def _told(change: Mapping[str, Any], clock: str) -> str:
     """Who has crashed or returned, in one line."""
-    from manyhands.report.numbers import duration
+    from manyhands.report.numbers import timed
 
     who = ", ".join(map(str, change["crashed"]))
     news = f"worker {who} crashed" if who else "workers have returned"
     if "waited" in change:
-        news += f", and the others waited for {duration(change['waited'])}"
+        news += f", and the others waited for {timed(change['waited'], clock)}"
     away = ", ".join(map(str, change["away"]))
     return f"after {change['step']} steps: {news}{f'; away: {away}' if away else ''}"
 
@@ -207,7 +207,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.cli.export import show_viewers
     from manyhands.measures import headline_of
     from manyhands.report.clients import in_words
-    from manyhands.report.numbers import duration, measured
+    from manyhands.report.numbers import measured, timed
     from manyhands.report.summary import guarantee
     from manyhands.runs.reading import kept_row
 
@@ -225,18 +225,19 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             print(f"device {record['device']['chosen']}, {record['device']['why']}")
         if record["specification"]["precision"] == "auto":
             print(f"precision {record['precision']['chosen']}, {record['precision']['why']}")
-        headline, clock = headline_of(record), duration(row["seconds"])
+        headline, clock = headline_of(record), clock_of(record)
         found = {headline.name: measured(headline, row[headline.key])}
         found |= {} if row["test_loss"] is None else {"loss": f"{row['test_loss']:.4f}"}
         told = ", ".join(f"{name} {value}" for name, value in found.items())
-        print(f"test {told} after {row['epoch']:.4g} epoch{'s' * (row['epoch'] != 1)}, {clock} on the cluster's clock")
+        epochs = f"{row['epoch']:.4g} epoch{'s' * (row['epoch'] != 1)}"
+        print(f"test {told} after {epochs}, {timed(row['seconds'], clock)}")
         if headline.validation_key in row:
             best = f", the best in {last['epoch']:.4g} epochs: the run has saved these weights" * ("kept" in record)
             print(f"validation {headline.name} {measured(headline, row[headline.validation_key])}{best}")
         if record["specification"]["cluster"]["name"] == Sites.name and (without := _untested(run, last)):
             print(f"the last evaluation lacks the test samples of {', '.join(without)}")
         for change in record.get("changes", []):
-            print(_told(change))
+            print(_told(change, clock))
         if "changes" not in record and any(fault.startswith("crash:") for fault in record["specification"]["faults"]):
             print("no worker has crashed: the training ended before")
         if (reached := record.get("reached")) is not None:

@@ -32,7 +32,7 @@ class Answers:
 
     ``sentence`` opens the report; ``notes`` are further sentences that belong below the table, such as "One seed: …".
     ``rows`` are the series that can be compared, in the order of a `Ranking`, under the same ``circumstances``, e.g.
-    "8 workers, iid data, simulated clock". ``rivals`` are those of them with equally many workers, the best first.
+    "8 workers, iid data, simulated time". ``rivals`` are those of them with equally many workers, the best first.
     ``apart`` has the series that cannot be compared with them, in groups, each with the reason in words, such as "one
     worker". Show them below, without a rank. ``target`` is the value of the ``headline`` to which times and bytes are
     measured, or None; see `manyhands.report.tables.columns`.
@@ -90,7 +90,7 @@ class Answers:
         compared = quantities(self.target, self.headline)
         return Table(
             key="comparison",
-            title=f"Compared with {first.label}",
+            title=f"Compared with {first.label}, {first.timing} time",
             words=METHODS,
             header=("Strategy", *(text for one in compared for text in (one.name, "significant"))),
             rows=[[own.label, *(text for one in compared for text in _cells(own, first, one))] for own in others],

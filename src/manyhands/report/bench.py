@@ -43,13 +43,22 @@ class BenchView:
 
     @property
     def tables(self) -> list[Json]:
-        """The tables that have rows, with the columns that have values."""
+        """The tables that have rows, with the columns that have values. Titles say what kind their times are."""
         tables = []
         for table in self.record["tables"]:
             known = {key for row in table["rows"] for key, cell in row.items() if cell is not None}
             columns = [column for column in table["columns"] if column["key"] in known]
-            tables += [{**table, "columns": columns}] if table["rows"] else []
+            has_times = self.timing and any(column["unit"] == "s" for column in columns)
+            title = f"{table['title']}, {self.timing}" if has_times else table["title"]
+            tables += [{**table, "columns": columns, "title": title}] if table["rows"] else []
         return tables
+
+    @property
+    def timing(self) -> str:
+        """``simulated`` or ``measured``; empty for a validation, whose columns have both and say so."""
+        if self.record["kind"] == "validate":
+            return ""
+        return "simulated" if self.record["conditions"].get("cluster", "").startswith("simulated") else "measured"
 
 
 def is_bench(folder: Path) -> bool:

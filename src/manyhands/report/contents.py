@@ -16,7 +16,7 @@ from manyhands.report.bench import RESULT, bench_sheet, is_bench
 from manyhands.report.charts import asked_figures, divided, placed, run_figures, study_figures, times_figures
 from manyhands.report.charts.coursework import coursework_figures
 from manyhands.report.charts.figure import Figure
-from manyhands.report.charts.learning import TIME, curves, judged
+from manyhands.report.charts.learning import TIME, curves, judged, timing_words
 from manyhands.report.charts.networks import ByNetwork
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.crashes import crash_tables
@@ -252,7 +252,8 @@ class Contents:
         return Table(
             key="tuning",
             title="Tuning",
-            words="Every method had the same budget of trials, with validation data and another seed.",
+            words="Every method had the same budget of trials, with validation data and another seed."
+            + f" {timing_words([row.series for row in self.rows])}" * timed,
             header=("Method", "Settings", f"Last validation {headline.name}", *["Time to target"] * timed, "Chosen"),
             rows=[
                 [

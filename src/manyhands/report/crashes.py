@@ -127,7 +127,8 @@ def _table(task: str, clock: str, workers: int, condition: str, costs: Sequence[
     chance = " (one seed: small differences are chance)" if seeds == 1 else ""
     return Table(
         key="crashes",
-        title=f"What crashes cost: {condition}, {numbers.count(workers, 'worker')}, {task}, {clock} clock{chance}",
+        title=f"What crashes cost: {condition}, {numbers.count(workers, 'worker')}, {task}, "
+        f"{numbers.timing(clock)} time{chance}",
         words=WORDS.format(headline.name, headline.name),
         header=("Strategy", f"{headline.name} while away".capitalize(), "At the end", "Time", "Samples missed"),
         rows=lines,

@@ -112,15 +112,16 @@ def _ranked(rows: Sequence[Row], alone: Row | None) -> str:
 
 def _times(best: Sequence[Row], alone: Row | None, *, rivals: bool) -> str:
     """The times themselves, where there is no speedup."""
-    first = best[0]
+    first, kind = best[0], f" ({best[0].series.timing})"
     names = _names([in_text(row.series.subject) for row in best])
     if len(best) == 1:
-        said = f"{names} reaches {_aim(first)}{' first,' if rivals else ''} in {_time(first)}{_fallen(first, 'ends')}"
+        said = f"{names} reaches {_aim(first)}{' first,' if rivals else ''} in {_time(first)}{kind}"
+        said += _fallen(first, "ends")
     else:
         times = list(dict.fromkeys(map(_time, best)))
         each = times[0] if len(times) == 1 else numbers.listed(list(map(_time, best)))
         when = each if len(best) <= FEW else f"at most {numbers.duration(max(order(row)[0] for row in best))}"
-        said = f"{names} reach {_aim(first)} in {when}; {_cannot_tell(best, 'faster', 'fastest')}"
+        said = f"{names} reach {_aim(first)} in {when}{kind}; {_cannot_tell(best, 'faster', 'fastest')}"
     if alone is None or alone in best or alone.time is None:
         return f"{said}."
     known = all(row.seconds_to_target for row in (alone, *best))
@@ -242,7 +243,8 @@ def _without_target(rows: Sequence[Row]) -> str:
     known, headline = [row for row in rows if row.score], rows[0].series.headline
     if not known:
         name = in_text(rows[0].series.variant)
-        return f"{name} took {numbers.duration(rows[0].seconds)}; its {headline.name} was not measured."
+        took = numbers.timed(rows[0].seconds, rows[0].series.clock)
+        return f"{name} took {took}; its {headline.name} was not measured."
     best = max(known, key=lambda row: row.merit)
     score = _score(best)
     names = [in_text(row.series.variant) for row in known if _score(row) == score]  # as far as the reader can see
@@ -293,5 +295,5 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
         target, measure = others[0].target, others[0].series.headline
         times = "; ".join(f"{in_text(row.series.name)} {time_text(row)}" for row in others)
         to = "" if target is None else f" to {goal(target, measure)}"
-        said.append(f"Time{to} on the {others[0].series.clock} clock, not comparable with the table: {times}.")
+        said.append(f"{others[0].series.timing.capitalize()} time{to}, not comparable with the table: {times}.")
     return tuple(said)

@@ -97,6 +97,16 @@ def duration(value: Number) -> str:
     return _scaled(value, _SECONDS, {"s": 600.0, "min": 120.0})
 
 
+def timing(clock: str) -> str:
+    """What readers are told about the times of a clock: ``simulated``, or ``measured`` for a real one."""
+    return "simulated" if clock == "simulated" else "measured"
+
+
+def timed(value: Number, clock: str) -> str:
+    """A `duration` that stands alone: ``12.3 s (measured)``."""
+    return NONE if value is None else f"{duration(value)} ({timing(clock)})"
+
+
 def size(value: Number) -> str:
     """Bytes in decimal units: ``4.94 MB``."""
     return _scaled(value, _BYTES, {})

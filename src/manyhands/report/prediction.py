@@ -103,6 +103,7 @@ def terminal_advice(content: Json) -> None:
     if sure is not None and options[0]["optimistic"]:
         _print([f"Best option without *: {sure['strategy']} ×{sure['workers']}, batch {sure['batch_size']}."])
     _print_notes(
+        "Times are simulated, not measured.",
         f"{len(options) - SHOWN} more in advice.json." if len(options) > SHOWN else "",
         "goodput = throughput · statistical efficiency, N(m₀)/N(m), N(m) = Σ Δ (φ + m)/(φ + m₀), m = workers · batch.",
         "This assumes a learning rate that suits the batch: see lr in advice.json.",

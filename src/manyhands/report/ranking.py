@@ -62,7 +62,7 @@ def rank(rows: Sequence[Row]) -> Ranking:
         if len(counts) == 1 and row.series.workers not in (1, *counts) and not _problem(row.series):
             reasons[row.series] = f"{numbers.count(row.series.workers, 'worker')}, {reasons[row.series]}"
     others = [replace(row, other_clock=row.series.clock != clock) for row in others]
-    where = [_workers(competing), _conditions(usual.runs[0]), f"{clock} clock", device(competing)]
+    where = [_workers(competing), _conditions(usual.runs[0]), f"{usual.timing} time", device(competing)]
     return Ranking(
         rows=tuple(competing),
         apart=_grouped(others, lambda row: reasons[row.series]),

@@ -82,7 +82,7 @@ def run_section(
     score, time = reading.final(run, run.headline.key), reading.seconds(run)
     measure = "" if run.headline.share else f"{run.headline.name} "
     reached = "" if score is None else f"{measure}{numbers.measured(run.headline, score)} "
-    outcome = f"{reached}in {numbers.duration(time)}, {run.clock} clock, seed {run.seed}"
+    outcome = f"{reached}in {numbers.timed(time, run.clock)}, seed {run.seed}"
     error = run.record.get("error")
     record = {key: _pairs(run.record.get(key, {})) for key in ("model", "hardware", "versions")}
     computing = _pairs({key: run.record.get(key, {}) for key in ("device", "precision", "kernels")})
@@ -226,7 +226,7 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
         )
     header = ("Node", "Role", "Samples", *parts.values(), "Overlap", "Messages", "algbw")
     words = TIME_WORDS + ACTING_WORDS * acts + _shown(MOST_NODES, len(nodes))
-    return Table(key=key, title="Ledger: time", words=words, header=header, rows=rows)
+    return Table(key=key, title=f"Ledger: time, {numbers.timing(run.clock)}", words=words, header=header, rows=rows)
 
 
 def _memory(nodes: Sequence[Json], key: str) -> Table:

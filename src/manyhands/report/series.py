@@ -17,6 +17,7 @@ from typing import Literal
 from manyhands.config.json_files import Json, flatten
 from manyhands.config.values import write
 from manyhands.measures import Measure
+from manyhands.report import numbers
 from manyhands.runs.format import without_memory
 from manyhands.runs.reading import BASELINE, RunView, condition
 from manyhands.runs.statistics import Estimate, estimate
@@ -84,6 +85,11 @@ class Series:
     @property
     def clock(self) -> str:
         return self.runs[0].clock
+
+    @property
+    def timing(self) -> str:
+        """``simulated`` or ``measured``."""
+        return numbers.timing(self.clock)
 
     @property
     def workers(self) -> int:

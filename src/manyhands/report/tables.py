@@ -178,7 +178,7 @@ SCORE = Measure(name="score")
 OWN = "*"
 OWN_WORDS = "* Each client has its own model, tested only on its own samples. Do not compare this with the others."
 STRATEGY = Column("Strategy", "strategy", lambda row: row.series.variant)
-CLOCK = Column("Clock", "clock", lambda row: row.series.clock)
+CLOCK = Column("Clock", "clock", lambda row: row.series.timing)
 WORKERS = Column("Workers", "workers", lambda row: f"{row.series.workers:,}")
 
 
@@ -228,9 +228,9 @@ def _to_target(goal: str, name: str) -> tuple[Column, ...]:
             f"Time to {goal}",
             f"time to\n{goal}",
             on_one_clock(time_text),
-            f"Time on the cluster’s clock until the test {name} first reached {goal}; for a run that stops there and "
+            f"Simulated or measured time until the test {name} first reached {goal}; for a run that stops there and "
             f"has validation data, on these. {MEASURED} "
-            "A simulated clock follows a model of devices and network; a real clock is measured.",
+            "Simulated times follow a model of devices and network.",
         ),
         Column(
             f"Speedup to {goal}",
@@ -258,7 +258,7 @@ _TOTALS = (
         "Time",
         "time",
         on_one_clock(lambda row: numbers.duration(row.seconds)),
-        "Time on the cluster’s clock until the end.",
+        "Simulated or measured time until the end.",
     ),
     Column(
         "Bytes per worker",

@@ -71,6 +71,10 @@ class Times:
         return self.conditions != (ALL,)
 
     @property
+    def timing(self) -> str:
+        return numbers.timing(self.clock)
+
+    @property
     def goal(self) -> str:
         return goal(self.target, self.headline)
 
@@ -87,7 +91,7 @@ class Times:
     def words(self) -> str:
         """What the numbers mean."""
         until = f"until the {self.data} {self.headline.name} reached {self.goal}"
-        said = [f"Time on the {self.clock} clock {until}.", MEASURED, _RULE]
+        said = [f"{self.timing.capitalize()} time {until}.", MEASURED, _RULE]
         if self.reference is not None:
             said.append(f"Below each time: the time relative to {self.reference}, seed by seed.")
         if self.baseline is not None:
@@ -107,7 +111,7 @@ class Times:
                 row.append(cell.text if cell else numbers.NONE)
                 row += [numbers.times(cell.factor if cell else None)] if self._has_factor(name) else []
             rows.append(row)
-        title = f"Time to {self.goal}, {self.task}, {self.clock} clock"
+        title = f"Time to {self.goal}, {self.task}, {self.timing}"
         return Table(key=key, title=title, words=self.words, header=header, rows=rows)
 
     def _has_factor(self, name: str) -> bool:
@@ -124,7 +128,7 @@ class Times:
             ]
             rows.append([line.series.subject, *(text.replace(" ±", "\n±") for text in texts)])
         header = ["strategy", *(name.replace(", ", "\n") for name in self.conditions)]
-        return for_terminal(header, rows, f"Time to {self.goal}, {self.clock} clock{factors}")
+        return for_terminal(header, rows, f"Time to {self.goal}, {self.timing}{factors}")
 
     def to_json(self) -> Json:
         """For programs: seconds, see `needed_as_json`, and factors as {"mean", "half", "n"} or null."""
@@ -235,8 +239,8 @@ class RoundsTable:
         """For the page and for files."""
         return Table(
             key=key,
-            title=f"Rounds to {goal(self.target, self.headline)}, {self.task}, {self.clock} clock",
-            words=f"Rounds, time on the {self.clock} clock, and bytes that all nodes sent, including servers, until "
+            title=f"Rounds to {goal(self.target, self.headline)}, {self.task}, {numbers.timing(self.clock)} time",
+            words=f"Rounds, {numbers.timing(self.clock)} time, and bytes that all nodes sent, including servers, until "
             f"the {data_of(line.series for line in self.lines)} {self.headline.name} reached "
             f"{goal(self.target, self.headline)}. {MEASURED} "
             "With several seeds: mean ± 95 % interval, if all of them reached the target.",

@@ -188,6 +188,7 @@ def _described(record: Json) -> Json:
         "task": str(given["task"]),
         "workers": int(given["workers"]),
         "clock": clock_of(record),
+        "timing": numbers.timing(clock_of(record)),
         "condition": "own data" if given["cluster"].get("name") == "sites" else condition(given),
         "seed": int(given.get("seed") or 0),
         "unit": unit,

@@ -45,7 +45,7 @@ SCALES = {"steps": STEPS, "epoch": EPOCH, "round": ROUND, "step": STEP, "time": 
 RATE = Axis(
     key="rate",
     title="Samples per second",
-    about="Samples per second of the cluster’s clock, of all workers, since the last evaluation.",
+    about="Samples per second of the run’s simulated or measured time, of all workers, since the last evaluation.",
 )
 MOST_COMPARED = 60  # runs side by side
 MOST_POINTS = 250  # of a line
@@ -249,14 +249,14 @@ def _tiles(run: RunView) -> list[tuple[str, str, str]]:
         ("Environment steps", numbers.exact(last["environment_steps"]), "of all workers")
         if run.acts
         else ("Test loss", numbers.plain(last["test_loss"]), "at the last evaluation"),
-        ("Clock", numbers.duration(last["seconds"]), run.clock),
-        ("Throughput", _speed(taken, passed), f"{work.replace('_', ' ')}, on the {run.clock} clock"),
+        ("Clock", numbers.duration(last["seconds"]), numbers.timing(run.clock)),
+        ("Throughput", _speed(taken, passed), f"{work.replace('_', ' ')}, in {numbers.timing(run.clock)} time"),
         ("Sent", numbers.size(last["bytes"]), "by all nodes"),
     ]
     if run.status == "running":  # later, the times of files may be those of a copy
         now = time.time()
         wall = (run.folder / "history.jsonl").stat().st_mtime - timestamp(run.record.get("created"), now)
-        tiles.insert(4, ("On this machine", _speed(taken, wall), f"{work.replace('_', ' ')}, in real time"))
+        tiles.insert(4, ("On this machine", _speed(taken, wall), f"{work.replace('_', ' ')}, in measured wall time"))
     return tiles
 
 

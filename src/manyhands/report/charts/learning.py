@@ -68,7 +68,7 @@ STEPS = Axis(
 )
 ROUND = Axis(key="round", title="round", whole=True)
 STEP = Axis(key="step", title="step", write=numbers.exact, about="Steps of one worker.", whole=True)
-TIME = Axis(key="seconds", title="time", unit="s", write=numbers.duration, about="Time on the cluster’s clock.")
+TIME = Axis(key="seconds", title="time", unit="s", write=numbers.duration, about="Evaluations do not count as time.")
 BYTES = Axis(
     key="bytes",
     title="bytes sent by all nodes",
@@ -220,6 +220,7 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
         if not drawn:
             continue
         whole = list(drawn.values())
+        across = replace(x, title=f"{numbers.timing(clock)} time") if clock else x
         chart, note = lines(whole, x, y), ""
         end = _end(whole) if x is TIME else None
         shown = [_cut(line, end) for line in whole] if end else whole
@@ -233,16 +234,25 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
             note += f" Not shown to the end: {', '.join(longer)}."
         absent = [one for one in lines_of if one not in drawn and _has(one, y)]
         said = [y.about or x.about, spread_words(list(drawn), "Bands"), _ragged(list(drawn)), _absent(absent, scale)]
+        said += [timing_words(list(drawn))] if y.unit == "s" else []
         figures.append(
             Figure(
                 key=f"{figure_name(y)}_by_{f'{clock}_' if clock else ''}{scale}",
                 name=f"{figure_name(y)}_by_{scale}",
-                title=f"{y.title} by {scale.replace('_', ' ')}{f', {clock} clock' if clock else ''}",
+                title=f"{y.title} by {scale.replace('_', ' ')}{f', {numbers.timing(clock)}' if clock else ''}",
                 caption=(" ".join(filter(None, said)) + note).strip(),
-                chart=replace(chart, spec=lines(shown, x, y).spec) if note else chart,
+                chart=replace(chart, spec=lines(shown, across, y).spec) if note or clock else chart,
             )
         )
     return figures
+
+
+def timing_words(series: Sequence[Series]) -> str:
+    """For captions: which times are simulated, and which are measured."""
+    measured = [in_text(one.label) for one in series if one.timing == "measured"]
+    if 0 < len(measured) < len(series):
+        return f"Times are measured for {numbers.listed(measured)}, and otherwise simulated."
+    return f"Times are {series[0].timing}."
 
 
 def spread_words(series: Sequence[Series], marks: str) -> str:

@@ -169,7 +169,7 @@ class ByNetwork:
         """The fastest strategy on each network."""
         usual = [] if self.only_all_reduce else self.all_reduce
         compared = {name: own for name, own in (("All-reduce", usual), ("One worker", self.baselines)) if own}
-        words = ["× is how many times as long they take."] if compared else []
+        words = ["Times are simulated.", *(["× is how many times as long they take."] if compared else [])]
         if usual:
             words.append("Good enough means at most 10\u00a0% longer.")
         if all(len(one.runs) == 1 for one in self.series):

@@ -15,7 +15,7 @@ from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, lines
-from manyhands.report.charts.learning import curves, over_seeds, spread_words, tested, training
+from manyhands.report.charts.learning import curves, over_seeds, spread_words, tested, timing_words, training
 from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
 from manyhands.report.series import Series, prefixes, styles
 from manyhands.report.tables import Column, Row, Table, on_one_clock, sweep_columns
@@ -108,7 +108,7 @@ class Sweep:
         if all(len(line.points) < 2 for line in drawn):
             return []
         series = [one for line in found for one in line.values()]
-        said = [y.about, f"{series[0].clock.capitalize()} clock." if y.unit in ("s", "B/s") else ""]
+        said = [y.about, timing_words(series) if y.unit in ("s", "B/s") else ""]
         if key == "workers" and y is not EFFECTIVE and any(one.is_baseline for one in series):
             said.append("One worker is the baseline single.")
         said += [
@@ -139,7 +139,7 @@ class Sweep:
         return Table(
             key="sweep",
             title=self.title,
-            words=f"{self.rows[0].series.clock.capitalize()} clock. {WORDS}",
+            words=f"Times are {self.rows[0].series.timing}. {WORDS}",
             header=list(columns),
             rows=[[text(row) for text in columns.values()] for row in self.rows],
         )

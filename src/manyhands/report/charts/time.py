@@ -19,7 +19,7 @@ from manyhands.report.charts.figure import (
     histogram,
     lines,
 )
-from manyhands.report.charts.learning import TIME
+from manyhands.report.charts.learning import TIME, timing_words
 from manyhands.report.series import COLOURS, INK, Series, styles
 from manyhands.report.tables import Row
 from manyhands.report.target import data_of, goal
@@ -54,6 +54,7 @@ def time_figures(series: Sequence[Series]) -> list[Figure]:
         return []
     parts = " + ".join(dict.fromkeys(one.part for one in drawn))
     caption = f"Shares of {parts}, added up over the workers.{f' {ACTING}' if 'acting' in parts else ''}"
+    caption += f" {timing_words(series)}"
     return [Figure(key="time_shares", title="Where the workers’ time goes", caption=caption, chart=bars(drawn, SHARE))]
 
 
@@ -103,7 +104,8 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
             seeds = (
                 " Thin lines: 95 % interval over the seeds." if any(one and one.half for one in known.values()) else ""
             )
-            figures.append(Figure(key=key, title=title, caption=caption + seeds, chart=chart))
+            timing = timing_words([row.series for row, value in known.items() if value])
+            figures.append(Figure(key=key, title=title, caption=f"{caption} {timing}{seeds}", chart=chart))
     return figures
 
 
@@ -161,7 +163,7 @@ def target_figures(table: Times) -> list[Figure]:
     )
     what = f"{data_of(line.series for line in table.lines)} {table.headline.name}"
     caption = f"Time until the {what} reached {table.goal} under each condition. Shorter is better."
-    title = f"Time to {table.goal}, {table.clock} clock"
+    title = f"Time to {table.goal}, {numbers.timing(table.clock)}"
     return [Figure(key="time_to_accuracy", title=title, caption=caption, chart=chart)]
 
 

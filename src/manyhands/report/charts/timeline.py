@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from manyhands.config.json_files import Json
@@ -93,7 +93,7 @@ def timeline_figures(run: RunView, key: str) -> list[Figure]:
             f"hidden) = {numbers.percent(hidden / (exposed + hidden), 0)}. "
         )
     caption += "To see the whole run, open its trace.json in ui.perfetto.dev."
-    chart = draw_lanes(shown, start, end, SINCE)
+    chart = draw_lanes(shown, start, end, replace(SINCE, title=f"{numbers.timing(run.clock)} {SINCE.title}"))
     return [Figure(key=f"{key}_timeline", title="What the nodes did", caption=caption, chart=chart, broad=True)]
 
 

@@ -56,7 +56,7 @@ export function list(main, query) {
 
   const jobOf = (run) => jobs.get(run.id) ?? jobs.get(run.study);
 
-  const text = (run) => [run.id, run.name, run.written, run.task, run.condition, run.status, run.clock,
+  const text = (run) => [run.id, run.name, run.written, run.task, run.condition, run.status, run.clock, run.timing,
     `seed:${run.seed}`, `workers:${run.workers}`, studies.get(run.study)?.title].join(" ").toLowerCase();
 
   function matches(run) {
@@ -111,7 +111,7 @@ export function list(main, query) {
       run.seconds[1], run.bytes[1], [status(run, jobOf(run)), progress(run)], ago(run.created)];
     return h("tr", { class: `run${inside ? " inside" : ""}`, "data-id": run.id }, h("td", { class: "tick" }, tick), name,
       cells.map((cell, place) => h("td", { class: COLUMNS[place + 1].class }, cell,
-        COLUMNS[place + 1].name === "Time" ? h("small", {}, run.clock) : null)));
+        COLUMNS[place + 1].name === "Time" ? h("small", {}, run.timing) : null)));
   }
 
   function studyRow({ study, own }) {
