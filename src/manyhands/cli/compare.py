@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import FLAT, BatchSizes, Output, StrategyTexts, TaskName, parse
+from manyhands.cli.list_reader import values_of
 from manyhands.cli.startup import import_torch
 from manyhands.config.lists import Lists, changed, check_combinations, combinations, names_of
 from manyhands.config.own_code import split_name
+from manyhands.config.unstated import unstated
 from manyhands.config.values import Component
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
@@ -40,6 +42,7 @@ from manyhands.studies.search import is_tunable, search
 from manyhands.system import terminal
 from manyhands.system.ray_cluster import why_no_ray
 from manyhands.tasks.partition import Dirichlet, Partition
+from manyhands.tasks.registry import recipe_of
 from manyhands.training.lora import Lora
 from manyhands.training.mesh import Mesh
 
@@ -105,7 +108,7 @@ class Compared:
     """bandwidth between each rack and the others, in each direction; default: as within a rack"""
     one_at_a_time: bool = False
     """vary --partition and --slow one at a time instead of in all combinations; the other keeps its first value"""
-    batch_size: BatchSizes = (FIRST.batch_size,)
+    batch_size: BatchSizes = (unstated(FIRST.batch_size),)
     seed: tuple[Whole, ...] = ()
     """seeds of all random numbers; several give means with 95 % intervals; default: 0, or 0 1 2 if you leave task,
     strategies and length of the training as they are"""
@@ -163,7 +166,9 @@ class Compare(Training, Compared):
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Compare, argv, "manyhands compare", DESCRIPTION)
+    recipes = [recipe_of(task) for task in values_of(argv, "--task")]
+    usual = {"optimizer": recipe.optimizer for recipe in recipes if recipe and all(recipes)}
+    options = parse(Compare, argv, "manyhands compare", DESCRIPTION, usual=usual)
     check(options)
     check_tools(options.export)
     if options.print:

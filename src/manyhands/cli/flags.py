@@ -14,6 +14,7 @@ from rich_argparse.contrib import ParagraphRichHelpFormatter
 from manyhands.bounds import Count, check_bounds
 from manyhands.cli.list_reader import ListReader, listed_fields
 from manyhands.cli.reader import Reader, with_hyphens
+from manyhands.config.values import Component
 from manyhands.errors import UserError
 from manyhands.system import terminal
 
@@ -59,7 +60,7 @@ def parse(
     description: str,
     *,
     default: T | None = None,
-    usual: Mapping[str, str] | None = None,
+    usual: Mapping[str, Component] | None = None,
 ) -> T:
     """Read options into a dataclass; raises UserError, one line, for the first mistake.
 

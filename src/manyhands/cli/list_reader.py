@@ -24,7 +24,7 @@ class ListReader(Reader):
     lists, even with one value, because they are for all members that have them.
     """
 
-    def __init__(self, parser: ArgumentParser, kind: type[Any], usual: Mapping[str, str], argv: Sequence[str]) -> None:
+    def __init__(self, parser: ArgumentParser, kind: type[Any], usual: Mapping[str, Any], argv: Sequence[str]) -> None:
         super().__init__(parser, kind, usual, argv)
         self._listed, self._options = listed_fields(kind), dict[str, Option]()
         self._of_members: set[str] = set()
@@ -42,7 +42,7 @@ class ListReader(Reader):
 
         def build(given: Mapping[str, Any]) -> Any:
             has_options = any(name.startswith(f"{option.name}.") for name in self._lists(given))
-            return first(given) or (family[family.usual]() if has_options else None)
+            return first(given) or (self._usual.get(option.name, family[family.usual]()) if has_options else None)
 
         return build
 
@@ -52,6 +52,7 @@ class ListReader(Reader):
         named = [text for text in texts if text.endswith(".py") or family.load(split_name(text)[0]) in family]
         shown = [member_named(family, option.flag, text) for text in named]
         usual = "simulated" if family is CLUSTERS else family.usual
+        usual = self._usual[option.name].name if option.name in self._usual else usual
         if texts == [""] and usual:
             shown = [family[usual]]
         elif len(named) < len(texts):
@@ -80,6 +81,7 @@ class ListReader(Reader):
         if option.name.partition(".")[0].replace("-", "_") not in self._listed:
             return super()._option(group, option, word)
         self._add_list(group, option, arguments_for(option, word))
+        self._add_opposite(group, option, option.flag, ["false"])
 
         def first(given: Mapping[str, Any]) -> Any:
             if not (values := _values(option, given[option.flag])):

@@ -35,7 +35,7 @@ def value_of(argv: Sequence[str], flag: str, default: str = "") -> str:
 class Reader:
     """Adds the options of dataclasses to a parser; the methods return functions that build the values of fields."""
 
-    def __init__(self, parser: ArgumentParser, kind: type[Any], usual: Mapping[str, str], argv: Sequence[str]) -> None:
+    def __init__(self, parser: ArgumentParser, kind: type[Any], usual: Mapping[str, Any], argv: Sequence[str]) -> None:
         self._parser, self._kind, self._usual, self._argv = parser, kind, usual, argv
         self._first: Sequence[str] = getattr(kind, "first", "").split()
         self._first_group = parser.add_argument_group("usual options")
@@ -93,7 +93,8 @@ class Reader:
         if isinstance(kind, type) and is_dataclass(kind) and not is_value(kind):
             if "flat" in metadata:
                 return self.add(group, kind, option.prefix, option.default)
-            return self._group(option.name, f"{option.name} options", kind, option.default)
+            make = self._group(option.name, f"{option.name} options", kind, option.default)
+            return lambda given: option.default if option.follows_recipe and not _has(given, option) else make(given)
         if option.default is MISSING or "positional" in metadata:
             return self._argument(option)
         build = self._option(group, option, option.takes)
@@ -113,26 +114,28 @@ class Reader:
     def _component(self, group: Any, option: Option, family: Family[Any]) -> Build:
         """Add an option for the name of a member, and the options of that member; None if none of them is given."""
         name, default = option.name, option.default
-        chosen = value_of(self._argv, option.flag, default.name if default else self._usual.get(name, family.usual))
+        usual = default or (None if value_of(self._argv, option.flag) else self._usual.get(name))
+        chosen = value_of(self._argv, option.flag, usual.name if usual else family.usual)
         kind = member_named(family, option.flag, chosen)
         try:
             written = family.read_options(kind, split_name(chosen)[1])
         except UserError as error:
             raise UserError(f"{family.title} '{chosen}': {error}") from None
         self._option(group, replace(option, default=default and default.name), "|".join([*family, "FILE.py:NAME"]))
-        start = default if type(default) is kind else None
+        start = usual if type(usual) is kind else None
         build = self._group(name, f"{name} options ({kind.name})", kind, start, written)
-
-        def build_if_given(given: Mapping[str, Any]) -> Any:
-            words = [words for key, words in given.items() if f"{key}.".startswith(f"{name}.")]
-            return build(given) if default or any(word is not None for word in words) else None
-
-        return build_if_given
+        return lambda given: build(given) if default or _has(given, option) else None
 
     def _option(self, group: Any, option: Option, word: str) -> Build:
         """``word`` stands for the value in the help."""
         self._add_flag(group, option.flag, arguments_for(option, word))
+        self._add_opposite(group, option, option.name, bool(option.default))
         return partial(_read, option, option.flag)
+
+    def _add_opposite(self, group: Any, option: Option, dest: str, const: object) -> None:
+        if flag := option.opposite_flag:
+            about = f"the opposite of {option.flag}, for a model with its own defaults"
+            self._add_flag(group, flag, {"dest": dest, "action": "store_const", "const": const, "help": about})
 
     def _argument(self, option: Option) -> Build:
         """Add an argument without a name."""
@@ -167,6 +170,12 @@ class Reader:
         for alias, flag in ALIASES.items():
             if flag in self.flags and alias not in self.flags:
                 self._add_flag(None, alias, self.flags[flag])
+
+
+def _has(given: Mapping[str, Any], option: Option) -> bool:
+    """Whether an option is given, or one of its group."""
+    keys = (key.removeprefix("--") for key, words in given.items() if words is not None)
+    return any(f"{key}.".startswith(f"{option.name}.") for key in keys)
 
 
 def member_named(family: Family[Any], flag: str, text: str) -> type[Any]:

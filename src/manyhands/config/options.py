@@ -13,6 +13,7 @@ from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
 from manyhands.config import syntax
+from manyhands.config.unstated import is_unstated, plain
 from manyhands.config.values import Component, Family, field_types, is_list, is_value, read
 from manyhands.errors import UserError
 
@@ -39,7 +40,20 @@ class Option:
     @property
     def flag(self) -> str:
         """``--strategy.local-epochs``; if the option is on by default, the flag switches it off: ``--no-shuffle``."""
-        return f"--{self.prefix}{'no-' * (self.default is True)}{self.name.removeprefix(self.prefix)}"
+        return f"--{self.prefix}{'no-' * (plain(self.default) is True)}{self.name.removeprefix(self.prefix)}"
+
+    @property
+    def follows_recipe(self) -> bool:
+        """Whether a task's recipe can replace the default, so that it matters whether the user has stated it."""
+        declared = self.field.default
+        return any(map(is_unstated, declared if isinstance(declared, tuple) else [declared]))
+
+    @property
+    def opposite_flag(self) -> str:
+        """The flag that states the default of a switch that `follows_recipe`, such as ``--no-augment``; else empty."""
+        if self.kind is not bool or not self.follows_recipe:
+            return ""
+        return f"--{self.name}" if self.default else f"--no-{self.name}"
 
     @property
     def takes(self) -> str:

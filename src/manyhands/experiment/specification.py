@@ -14,6 +14,7 @@ from manyhands.bounds import LARGEST, Bounds, Count, Finite, NotNegative, Positi
 from manyhands.config.json_files import check_type, make
 from manyhands.config.options import options_of
 from manyhands.config.own_code import file_of, loaded, run_file
+from manyhands.config.unstated import is_unstated, plain, unstated
 from manyhands.config.values import Component, Value, family_of, is_list, is_value
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster, Simulated
@@ -25,6 +26,7 @@ from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
+from manyhands.tasks.registry import recipe_of
 from manyhands.training.lora import Lora
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.mesh import Mesh
@@ -33,6 +35,7 @@ DEFAULT_EPOCHS = 10
 _STEPS = re.compile(r"[1-9][0-9]{0,11} ?steps?")
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
+_CONSTANT, _CROSS_ENTROPY = unstated(Constant()), unstated(CrossEntropy())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +43,8 @@ class Variables:
     """What a study compares: its runs can differ in these options."""
 
     task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"""
+    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME. The model quicknet brings its
+    own defaults for the training"""
     strategy: Strategy = field(default_factory=AllReduce)
     """training strategy"""
     cluster: Cluster = field(default_factory=Simulated)
@@ -49,7 +53,7 @@ class Variables:
     """number of workers; default: 8 simulated, 2 processes, all invited sites, 1 for single"""
     mesh: Mesh | None = None
     """how the workers are arranged if several hold a copy of the model together; default: that of the strategy"""
-    batch_size: Count = 32
+    batch_size: Count = unstated(32)
     """batch size of each worker"""
     lora: Lora | None = None
     """train and send only a small adapter for each dense layer, and no other weights"""
@@ -90,13 +94,13 @@ class Training:
     lr_scaling: LrScaling = "none"
     """linear: multiply the learning rate by the number of batches per step; sqrt: by its square root. A step has a
     batch of every worker that takes part, or only one batch if the strategy applies each worker's update separately"""
-    schedule: Schedule = field(default_factory=Constant)
+    schedule: Schedule = _CONSTANT
     """how the learning rate changes during training"""
     warm_up: NotNegative = 0.0
     """epochs or rounds at the start in which the learning rate rises linearly"""
     optimizer: Optimizer | None = None
     """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
-    loss: CrossEntropy = field(default_factory=CrossEntropy)
+    loss: CrossEntropy = _CROSS_ENTROPY
     pretrained: str = ""
     """folder of a finished run with the same model: start with its final weights; default: random ones"""
     samples: Count | None = None
@@ -105,7 +109,7 @@ class Training:
     """evaluate on the first N test samples of the dataset; default: all"""
     faults: tuple[Fault, ...] = ()
     """clients that attack or drop out, and workers that crash and may return; any of"""
-    augment: bool = False
+    augment: bool = unstated(False)
     """crop and flip the training images at random"""
     precision: Literal["fp32", "bf16", "auto"] = "fp32"
     """precision of the computation; auto measures which one is faster"""
@@ -120,7 +124,7 @@ class Training:
     evaluate_every: int | float | str = 1
     """epochs or rounds between evaluations, each of which writes a checkpoint; a fraction such as 0.1, or 50steps, also
     evaluates within each epoch"""
-    evaluate_early: bool = True
+    evaluate_early: bool = unstated(True)
     """evaluate after the first steps, too; the time to a target is measured with these evaluations"""
     evaluate_untrained: bool = False
     """also evaluate before the first step; runs with at most 1,000 test samples always do"""
@@ -128,7 +132,10 @@ class Training:
 
 @dataclass(frozen=True, kw_only=True)
 class Specification(Training, Variables):
-    """One training run. ``manyhands train --help`` shows the `Variables` first, then the options of the `Training`."""
+    """One training run. ``manyhands train --help`` shows the `Variables` first, then the options of the `Training`.
+
+    If the model of the task has a recipe, that gives the options which you do not state.
+    """
 
     def __post_init__(self) -> None:
         if self.workers is None:
@@ -139,6 +146,7 @@ class Specification(Training, Variables):
         check_bounds(self, "--")
         limits.WORKERS.check(self.size, f"the run has {self.size:,} workers", "use fewer")
         limits.SERVERS.check(self.strategy.servers, f"the run has {self.strategy.servers:,} servers", "use fewer")
+        self._fill_unstated()
         self._check_evaluations()
         if self.epochs is not None and self.rounds is not None:
             raise UserError("use --epochs or --rounds, not both")
@@ -151,6 +159,21 @@ class Specification(Training, Variables):
         if self.mesh:
             self._check_mesh(self.mesh)
         assert self.total > 0  # raises UserError if the strategy cannot convert epochs to rounds
+
+    def _fill_unstated(self) -> None:
+        """Epochs, optimizer and rate stay None until `resolved`, so that they follow a change of the strategy."""
+        defaults: dict[str, object] = {}
+        if recipe := recipe_of(self.task):
+            defaults = {
+                "batch_size": recipe.batch_size(self.size),
+                "schedule": recipe.schedule,
+                "loss": CrossEntropy(label_smoothing=recipe.label_smoothing),
+                "augment": recipe.augment,
+                "evaluate_early": recipe.evaluate_early,
+            }
+        for name, value in list(vars(self).items()):
+            if is_unstated(value):
+                object.__setattr__(self, name, defaults.get(name, plain(value)))
 
     def _check_evaluations(self) -> None:
         every = self.evaluate_every
@@ -197,22 +220,34 @@ class Specification(Training, Variables):
 
     @property
     def chosen_optimizer(self) -> Optimizer:
-        """The given optimizer, or the default of the strategy."""
-        return self.optimizer or OPTIMIZERS[self.strategy.default_optimizer]()
+        """The given optimizer, or the default of the recipe or the strategy."""
+        return self.optimizer or usual_optimizer(self.task, self.strategy, self.mesh)
 
     @property
     def chosen_lr(self) -> float:
-        """The given learning rate, or the default of the optimizer, before scaling."""
-        return self.chosen_optimizer.default_lr if self.lr is None else self.lr
+        """The given learning rate, or the default of the recipe or the optimizer, before scaling."""
+        if self.lr is not None:
+            return self.lr
+        recipe, optimizer = recipe_of(self.task), self.chosen_optimizer
+        if not recipe or optimizer.name != recipe.optimizer.name:
+            return optimizer.default_lr
+        joint = self.strategy.cohort_size(self.size) if self.strategy.joint_steps else 1
+        return recipe.lr_for(joint * self.samples_per_step if self.lr_scaling == "none" else self.batch_size)
+
+    @property
+    def _chosen_epochs(self) -> int | None:
+        """The given epochs, or those of the recipe unless rounds are given."""
+        recipe = recipe_of(self.task)
+        return self.epochs or (recipe.epochs if recipe and not self.rounds else None)
 
     def resolved(self) -> "Specification":
-        """The same specification with defaults replaced by the optimizer and learning rate in use, for ``run.json``."""
-        return replace(self, optimizer=self.chosen_optimizer, lr=self.chosen_lr)
+        """The same specification with the optimizer and learning rate in use, and a recipe's epochs, for ``run.json``."""
+        return replace(self, optimizer=self.chosen_optimizer, lr=self.chosen_lr, epochs=self._chosen_epochs)
 
     @property
     def total(self) -> int:
         """The length of the training in the strategy's unit, epochs or rounds. With ``until``, its upper limit."""
-        return self.rounds or self.strategy.rounds(self.epochs or DEFAULT_EPOCHS)
+        return self.rounds or self.strategy.rounds(self._chosen_epochs or DEFAULT_EPOCHS)
 
     @property
     def evaluation_period(self) -> int:
@@ -253,6 +288,16 @@ class Specification(Training, Variables):
         return specification
 
 
+def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh | None = None) -> Optimizer:
+    """That of the task's recipe, unless the strategy has its own, relies on the steps of SGD, or splits layers."""
+    recipe = recipe_of(task)
+    if recipe and strategy.default_optimizer == Strategy.default_optimizer and not strategy.divides_by_lr:
+        by_tensor = strategy.divided_axis == "tensor" or (mesh and mesh.tensor > 1)
+        if not (strategy.sharded or strategy.shares_weights or by_tensor):
+            return recipe.optimizer
+    return OPTIMIZERS[strategy.default_optimizer]()
+
+
 def read_strategy(data: Any) -> Strategy:
     """The strategy in the specification of a ``run.json``; does not check whether it suits the workers."""
     strategy: Strategy = _from_json(Strategy, migrated_specification({"strategy": data})["strategy"], "the strategy")
@@ -265,7 +310,7 @@ def _to_json(value: Any) -> Any:
     if is_dataclass(value) and not isinstance(value, type):
         named = {"name": value.name} if isinstance(value, Component) else {}
         return named | {field.name: _to_json(getattr(value, field.name)) for field in fields(value)}
-    return list(map(_to_json, value)) if isinstance(value, tuple) else value
+    return list(map(_to_json, value)) if isinstance(value, tuple) else plain(value)
 
 
 def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> dict[str, Any]:

@@ -102,8 +102,10 @@ class Grid:
             base = replace(self.base, seed=seed, batch_size=batch_size, cluster=self._cluster(cluster))
             if isinstance(base.cluster, Sites):
                 raise UserError("sites join one run at a time: compare in simulation, then use train --cluster sites")
-            runs.append(replace(base, strategy=Single(), workers=1, mesh=None, cluster=base.cluster.for_baseline()))
-            runs += [run for strategy in self.strategies for run in self._of(strategy, base)]
+            alone = replace(base, strategy=Single(), workers=1, mesh=None, cluster=base.cluster.for_baseline())
+            others = [run for strategy in self.strategies for run in self._of(strategy, base)]
+            # Unless the batch size is stated, a recipe divides its total among the workers of each run.
+            runs += [replace(run, batch_size=batch_size) for run in (alone, *others)]
         runs.sort(key=lambda run: (run.seed, not isinstance(run.strategy, Single)))
         return list(distinct(runs))
 

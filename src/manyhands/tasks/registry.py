@@ -31,6 +31,7 @@ from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
 from manyhands.tasks.models import MODEL_NAMES, TEXT, text_option
+from manyhands.tasks.recipes import RECIPES, Recipe
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -72,8 +73,21 @@ def load_task(name: str, data_dir: Path | None = None, augment: bool = False) ->
             raise UserError(f"--augment changes images, but {card.name} has texts")
         groups = speakers(card, home(card, data_dir)) if card.format == "text" else None
         return replace(task, train=train, test=test, groups=groups)
-    augmentation = Augmentation(padding=card.crop_padding, flip=card.flip) if augment else None
-    return replace(task, train=train, test=test, augmentation=augmentation)
+    recipe = recipe_of(name)
+    augmentation = Augmentation(recipe.shift if recipe else card.crop_padding, card.flip, reflect=bool(recipe))
+    return replace(task, train=train, test=test, augmentation=augmentation if augment else None)
+
+
+def recipe_of(name: str) -> Recipe | None:
+    """The defaults that the model of a task brings; None if it has none, or if the name is wrong."""
+    if not any(f"/{model}" in str(name) for model in RECIPES):
+        return None
+    try:
+        dataset, model, _ = parse_name(name)
+    except UserError:
+        return None
+    recipe = RECIPES.get(model)
+    return replace(recipe, augment=False) if recipe and dataset not in CARDS else recipe  # only cards know their flips
 
 
 def card_of(name: str) -> Card:
