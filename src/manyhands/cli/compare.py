@@ -166,8 +166,8 @@ class Compare(Training, Compared):
 
 
 def run(argv: Sequence[str]) -> int:
-    recipes = [recipe_of(task) for task in values_of(argv, "--task")]
-    usual = {"optimizer": recipe.optimizer for recipe in recipes if recipe and all(recipes)}
+    recipe, *others = {recipe_of(task) for task in values_of(argv, "--task") or [FIRST.task]}
+    usual = {"optimizer": recipe.optimizer} if recipe and not others else {}
     options = parse(Compare, argv, "manyhands compare", DESCRIPTION, usual=usual)
     check(options)
     check_tools(options.export)

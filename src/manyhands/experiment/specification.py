@@ -35,7 +35,7 @@ DEFAULT_EPOCHS = 10
 _STEPS = re.compile(r"[1-9][0-9]{0,11} ?steps?")
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
-_CONSTANT, _CROSS_ENTROPY = unstated(Constant()), unstated(CrossEntropy())
+_BATCH_SIZE, _CONSTANT, _CROSS_ENTROPY = unstated(32), unstated(Constant()), unstated(CrossEntropy())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +53,7 @@ class Variables:
     """number of workers; default: 8 simulated, 2 processes, all invited sites, 1 for single"""
     mesh: Mesh | None = None
     """how the workers are arranged if several hold a copy of the model together; default: that of the strategy"""
-    batch_size: Count = unstated(32)
+    batch_size: Count = _BATCH_SIZE
     """batch size of each worker"""
     lora: Lora | None = None
     """train and send only a small adapter for each dense layer, and no other weights"""
@@ -241,7 +241,7 @@ class Specification(Training, Variables):
         return self.epochs or (recipe.epochs if recipe and not self.rounds else None)
 
     def resolved(self) -> "Specification":
-        """The same specification with the optimizer and learning rate in use, and a recipe's epochs, for ``run.json``."""
+        """The same specification with the optimizer and rate in use, and a recipe's epochs, for ``run.json``."""
         return replace(self, optimizer=self.chosen_optimizer, lr=self.chosen_lr, epochs=self._chosen_epochs)
 
     @property

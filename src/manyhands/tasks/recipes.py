@@ -37,13 +37,13 @@ class Recipe:
 
 RECIPES = {
     "quicknet": Recipe(  # after Jordan's airbench with Muon, https://github.com/KellerJordan/cifar10-airbench
-        epochs=3,
+        epochs=4,
         total_batch=200,
         least_batch=25,
-        optimizer=Muon(momentum=0.8, weight_decay=0.3, beta2=0.99),
-        lr=0.008,
+        optimizer=Muon(momentum=0.7, weight_decay=0.2, beta2=0.99),
+        lr=0.012,
         schedule=Linear(),
-        label_smoothing=0.2,
+        label_smoothing=0.1,
         augment=True,
         shift=1,
         evaluate_early=False,

@@ -38,7 +38,7 @@ def parameters(name: str, input_shape: tuple[int, ...], **options: str | int) ->
         ("resnet152", CIFAR, 58_156_618),
         ("resnet20", CIFAR, 272_474),
         ("vgg11", CIFAR, 9_228_362),
-        ("quicknet", CIFAR, 585_472),
+        ("quicknet", CIFAR, 548_480),
     ],
 )
 def test_published_numbers_of_parameters(name: str, input_shape: tuple[int, ...], count: int) -> None:

@@ -28,7 +28,7 @@ _FILTERS = 24
 def quicknet(
     input_shape: tuple[int, ...], classes: int, *, width: str | int = 64, norm: str = "batch"
 ) -> nn.Sequential:
-    """Fixed filters with stride 2, then two 3 × 3 convolutions with ``width`` channels and four with twice as many.
+    """Fixed filters with stride 2, then a 3 × 3 convolution with ``width`` channels and four with twice as many.
 
     ``norm`` is batch or group. Maps images [b, *input_shape] to logits [b, classes]. Raises UserError if a value is
     wrong.
@@ -39,9 +39,9 @@ def quicknet(
     # Padding with zeros would make an edge around the image, which these filters amplify.
     layers = OrderedDict[str, nn.Module](pad=nn.ReplicationPad2d(1), whiten=first, relu=nn.ReLU(inplace=True))
     inputs = first.out_channels
-    for number, outputs in enumerate([width] * 2 + [2 * width] * 4, 1):
+    for number, outputs in enumerate([width] + [2 * width] * 4, 1):
         layers[f"conv{number}"] = _near_identity(inputs, outputs)
-        if number in (2, 4):
+        if number in (1, 3):
             layers[f"pool{number}"] = nn.MaxPool2d(2)
         layers[f"norm{number}"] = normalisation(norm, outputs)
         layers[f"relu{number}"] = nn.ReLU(inplace=True)
