@@ -165,6 +165,7 @@ class Specification(Training, Variables):
         defaults: dict[str, object] = {}
         if recipe := recipe_of(self.task):
             defaults = {
+                "epochs": recipe.epochs,  # for commands that have another default than None
                 "batch_size": recipe.batch_size(self.size),
                 "schedule": recipe.schedule,
                 "loss": CrossEntropy(label_smoothing=recipe.label_smoothing),

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from manyhands.config.json_files import Json
 from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.system import terminal
+from manyhands.tasks.registry import recipe_of
 
 INDENT = 11
 """columns of a line's topic"""
@@ -61,6 +62,8 @@ def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Itera
         yield Line("inputs", _inputs(scaling))
     yield Line("metric", _metric(understood))
     yield Line("optimizer", f"{_optimizer(understood['optimizer'], rates)}; {_scheduler(understood['scheduler'])}")
+    if recipe_of(record.get("specification", {}).get("task", "")):
+        yield Line("recipe", _recipe(record["specification"]))
     yield _device(record, is_server)
 
 
@@ -128,6 +131,16 @@ def _scheduler(scheduler: SchedulerRecord) -> str:
     parts += ["warm-up"] * bool(scheduler["warm_up"])
     parts += [f"schedule {scheduler['schedule']}"] * (scheduler["schedule"] != "constant")
     return ", ".join(parts) or "no scheduler"
+
+
+def _recipe(options: Json) -> str:
+    """The values in use of the other options for which a model brings its own defaults."""
+    unit = "round" if options["rounds"] else "epoch"
+    return (
+        f"{_count(options[f'{unit}s'], unit)}, batch size {options['batch_size']:,} per worker, "
+        f"label smoothing {options['loss']['label_smoothing']:g}, {'no ' * (not options['augment'])}augmentation, "
+        f"{'no ' * (not options['evaluate_early'])}early evaluations"
+    )
 
 
 def _device(record: Json, is_server: bool) -> Line:

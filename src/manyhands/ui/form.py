@@ -7,9 +7,11 @@ from typing import Any, Literal, get_args, get_origin
 
 from manyhands.config.json_files import Json
 from manyhands.config.options import Option, alternatives, first_line, options_of, read_texts
+from manyhands.config.unstated import plain
 from manyhands.config.values import Family, is_list, is_value
 from manyhands.errors import UserError
 from manyhands.system import shell
+from manyhands.tasks.registry import recipe_of
 
 _FLAG = re.compile(r"--[a-z][\w.-]*")
 
@@ -45,7 +47,7 @@ class Form:
             "command": self.command,
             "title": self.title,
             "about": self.about,
-            "fields": [_describe(option) for option in self._options],
+            "fields": [one for option in self._options for one in (_describe(option), *_opposite(option))],
         }
 
     def read(self, given: Mapping[str, str]) -> Reading:
@@ -85,7 +87,7 @@ class Form:
 
     @property
     def _flags(self) -> set[str]:
-        flags = {option.flag for option in self._options}
+        flags = {flag for option in self._options for flag in (option.flag, option.opposite_flag) if flag}
         for option in self._options:
             for member in (option.components or {}).values():
                 flags |= {own.flag for own in options_of(member, f"{option.name}.")}
@@ -110,6 +112,11 @@ class _Filled:
                     values[option.field.name] = chosen
                 elif not option.components and option.flag in self.texts:
                     values[option.field.name] = self._value(option, self.texts[option.flag])
+                if (flag := option.opposite_flag) and read_texts(flag, bool, [self.texts.get(flag, "false")]):
+                    if option.flag in self.words:
+                        raise UserError(f"use {option.flag} or {flag}, not both")
+                    values[option.field.name] = plain(option.default)
+                    self.words.append(flag)
             except UserError as error:
                 self.errors[option.flag] = str(error)
         return values
@@ -120,8 +127,9 @@ class _Filled:
         given = text.split() if is_list(option.kind) else [text]
         value = read_texts(option.flag, option.kind, given)
         if option.kind is bool:  # the text says whether the flag is given, which may switch the option off
-            value, given = value != option.default, []
-        if value != option.default:
+            self.words.extend([option.flag] * value)
+            return not option.default if value else option.default
+        if value != option.default or (option.follows_recipe and recipe_of(self.texts.get("--task", ""))):
             self.words.extend([option.flag, *given])
         return value
 
@@ -145,10 +153,10 @@ class _Filled:
 
 def _describe(option: Option) -> Json:
     """A field for the page."""
-    default = option.default
+    default = plain(option.default)
     content: Json = {
         "flag": option.flag,
-        "label": _label(option),
+        "label": option.flag[2:].replace("-", " ") if option.opposite_flag else _label(option),
         "about": option.help,
         "default": _written(default),
         "takes": option.takes,
@@ -171,6 +179,13 @@ def _describe(option: Option) -> Json:
     return content | {"kind": "text", "suggestions": [text for usage in option.usages for text in usage.split(", ")]}
 
 
+def _opposite(option: Option) -> list[Json]:
+    """The field that overrules a recipe, if the option is a switch that needs one."""
+    flag, about = option.opposite_flag, f"the opposite of {option.flag}, for a model with its own defaults"
+    own = {"flag": flag, "label": flag[2:].replace("-", " "), "about": about, "default": not option.default}
+    return [_describe(option) | own] if flag else []
+
+
 def _label(option: Option) -> str:
     return option.field.name.rstrip("_").replace("_", " ").replace("lr", "learning rate")
 
@@ -183,6 +198,8 @@ def _fill(options: Sequence[Option], values: Json) -> dict[str, str]:
             text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
             if value is not None and text != _written(option.default):
                 given[option.flag] = "true" if option.kind is bool else text
+            elif value is not None and option.follows_recipe and recipe_of(values.get("task", "")):
+                given[option.opposite_flag or option.flag] = "true" if option.kind is bool else text
         elif isinstance(value, dict) and (member := option.components.get(str(value.get("name")))):
             given |= {option.flag: member.name} | _fill(options_of(member, f"{option.name}."), value)
     return given
