@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import __version__
-from manyhands.system.cores import available_cores, processor_name
+from manyhands.system.cores import machine_cores, processor_name
 from manyhands.system.machine_memory import memory_gib
 from manyhands.system.network import why_no_gloo
 
@@ -38,7 +38,7 @@ def hardware() -> dict[str, Any]:
         accelerator = "Apple MPS"
     return {
         "cpu": processor_name(),
-        "cores": available_cores(),
+        "cores": machine_cores(),
         "instructions": torch.backends.cpu.get_cpu_capability(),
         "memory_gib": memory_gib(),
         "accelerator": accelerator,

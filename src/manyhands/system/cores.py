@@ -5,10 +5,13 @@ import platform
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from math import ceil, inf
 from pathlib import Path
+
+_before_confinement: int | None = None
 
 
 def own_cores() -> list[int]:
@@ -23,6 +26,18 @@ def available_cores() -> int:
         limit = quota(Path("/proc/self/cgroup").read_text("utf-8"))
         found = min(found, ceil(limit)) if limit < inf else found
     return found
+
+
+def confine_to(cores: Sequence[int]) -> None:
+    """Run only on these cores, as one of several processes among which a command divides the machine. Needs Linux."""
+    global _before_confinement
+    _before_confinement = machine_cores()
+    os.sched_setaffinity(0, cores)
+
+
+def machine_cores() -> int:
+    """The `available_cores` of the whole command, also in a process that has only its part of them."""
+    return _before_confinement or available_cores()
 
 
 def quota(groups: str, mounted: Path = Path("/sys/fs/cgroup")) -> float:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from manyhands.errors import RunError
+from manyhands.system.cores import confine_to
 
 
 def can_fork() -> bool:
@@ -70,7 +71,7 @@ def stand_apart(cores: Sequence[int]) -> None:
     """In a copy: run only on these cores, and let Ctrl-C come only from `interrupt`, so that it comes once."""
     os.setpgrp()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shells make commands in the background ignore it
-    os.sched_setaffinity(0, cores)
+    confine_to(cores)
 
 
 def interrupt(copy: BaseProcess | None = None) -> None:
