@@ -61,7 +61,7 @@ def test_few_clients_have_lines_and_the_worst_are_marked(fake: ModuleType, tmp_p
     for key in ("run_clients_accuracy", "run_clients_loss"):
         *lines, mean = figures[key].chart.spec["datasets"]["lines"]
         assert len(lines) == 20
-        assert {line["series"] for line in lines if line["colour"] == RED} == {"0", "1"}
+        assert {line["series"] for line in lines if line["colour"] == RED} == {"client 0", "client 1"}
         assert all(len(line["x"]) == len(line["y"]) == 11 for line in lines)
     accuracy = figures["run_clients_accuracy"]
     *lines, mean = accuracy.chart.spec["datasets"]["lines"]
@@ -97,7 +97,7 @@ def test_a_client_without_test_samples_is_left_out(fake: ModuleType, tmp_path: P
     for figure in figures.values():
         draw(figure)
     lines = figures["run_clients_loss"].chart.spec["datasets"]["lines"]
-    assert {line["series"] for line in lines} == {"0", "1", "3", "4", "mean"}
+    assert {line["series"] for line in lines} == {"client 0", "client 1", "client 3", "client 4", "mean"}
     assert figures["run_clients_accuracy"].chart.rows[2] == ["2", "120", "0", "–", "–"]
     assert sum(one["size"] for one in figures["run_fairness"].chart.spec["datasets"]["bins"]) == 4
 

@@ -14,16 +14,22 @@ def of_run(folder: Path) -> list[Figure]:
     return [figure for figure in run_figures(RunView.read(folder), "run") if figure.key == "run_workers_loss"]
 
 
-def test_every_worker_has_a_line_and_the_worst_is_marked(
-    fake: ModuleType, tmp_path: Path, draw: Callable[[Figure], str]
-) -> None:
+def test_every_worker_has_a_line_with_its_name(fake: ModuleType, tmp_path: Path, draw: Callable[[Figure], str]) -> None:
     (figure,) = of_run(fake.with_worker_losses(fake.write_run(tmp_path / "a", "gossip")))
     lines = figure.chart.spec["datasets"]["lines"]
-    assert {line["series"] for line in lines if line["colour"] == RED} == {"7"}
+    names = figure.chart.spec["datasets"]["names"]
+    assert {name["series"] for name in names} == {"mean", *(f"worker {rank}" for rank in range(8))}
+    assert len({(name["colour"], *name["dash"]) for name in names}) == 9
     assert lines[0]["x"] == list(range(1, 11))  # before the first epoch nobody has trained
     assert len(figure.chart.rows) == 8
-    assert "Red: the worst one at the end" in figure.caption
     assert draw(figure)
+
+
+def test_of_twenty_workers_the_best_and_the_worst_are_named(fake: ModuleType, tmp_path: Path) -> None:
+    (figure,) = of_run(fake.with_worker_losses(fake.write_run(tmp_path / "a", "gossip"), 20))
+    data = figure.chart.spec["datasets"]
+    assert {name["series"] for name in data["names"]} == {"mean", "worker 0", "worker 19"}
+    assert {line["series"] for line in data["lines"] if line["colour"] == RED} == {"worker 18", "worker 19"}
 
 
 def test_many_workers_are_bands(fake: ModuleType, tmp_path: Path) -> None:

@@ -10,9 +10,10 @@ from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import BLUE, RED, Chart, Figure, Line, Point, lines
 from manyhands.report.charts.learning import EPOCH, ROUND, TRAIN_LOSS
-from manyhands.report.series import INK
+from manyhands.report.series import COLOURS, INK
 from manyhands.runs.reading import RunView
 
+MOST_NAMED = 10  # of more lines than this, only the best and the worst have their names in the chart
 MOST_LINES = 100  # more workers than this are drawn as bands
 MOST_VALUES = 1500  # in one chart of lines
 LEVELS = (0.05, 0.25, 0.5, 0.75, 0.95)
@@ -63,20 +64,10 @@ def per_worker(rows: Sequence[Json], key: str, y: Axis, x: Axis, *, each: str) -
             Line(name="", points=[Point(place, own[2], own[0], own[4]) for place, own in points], thin=True),
         ]
     else:
-        part = "tenth" if count >= 10 else "one"
-        caption = f"One line for each {each}. Red: the worst {part} at the end. The thick line is the mean."
         ranked = [rank for rank in range(count) if values[-1][rank] is not None]
         ranked.sort(key=lambda rank: values[-1][rank], reverse=y.unit != "share")  # the worst first
-        worst = set(ranked[: -(-len(ranked) // 10)])
-        drawn = [
-            Line(
-                name=str(rank),
-                points=[Point(place, own[rank]) for place, own in zip(places, values, strict=True)],
-                colour=RED if rank in worst else BLUE,
-                thin=True,
-            )
-            for rank in reversed(ranked)
-        ]
+        curves = {rank: [Point(place, own[rank]) for place, own in zip(places, values, strict=True)] for rank in ranked}
+        drawn, caption = _named_lines(curves, each)
         means = [Point(place, sum(own) / len(own) if own else None) for place, own in zip(places, known, strict=True)]
         drawn.append(Line(name="mean", points=means, colour=INK))
     low, high = (y.write(end(known[-1], default=None)) for end in (min, max))
@@ -88,3 +79,19 @@ def per_worker(rows: Sequence[Json], key: str, y: Axis, x: Axis, *, each: str) -
         rows=[[f"{place:,}", *map(y.write, own)] for place, own in zip(places, quantiles, strict=True)],
     )
     return chart, caption
+
+
+def _named_lines(curves: dict[int, list[Point]], each: str) -> tuple[list[Line], str]:
+    """The lines and their caption. ``curves`` are by rank, the worst first."""
+    named = {rank: Line(name=f"{each} {rank}", points=points) for rank, points in curves.items()}
+    caption = f"One line for each {each}, and their mean."
+    if len(named) <= MOST_NAMED:
+        return [
+            replace(named[rank], colour=COLOURS[place % len(COLOURS)], dash=place // len(COLOURS))
+            for place, rank in enumerate(sorted(named))
+        ], caption
+    drawn = [
+        replace(line, colour=RED if place < len(named) / 10 else BLUE, thin=0 < place < len(named) - 1)
+        for place, line in enumerate(named.values())
+    ]
+    return drawn[::-1], f"{caption} Red: the worst tenth at the end. The best and the worst {each} are named."
