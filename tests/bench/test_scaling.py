@@ -68,6 +68,8 @@ def test_all_runs_are_known_before_the_first() -> None:
         ({"workers": (1,)}, "2 or more"),
         ({"workers": (2, 5)}, "--batch-size 24 cannot be shared by 5"),
         ({"workers": (2, 12)}, "weak scaling gives each of 12 workers"),
+        ({"more_batch_sizes": (30,)}, "--batch-size 30 cannot be shared by 4"),
+        ({"more_batch_sizes": (48,), "parts": ("load",)}, "only strong and weak scaling take several"),
         ({"repeats": 0}, "--repeats"),
         ({"samples": 20}, "--batch-size 24 is more than the 20"),
         ({"margin": 0.0}, "--margin"),

@@ -43,12 +43,21 @@ class ScalingPlan:
     margin: Margin
     samples: int
     """in the training set: strong scaling uses all, weak scaling divides them by the largest number of workers"""
+    more_batch_sizes: tuple[Count, ...] = ()
+    """with which strong and weak scaling are measured too"""
 
     def __post_init__(self) -> None:
         check_bounds(self, "--")
         if max(self.workers, default=1) < 2:
             raise UserError("--workers needs a number of 2 or more; one worker (single) is always measured")
-        batch = self.base.batch_size
+        for batch in self.batch_sizes:
+            self._check_batch(batch)
+        if self.more_batch_sizes and {"strong", "weak"}.isdisjoint(self.parts):
+            raise UserError("only strong and weak scaling take several batch sizes: use one, or add strong to --parts")
+        if "accuracy" in self.parts and len(set(self.seeds)) < 2:
+            raise UserError("a test of equivalence needs at least two seeds: use --seed 0 1 2, or omit accuracy")
+
+    def _check_batch(self, batch: int) -> None:
         for count in self.counts:
             if batch % count:
                 raise UserError(f"--batch-size {batch} cannot be shared by {count} workers equally: use a multiple")
@@ -59,8 +68,10 @@ class ScalingPlan:
                 f"weak scaling gives each of {max(self.counts)} workers an equal part of {self.samples} samples, which "
                 f"is less than --batch-size {batch}: use fewer workers or a smaller batch"
             )
-        if "accuracy" in self.parts and len(set(self.seeds)) < 2:
-            raise UserError("a test of equivalence needs at least two seeds: use --seed 0 1 2, or omit accuracy")
+
+    @property
+    def batch_sizes(self) -> tuple[int, ...]:
+        return (self.base.batch_size, *self.more_batch_sizes)
 
     @property
     def counts(self) -> list[int]:
@@ -79,6 +90,12 @@ class ScalingPlan:
     def weak(self, strategy: Strategy, count: int) -> Specification:
         """Each worker has the same part of the training set and the whole batch size."""
         return with_strategy(self.base, strategy, workers=count, samples=self.samples // max(self.counts) * count)
+
+    def scaling(self, kind: Part, batch: int) -> list[Specification]:
+        """The runs of strong or weak scaling with one of the batch sizes; the first is ``single``."""
+        plan = replace(self, base=replace(self.base, batch_size=batch))
+        make = plan.strong if kind == "strong" else plan.weak
+        return [make(Single(), 1), *(make(*pair) for pair in product(self.strategies, self.counts))]
 
     def load(self, strategy: Strategy, count: int) -> Specification:
         """A few steps, to count bytes."""
@@ -102,15 +119,15 @@ class ScalingPlan:
         counts, turns = len(self.counts), self.turns(simulated=simulated)
         speeds = (1 + len(self.strategies) * counts) * len(turns) + (1 + counts) * turns.stop
         parts = {"overlap": counts, "load": 2 * counts, "accuracy": (1 + len(self.strategies)) * len(self.seeds)}
-        return sum(parts.get(part, speeds) for part in self.parts)
+        return sum(parts.get(part, speeds * len(self.batch_sizes)) for part in self.parts)
 
     def specifications(self) -> list[Specification]:
         """All different runs, to check them before the first one starts."""
         single, most = Single(), max(self.counts)
         runs: list[Specification] = []
-        for part, make in (("strong", self.strong), ("weak", self.weak)):
+        for part, batch in product(PARTS[:2], self.batch_sizes):
             if part in self.parts or (part == "strong" and "overlap" in self.parts):
-                runs += [make(single, 1), *(make(s, n) for s, n in product(self.strategies, self.counts))]
+                runs += self.scaling(part, batch)
         if "load" in self.parts:
             runs += [self.load(s, n) for s, n in product((AllReduce(), ParameterServer()), self.counts)]
         if "accuracy" in self.parts:
@@ -127,14 +144,19 @@ def measure_scaling(bench: BenchFolder, plan: ScalingPlan, task: Task, progress:
         measure = {"overlap": _overlap, "load": _load, "accuracy": _accuracy}
         for part in plan.parts:
             table, sentences = measure[part](plan, runner) if part in measure else _scaling(plan, runner, part)
+            if part in measure and plan.more_batch_sizes:
+                table = replace(table, title=f"{table.title}, batch {plan.base.batch_size}")
             bench.result.tables.append(table)
             bench.result.sentences += sentences
 
 
 def _scaling(plan: ScalingPlan, runner: Runner, kind: Part) -> tables.Found:
+    return tables.joined([_with_batch(plan, runner, kind, batch) for batch in plan.batch_sizes])
+
+
+def _with_batch(plan: ScalingPlan, runner: Runner, kind: Part, batch: int) -> tables.Found:
     """All runs take turns, after a warm-up of each. Ratios compare runs of the same turn."""
-    make = plan.strong if kind == "strong" else plan.weak
-    runs = [make(Single(), 1), *(make(strategy, count) for strategy, count in product(plan.strategies, plan.counts))]
+    runs = plan.scaling(kind, batch)
     # Without communication, all strategies with the same batch size and number of workers compute the same.
     computing = [with_strategy(run, AllReduce(), workers=run.size, epochs=1, evaluate_every=1) for run in runs]
     costs: list[list[RunCost]] = [[] for _ in runs]
@@ -142,7 +164,7 @@ def _scaling(plan: ScalingPlan, runner: Runner, kind: Part) -> tables.Found:
     turns = plan.turns(simulated=runner.simulated)
     for repeat in turns:
         for run, own in zip(runs, costs, strict=True):
-            name = f"{kind}-{run.strategy}-{run.workers}"
+            name = f"{kind}-{run.strategy}-{run.workers}" + (f"-batch-{batch}" if plan.more_batch_sizes else "")
             if repeat < 0:
                 runner.warm_up(run, name)
             else:

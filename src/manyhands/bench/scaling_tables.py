@@ -20,6 +20,7 @@ MEAN = "Mean seconds of a worker per epoch, from the ledger. "
 SCALING = (
     STRATEGY,
     WORKERS,
+    ResultColumn("base_batch", "Batch size", short="batch"),
     ResultColumn("batch", "Batch per worker").means("Samples that a worker computes on in a step."),
     ResultColumn("time", "Time per epoch", short="time/\nepoch", spread=True, unit="s").means(
         "Tₙ, without evaluations. " + MEDIAN
@@ -33,13 +34,16 @@ SCALING = (
     ResultColumn("acting", "Acting", short="act-\ning", unit="s").means(
         MEAN + "The worker takes steps in its environments, which is part of the time per epoch too."
     ),
-    ResultColumn("exposed", "Exposed communication", short="exposed\ncomm.", unit="s").means(
+    ResultColumn("communication", "Communication", short="comm.", unit="s").means(
+        "Exposed communication + waiting for others: the time per epoch in which a worker stands still."
+    ),
+    ResultColumn("exposed", "Exposed communication", unit="s").means(
         MEAN + "The worker stands still while it communicates."
     ),
     ResultColumn("hidden", "Hidden communication", unit="s").means(
         MEAN + "It happens during computation and costs no time."
     ),
-    ResultColumn("waiting", "Waiting", short="waiting", unit="s").means(MEAN + "The worker waits for others."),
+    ResultColumn("waiting", "Waiting", unit="s").means(MEAN + "The worker waits for others."),
     ResultColumn("compression", "Compression", unit="s").means(MEAN + "Compressing and decompressing."),
     ResultColumn("step", "Step time", unit="s").means("t = Tₙ / steps per epoch."),
     ResultColumn("alone", "Step without communication", unit="s").means(
@@ -49,16 +53,18 @@ SCALING = (
     ResultColumn("bytes", "Bytes per worker", unit="B").means(
         "Mean bytes that a worker sends per epoch: algorithmic bytes."
     ),
-    ResultColumn("bandwidth", "Effective bandwidth", unit="B/s").means(
+    ResultColumn("bandwidth", "Effective bandwidth", short="band-\nwidth", unit="B/s").means(
         "Bytes per worker / (exposed + hidden communication + waiting)."
     ),
 )
 SCALING_MEANINGS = {
     "strong": {
+        "base_batch": "Samples of all workers together in a step.",
         "speedup": "T₁ / Tₙ, from runs right after each other. " + MEDIAN,
         "efficiency": "T₁ / (n · Tₙ); the ideal is 100 %.",
     },
     "weak": {
+        "base_batch": "Samples of each worker in a step.",
         "speedup": "n · T₁ / Tₙ, because the work is n times as much. " + MEDIAN,
         "efficiency": "T₁ / Tₙ; the ideal is 100 %.",
     },
@@ -153,19 +159,23 @@ def scaling(
         ratios = Spread.of([one.seconds / many.seconds for one, many in zip(costs[0], own, strict=True)])
         time = Spread.of([cost.seconds for cost in own])
         parts = {kind: [cost.of_workers(kind) for cost in own] for kind in kinds}
-        talking = zip(parts["exposed_communication"], parts["hidden_communication"], parts["waiting"], strict=True)
+        talking = list(
+            zip(parts["exposed_communication"], parts["hidden_communication"], parts["waiting"], strict=True)
+        )
         communication = Spread.of([sum(seconds) for seconds in talking]).value
         sent = Spread.of([cost.bytes_sent for cost in own]).value
         rows.append(
             {
                 "strategy": str(run.strategy),
                 "workers": n,
+                "base_batch": runs[0].samples_per_step,
                 "batch": run.samples_per_step,
                 "time": time,
                 "speedup": ratios if kind == "strong" else ratios * n,
                 "efficiency": ratios / n if kind == "strong" else ratios,
                 "rate": samples(run) / time,
                 **{part.removesuffix("_communication"): Spread.of(seconds) for part, seconds in parts.items()},
+                "communication": Spread.of([exposed + waiting for exposed, _, waiting in talking]),
                 "step": time / steps,
                 "alone": Spread.of(without),
                 "exposed_step": Spread.of([cost.seconds / steps - t for cost, t in zip(own, without, strict=True)]),
@@ -190,6 +200,16 @@ def scaling(
     ]
     work = "same work" if kind == "strong" else "same work for each worker"
     return table, [f"{kind.capitalize()} scaling, speedup with the {work}: {', '.join(speedups)}."]
+
+
+def joined(found: Sequence[Found]) -> Found:
+    """One table from those of `scaling` for each batch size."""
+    first, _ = found[0]
+    if len(found) == 1:
+        return found[0]
+    rows = [row for table, _ in found for row in table.rows]
+    sentences = [f"Batch {table.rows[0]['base_batch']}: {sentence}" for table, own in found for sentence in own]
+    return replace(first, rows=rows, words=f"{first.words} Each batch size has its own T₁."), sentences
 
 
 def overlap(runs: Sequence[Specification], measured: Sequence[Overlap], simulated: bool) -> Found:

@@ -42,7 +42,8 @@ same precision on the same threads. A training step counts as three forward pass
 
 SCALING = """Measure strong and weak scaling, the overlap of communication, the load of each node, and the accuracy.
 
-strong: n workers share the same work; efficiency = T1 / (n Tn).
+strong: n workers share the same work; efficiency = T1 / (n Tn). One table has the time, speedup, computing,
+communication and bandwidth of each strategy, batch size and number of workers.
 
 weak: each worker has the same work; efficiency = T1 / Tn.
 
@@ -114,15 +115,16 @@ class Scaling:
 
     task: TaskName = "mnist-mini/lenet5"
     strategy: tuple[str, ...] = ("all-reduce",)
-    """training strategies, with options as in parameter-server:consistency=async"""
+    """training strategies, such as all-reduce data-parallel, with options as in parameter-server:consistency=async"""
     workers: tuple[Count, ...] = ()
     """numbers of workers, besides one; default: 2 processes, up to one per host, or 2 4 8 16 simulated"""
     cluster: Cluster = field(default_factory=Processes)
     """simulated, or processes on this machine or on emulated hosts"""
     parts: tuple[Part, ...] = ("strong", "weak", "overlap", "load", "accuracy")
     """what to measure"""
-    batch_size: Count = 64
-    """batch size of one worker alone; strong scaling divides it among the workers, weak scaling does not"""
+    batch_size: tuple[Count, ...] = (64,)
+    """batch sizes of one worker alone; strong scaling divides each among the workers, weak scaling does not; the other
+    parts use the first"""
     epochs: Count = 1
     """epochs of each timed run"""
     repeats: Count = 5
@@ -262,6 +264,7 @@ def _scaling(argv: Sequence[str]) -> int:
     strategies = tuple(one for one in resolve_strategies(options.strategy, options.task) if one.name != "single")
     if not strategies:
         raise UserError("--strategy needs a strategy other than single, which is always measured")
+    batch_sizes = tuple(dict.fromkeys(options.batch_size))
     task = load_task(options.task, options.output.data_dir)
     specification = Specification(
         task=task.name,
@@ -270,7 +273,7 @@ def _scaling(argv: Sequence[str]) -> int:
         samples=options.samples,
         test_samples=options.test_samples,
         epochs=options.epochs,
-        batch_size=options.batch_size,
+        batch_size=batch_sizes[0],
         lr=options.lr,
         precision=options.precision,
         device=options.device,
@@ -287,6 +290,7 @@ def _scaling(argv: Sequence[str]) -> int:
         accuracy_epochs=options.accuracy_epochs,
         margin=options.margin,
         samples=options.samples or len(task.train),
+        more_batch_sizes=batch_sizes[1:],
     )
     cluster = measure.with_equal_shares(cluster, plan.most_nodes, available_cores())
     plan = replace(plan, base=replace(specification, cluster=cluster))
@@ -297,7 +301,7 @@ def _scaling(argv: Sequence[str]) -> int:
     conditions = {
         "task": task.name,
         "training samples": f"{plan.samples:,}",
-        "total batch": str(options.batch_size),
+        "total batch": ", ".join(map(str, batch_sizes)),
         "precision": options.precision,
     }
     with benchmark("scaling", argv, f"{task.name}: scaling", conditions, options.output) as (bench, say):

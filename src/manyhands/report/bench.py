@@ -1,12 +1,14 @@
 """A benchmark as a part of a report and as tables in the terminal, all from its ``result.json``."""
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.report.charts.bench import bench_figures
+from manyhands.report.charts.figure import Figure
 from manyhands.report.numbers import cell_text, in_unit, mean, number
 from manyhands.report.run_section import machine
 from manyhands.report.settings import DEVICES
@@ -15,6 +17,7 @@ from manyhands.report.tables import for_terminal
 from manyhands.runs import commands
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import ResultRecord
+from manyhands.system.terminal import COLUMNS
 
 if TYPE_CHECKING:
     import rich.console
@@ -48,8 +51,7 @@ class BenchView:
         for table in self.record["tables"]:
             known = {key for row in table["rows"] for key, cell in row.items() if cell is not None}
             columns = [column for column in table["columns"] if column["key"] in known]
-            has_times = self.timing and any(column["unit"] == "s" for column in columns)
-            title = f"{table['title']}, {self.timing}" if has_times else table["title"]
+            title = f"{table['title']}, {self.timing}" if self.timing and _has_times(table) else table["title"]
             tables += [{**table, "columns": columns, "title": title}] if table["rows"] else []
         return tables
 
@@ -69,7 +71,7 @@ def is_bench(folder: Path) -> bool:
 def bench_sheet(folder: Path) -> Sheet:
     """What a report shows of a benchmark. Raises UserError if it cannot be read."""
     view = BenchView.read(folder)
-    record = view.record
+    record, timed = view.record, {table["key"] for table in view.tables if view.timing and _has_times(table)}
     return Sheet(
         name=folder.resolve().name,
         title=record["title"],
@@ -77,11 +79,22 @@ def bench_sheet(folder: Path) -> Sheet:
         sentences=record["sentences"],
         problems=_problems(record),
         tables=view.tables,
-        sections=bench_figures(view.tables),
+        sections={
+            key: [_timed(one, view.timing) for one in figures] if key in timed else figures
+            for key, figures in bench_figures(view.tables).items()
+        },
         facts=[*record["conditions"].items(), *_machine(record)],
         notes=[*_device(record), *record["notes"]],
         command=commands.quoted(record),
     )
+
+
+def _has_times(table: Json) -> bool:
+    return any(column["unit"] == "s" for column in table["columns"])
+
+
+def _timed(figure: Figure, timing: str) -> Figure:
+    return replace(figure, caption=f"{figure.caption} Times are {timing}.")
 
 
 def _device(record: Json) -> list[str]:
@@ -114,7 +127,16 @@ def _terminal_table(table: Json) -> "rich.console.Group":
     words = [all(isinstance(row.get(column["key"]), str) for row in table["rows"]) for column in columns]
     left = next((place for place, text in enumerate([*words[1:], False], start=1) if not text), 1)
     rows = [[_short(row.get(column["key"]), column) for column in columns] for row in table["rows"]]
-    return for_terminal([column["short"] for column in columns], rows, table["title"], left=left)
+    header = [column["short"] for column in columns]
+    if _width([header, *rows], gap=0) > COLUMNS:
+        rows = [[cell.replace(" ±", "\n±") for cell in row] for row in rows]
+    return for_terminal(header, rows, table["title"], left=left, gap=int(_width([header, *rows], gap=1) <= COLUMNS))
+
+
+def _width(rows: Sequence[Sequence[str]], gap: int) -> int:
+    """Characters across a table in the terminal."""
+    widths = [max(len(line) for cell in column for line in cell.split("\n")) for column in zip(*rows, strict=True)]
+    return sum(widths) + (1 + gap) * len(widths) - 1
 
 
 def _short(cell: Any, column: Json) -> str:

@@ -86,7 +86,7 @@ def _stacked(table: Json, parts: dict[str, str]) -> Chart:
     unit = _metric(table, next(iter(parts))).unit
     drawn = [
         Segment(
-            name=_label(row),
+            name=_label(row) + _batch(table, row),
             value=max(0.0, numbers.mean(numbers.number(row[key])) or 0.0),
             part=name,
             colour=ACTIVITIES.get(name, ACTIVITIES["compute"]),
@@ -97,6 +97,11 @@ def _stacked(table: Json, parts: dict[str, str]) -> Chart:
         for key, name in parts.items()
     ]
     return bars(drawn, Axis(title="time", unit=unit), each="Configuration")
+
+
+def _batch(table: Json, row: Json) -> str:
+    """The end of a row's name, if the table has several batch sizes."""
+    return f" · batch {row.get('base_batch')}" if len({one.get("base_batch") for one in table["rows"]}) > 1 else ""
 
 
 def _label(row: Json) -> str:
@@ -187,11 +192,12 @@ def _weak(table: Json) -> list[Figure]:
 def _scaling(
     table: Json, y: str, title: str, caption: str, ideal: Callable[[float], float] | None = None, log: bool = False
 ) -> Figure:
-    """A line for each strategy. It starts at the one worker that is measured once, as ``single``."""
+    """A line for each strategy and batch size. It starts at the one worker that is measured once, as ``single``."""
     kind, names = table["key"], dict.fromkeys(row["strategy"] for row in table["rows"] if row["strategy"] != "single")
     first = [row for row in table["rows"] if row["strategy"] == "single"]
     rows = [{**row, "strategy": name} for name in names for row in first] if names else first
     rows += [row for row in table["rows"] if row["strategy"] != "single"]
+    rows = [{**row, "strategy": f"{row['strategy']}{_batch(table, row)}"} for row in rows]
     return Figure(
         key=f"{kind}_{y}",
         title=f"{kind.capitalize()} scaling: {title}",
