@@ -6,8 +6,9 @@ from types import ModuleType
 
 import pytest
 
-from manyhands.report.charts.coursework import COURSEWORK, MOST, MOST_MATRICES, coursework_figures
+from manyhands.report.charts.coursework import COURSEWORK, MOST, MOST_MATRICES, class_results, coursework_figures
 from manyhands.report.charts.figure import Figure
+from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.tables import Row
 
 RowsOf = Callable[[Path], list[Row]]
@@ -29,7 +30,6 @@ def test_each_has_its_charts_and_can_be_drawn(rows: list[Row], draw: Callable[[F
     assert [title.partition(" ")[0] for title in titles(figures["baseline_vs_distributed_comparison"])] == [
         *("Speedup", "Bytes")
     ]
-    assert figures["training_curves"].caption.endswith("Only runs on the simulated clock are shown.")
     for figure in figures.values():
         for one in (figure, *figure.more):
             draw(one)
@@ -85,3 +85,29 @@ def test_many_classes_have_no_matrix(fake: ModuleType, tmp_path: Path, rows_of: 
     figure = by_key(rows_of(tmp_path))["confusion_matrix"]
     assert figure.title == ("Confusion matrices" if classes == 2 else "Most confused classes")
     assert (len(figure.chart.header) == classes + 1) == (classes == 2)
+
+
+def test_simulated_and_real_runs_are_shown_together(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
+    fake.write_run(tmp_path / "real", "gossip", clock="real", partition="iid")
+    for workers in (2, 4):
+        fake.write_run(tmp_path / f"{workers}", workers=workers)
+    rows, names = rows_of(tmp_path), {"gossip", "all-reduce · 2 workers", "all-reduce · 4 workers"}
+    figures = by_key(rows)
+    matrices = figures.pop("confusion_matrix")
+    assert {one.chart.spec["title"] for one in (matrices, *matrices.more)} == names
+    swept = {one.key: one for one in Sweep.of(rows).figures}
+    for figure in (*figures.values(), swept["accuracy_by_epoch"]):
+        assert {row[0] for row in figure.chart.rows} == names
+    assert "Times are measured for gossip, and otherwise simulated." in figures["speedup_analysis"].caption
+    assert {row[0] for row in swept["accuracy_by_workers"].chart.rows} == {"gossip", "all-reduce"}
+    assert {row[0] for row in swept["epoch_time_by_workers"].chart.rows} == {"all-reduce"}
+
+
+def test_a_pdf_shows_all_of_a_hundred_classes(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
+    run = fake.write_run(tmp_path / "run", classes=tuple(map(str, range(100))))
+    accuracies = fake.read_json(run / "evaluation.json")["per_class_accuracy"]
+    worst, ranked, matrix = (one.chart for one in class_results(rows_of(tmp_path)))
+    named = [accuracies[int(cell["across"])] for cell in worst.spec["datasets"]["cells"]]
+    assert sorted(named) == sorted(accuracies)[:12]
+    assert ranked.spec["datasets"]["lines"][0]["y"] == pytest.approx(sorted(accuracies, reverse=True), abs=1e-4)
+    assert len(matrix.rows) == 100

@@ -6,7 +6,7 @@ from dataclasses import replace
 from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
-from manyhands.report.charts.figure import Chart, Figure, Segment, bars, layer
+from manyhands.report.charts.figure import Chart, Figure, Line, Point, Segment, bars, layer, lines
 from manyhands.report.charts.heat_map import Names, heat_map
 from manyhands.report.series import Series, short
 from manyhands.runs.reading import RunView
@@ -15,11 +15,12 @@ from manyhands.runs.statistics import estimate
 MOST_CLASSES = 30  # in one chart; cells of a larger confusion matrix are too small to see
 MOST_PAIRS = 8  # of confused classes
 TILE = 28  # pixels of an image and the gap around it
+ACCURACY = Axis(title="Accuracy", unit="share", write=lambda value: numbers.percent(value, 1))
 RECALL = "Share of each class’s test samples that were classified correctly (recall)"
 
 
-def class_figures(series: Sequence[Series]) -> list[Figure]:
-    """How accurate each series is for each class, as means over the seeds."""
+def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) -> list[Figure]:
+    """How accurate each series is for each class, as means over the seeds; of many classes, the least accurate."""
     known = [one for one in series if all(run.evaluation is not None for run in one.runs)]
     known = [one for one in known if _classes(one.runs[0]) == _classes(known[0].runs[0])]
     if not known:
@@ -27,7 +28,7 @@ def class_figures(series: Sequence[Series]) -> list[Figure]:
     classes, rows = _classes(known[0].runs[0]), [_accuracies(one) for one in known]
     means = [estimate(column) for column in zip(*rows, strict=True)]
     worst = sorted(range(len(classes)), key=lambda place: mean.mean if (mean := means[place]) else 1.0)
-    drawn = sorted(worst[:MOST_CLASSES])
+    drawn = sorted(worst[:most_classes])
     errors = [[None if row[place] is None else 1 - (row[place] or 0.0) for place in drawn] for row in rows]
     most = max([error for row in errors for error in row if error is not None], default=0.0) or 1.0
     chart = heat_map(
@@ -65,6 +66,20 @@ def class_figures(series: Sequence[Series]) -> list[Figure]:
             broad=True,
         )
     ]
+
+
+def ranked_class_figures(series: Sequence[Series]) -> list[Figure]:
+    """The accuracy of all classes, where they are too many to name: a line for each series, from its best class on."""
+    drawn = []
+    for one in series:
+        known = sorted((value for value in _accuracies(one) if value is not None), reverse=True)
+        points = [Point(place, value) for place, value in enumerate(known, start=1)]
+        drawn += [Line(name=one.label, points=points, colour=one.colour, dash=one.dash)] if points else []
+    if not drawn:
+        return []
+    chart = lines(drawn, Axis(title="classes, the most accurate first", whole=True), ACCURACY)
+    caption = f"{RECALL}. Each line sorts the classes in its own order."
+    return [Figure(key="ranked_class_accuracy", title="Accuracy of all classes", caption=caption, chart=chart)]
 
 
 def confused_figures(series: Sequence[Series]) -> list[Figure]:
@@ -141,9 +156,15 @@ def confusion_matrix(classes: Sequence[str], counts: Sequence[Sequence[int]]) ->
     ]
     most, true, guess = max(wrong, default=(0, "", ""))
     said = f"most frequent mistake: {true} predicted as {guess}, {most:,} times" if most else "no mistakes"
-    heat = [[count / sum(row) if count else None for count in row] for row in counts]
+    power = 0.5 if len(classes) > MOST_CLASSES else 1  # small cells need stronger colours
+    heat = [[(count / sum(row)) ** power if count else None for count in row] for row in counts]
     texts = [[f"{count:,}" for count in row] for row in counts]
     chart = heat_map(heat, texts, Names("true", classes), Names("predicted", classes))
+    if len(classes) > MOST_CLASSES:  # their names have no room
+        chart.spec["height"] = chart.spec["width"]
+        for side in chart.spec["encoding"].values():
+            side["axis"]["labels"] = False
+            side["title"] += f" class, 0 to {len(classes) - 1}"
     return replace(chart, alt=f"Confusion matrix of {len(classes)} classes; {said}.")
 
 
@@ -159,12 +180,11 @@ def accuracy_figures(run: RunView, key: str) -> list[Figure]:
         caption += f" The chart shows the {MOST_CLASSES} least accurate of {len(known)} classes."
     if not drawn:
         return []
-    metric = Axis(title="Accuracy", unit="share", write=lambda value: numbers.percent(value, 1))
     chart = replace(
-        bars([Segment(name=name, value=value) for name, value in drawn], metric, each="Class"),
+        bars([Segment(name=name, value=value) for name, value in drawn], ACCURACY, each="Class"),
         header=("Class", "Accuracy", "Precision", "Recall", "F1", "Samples"),
         rows=[
-            [name, metric.write(value), *scores]
+            [name, ACCURACY.write(value), *scores]
             for name, value, scores in zip(classes, accuracies, _scores(run.evaluation["confusion"]), strict=True)
         ],
     )

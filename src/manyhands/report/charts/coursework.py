@@ -1,16 +1,23 @@
 """The figures that coursework asks for, by the names in `COURSEWORK`. Most of them show several charts."""
 
 import re
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 
 from manyhands.report import numbers
+from manyhands.report.charts import placed
 from manyhands.report.charts.axes import Axis
-from manyhands.report.charts.classes import MOST_CLASSES, class_figures, confused_figures, confusion_matrix
+from manyhands.report.charts.classes import (
+    MOST_CLASSES,
+    class_figures,
+    confused_figures,
+    confusion_matrix,
+    ranked_class_figures,
+)
 from manyhands.report.charts.figure import Figure, Segment, bars
-from manyhands.report.charts.learning import curves, tested, training
+from manyhands.report.charts.heat_map import MOST_WRITTEN
+from manyhands.report.charts.learning import curves, tested, timing_words, training
 from manyhands.report.charts.time import GAIN, speedup_figures, time_figures
 from manyhands.report.series import Series, prefixes, short
 from manyhands.report.tables import Row, by_condition
@@ -25,6 +32,7 @@ COURSEWORK = (
 )
 MOST = 13  # series in one chart: four strategies with three numbers of workers, and the baseline
 MOST_MATRICES = 6
+LARGEST_MATRIX = 100  # classes of a confusion matrix on paper, where it shows only the pattern of the mistakes
 
 
 def coursework_figures(rows: Sequence[Row]) -> list[Figure]:
@@ -43,12 +51,35 @@ def coursework_figures(rows: Sequence[Row]) -> list[Figure]:
     return found
 
 
+def class_results(rows: Sequence[Row]) -> list[Figure]:
+    """For a PDF: the accuracy by class and the confusion matrices of each task, with one chart in each figure."""
+    found = []
+    tasks = list(dict.fromkeys(row.series.task for row in rows))
+    for task, of in zip(tasks, prefixes(tasks), strict=True):
+        if own := [row for row in rows if row.series.task == task and all(run.evaluation for run in row.series.runs)]:
+            found += placed(_of_classes(own), of, task if len(tasks) > 1 else "")
+    return found
+
+
+def _of_classes(rows: Sequence[Row]) -> list[Figure]:
+    shown, note = _choose(rows, MOST)
+    series = [row.series for row in shown]
+    figures = class_figures(series, MOST_WRITTEN)
+    if len((series[0].runs[0].evaluation or {})["classes"]) > MOST_WRITTEN:
+        figures += [*confused_figures(series), *ranked_class_figures(series)]
+    figures = [replace(one, caption=f"{one.caption} {note}".strip()) for one in figures]
+    few, note = _choose(rows, MOST_MATRICES)
+    for row, prefix in zip(few, prefixes([row.series.label for row in few]), strict=True):
+        caption = f"{_matrix_words([row.series])} Darker: a larger share of the true class. {note}".strip()
+        figures += [
+            replace(one, key=f"{prefix}confusion_matrix", title=f"Confusion matrix: {one.title}", caption=caption)
+            for one in _matrices([row.series], LARGEST_MATRIX)
+        ]
+    return figures
+
+
 def _of_condition(rows: Sequence[Row]) -> list[Figure]:
-    """Those of the clock that most series have, as the times on two clocks cannot be compared."""
-    clocks = Counter(row.series.clock for row in rows)
-    clock = clocks.most_common(1)[0][0]
-    rows = [row for row in rows if row.series.clock == clock]
-    only = f"Only runs on the {clock} clock are shown." if len(clocks) > 1 else ""
+    """They show simulated and real runs together: no chart has seconds, and a speedup is within one clock."""
     shown, note = _choose(rows, MOST)
     series, families = [row.series for row in shown], {row.series.family for row in shown}
     target = rows[0].target
@@ -60,8 +91,7 @@ def _of_condition(rows: Sequence[Row]) -> list[Figure]:
     few, few_note = _choose(rows, MOST_MATRICES)
     mistakes = "Confusion matrices"
     if matrices := _matrices([row.series for row in few]):
-        seeds = ", added up over the seeds" if any(len(row.series.runs) > 1 for row in few) else ""
-        few_note = f"Rows are the true classes, columns the predicted ones. Numbers are test samples{seeds}. {few_note}"
+        few_note = f"{_matrix_words([row.series for row in few])} {few_note}"
     else:  # too many classes
         mistakes, matrices, few_note = "Most confused classes", confused_figures(series), note
     groups = {
@@ -70,7 +100,7 @@ def _of_condition(rows: Sequence[Row]) -> list[Figure]:
         "confusion_matrix": (mistakes, matrices, few_note),
         "baseline_vs_distributed_comparison": ("One worker and distributed strategies", _comparison(shown), note),
     }
-    return [_together(key, title, own, [words, only]) for key, (title, own, words) in groups.items() if own]
+    return [_together(key, title, own, [words]) for key, (title, own, words) in groups.items() if own]
 
 
 def _together(key: str, title: str, figures: Sequence[Figure], notes: Sequence[str]) -> Figure:
@@ -100,13 +130,18 @@ def _choose(rows: Sequence[Row], most: int) -> tuple[list[Row], str]:
     return chosen, f"Shown are {len(chosen)} of {len(rows)} series: one worker, and the most accurate strategies."
 
 
-def _matrices(series: Sequence[Series]) -> list[Figure]:
-    """The confusion matrix of each series, added up over its seeds; nothing for more than `MOST_CLASSES`."""
+def _matrix_words(series: Sequence[Series]) -> str:
+    seeds = ", added up over the seeds" if any(len(one.runs) > 1 for one in series) else ""
+    return f"Rows are the true classes, columns the predicted ones. Cells count test samples{seeds}."
+
+
+def _matrices(series: Sequence[Series], most: int = MOST_CLASSES) -> list[Figure]:
+    """The confusion matrix of each series, added up over its seeds; nothing for more than ``most`` classes."""
     found = []
     for one in series:
         known = [run.evaluation for run in one.runs if run.evaluation is not None]
         classes = [short(str(name)) for name in known[0]["classes"]] if known else []
-        if 0 < len(classes) <= MOST_CLASSES:
+        if 0 < len(classes) <= most:
             cells = [zip(*rows, strict=True) for rows in zip(*(other["confusion"] for other in known), strict=True)]
             chart = confusion_matrix(classes, [list(map(sum, row)) for row in cells])
             chart = replace(chart, spec=chart.spec | {"title": one.label}, alt=f"{one.label}: {chart.alt}")
@@ -119,7 +154,7 @@ def _comparison(rows: Sequence[Row]) -> list[Figure]:
     target = rows[0].target
     to = f" to {goal(target, rows[0].series.headline)}" if target is not None else ""
     sent = Axis(title=f"Bytes per worker{to}", unit="B", write=numbers.size)
-    found = []
+    found, timing = [], timing_words([row.series for row in rows])
     seeds = " Thin lines: 95 % interval over the seeds." if any(len(row.series.runs) > 1 for row in rows) else ""
     for metric, field, caption in (
         (
@@ -127,7 +162,7 @@ def _comparison(rows: Sequence[Row]) -> list[Figure]:
             "score",
             f"At the end of the training.{seeds}",
         ),
-        (replace(GAIN, title=f"Speedup{to}"), "speedup", "How many times as fast as one worker."),
+        (replace(GAIN, title=f"Speedup{to}"), "speedup", f"How many times as fast as one worker. {timing}"),
         (sent, "bytes_to_target" if target is not None else "bytes_per_worker", ""),
     ):
         values = [getattr(row, field) for row in rows]

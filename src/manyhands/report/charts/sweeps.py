@@ -60,17 +60,20 @@ class Sweep:
 
     rows: Sequence[Row]
     options: dict[str, Lines]
+    on_any_clock: Sequence[Series]
+    """for the figures without times"""
 
     @classmethod
     def of(cls, rows: Sequence[Row]) -> "Sweep | None":
         """For the rows of one task and condition; None unless some of them differ in nothing but a number."""
         rows = [row for row in rows if row.series.finished and row.series.runs[0].history]
         clock = next((clock for clock, _ in Counter(row.series.clock for row in rows).most_common()), None)
+        every = [row.series for row in rows]
         rows = [row for row in rows if row.series.clock == clock]
         series = [row.series for row in rows]
         keys = dict.fromkeys(["workers", *(key for one in series for key in _options(one))])
         options = {key: found for key in keys if (found := _lines(series, key))}
-        return cls(rows=rows, options=options) if options else None
+        return cls(rows=rows, options=options, on_any_clock=every) if options else None
 
     @property
     def title(self) -> str:
@@ -79,7 +82,7 @@ class Sweep:
     @cached_property
     def figures(self) -> list[Figure]:
         """The learning curves of all series, the results against each option, and where the time goes."""
-        series = [row.series for row in self.rows]
+        series = self.on_any_clock
         (progress, loss), score = training(series), tested(series)[0]
         figures = [*curves(series, loss, progress), *curves(series, score, progress, self.rows[0].target)]
         final = replace(score, title=f"Final {score.title.lower()}", about="At the end of the training.")
@@ -94,7 +97,8 @@ class Sweep:
 
     def _against(self, key: str, y: Axis, quantity: Quantity) -> list[Figure]:
         """A quantity against an option; nothing unless some line has two points."""
-        found = self.options[key]
+        needs_clock = y.unit in ("s", "B/s")
+        found = self.options[key] if needs_clock else _lines(self.on_any_clock, key) or self.options[key]
         own = [[one for one in line.values() if key != "workers" or not one.is_baseline] for line in found]
         drawn = []
         for line, named, (colour, dash) in zip(found, own, styles([one[0].strategy for one in own]), strict=True):
@@ -108,7 +112,7 @@ class Sweep:
         if all(len(line.points) < 2 for line in drawn):
             return []
         series = [one for line in found for one in line.values()]
-        said = [y.about, timing_words(series) if y.unit in ("s", "B/s") else ""]
+        said = [y.about, timing_words(series) if needs_clock else ""]
         if key == "workers" and y is not EFFECTIVE and any(one.is_baseline for one in series):
             said.append("One worker is the baseline single.")
         said += [
