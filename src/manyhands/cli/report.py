@@ -23,6 +23,7 @@ drift_by_step after node.log(drift=...). "all" writes those of the page, and an 
 captions.txt says what each figure shows.
 
 --pdf writes one PDF for coursework: the result in one sentence, tables, figures with captions, and how to repeat it.
+It has images per second, accuracy by class and confusion matrices. --text notes.md adds your own sections.
 
 --tables writes runs.csv, evaluations.csv and nodes.csv with a row for each of these, and the tables of results in
 tables.md and tables.tex. performance_comparison.csv has one row per strategy, with plain numbers and half of each 95 %
@@ -50,7 +51,9 @@ class Report:
     bands: Literal["interval", "std", "range", "none"] = "range"
     """what curves show of several seeds: the 95 % interval of their mean, their standard deviation, or their range"""
     pdf: bool = False
-    """also write one PDF next to the page, with the figures of --figures"""
+    """also write one PDF next to the page, with the usual figures or those that you name after --figures"""
+    text: Path | None = None
+    """a Markdown file with your own sections, lists and tables for the PDF; implies --pdf"""
     tables: bool = False
     """also write a few tables as CSV, Markdown, LaTeX and JSON, into the folder tables next to the page"""
     all_tables: bool = False
@@ -68,12 +71,15 @@ def run(argv: Sequence[str]) -> int:
 
     from manyhands.report.contents import Contents
     from manyhands.report.export import texts_of, write_texts
+    from manyhands.report.own_text import read_own_text
     from manyhands.report.page import write_page
     from manyhands.report.paper import captions, figures_of, read_width, write_charts
     from manyhands.report.pdf import write_pdf
     from manyhands.system import terminal
 
     read_width(options.width)
+    own_text = read_own_text(options.text) if options.text else []
+    options = replace(options, pdf=options.pdf or bool(own_text))
     given = options.format != Report.format or options.width != Report.width
     names = options.figures or (("coursework",) if given else ())
     only = options.runs[0] if len(options.runs) == 1 else None
@@ -86,7 +92,7 @@ def run(argv: Sequence[str]) -> int:
         figures = figures_of(contents, names) if names else []
         write_page(contents, page)
         chosen = [] if names == ("coursework",) else figures
-        pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen)] if options.pdf else []
+        pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen, own_text)] if options.pdf else []
         tables, wanted = page.parent / "tables", options.tables or options.all_tables
         texts = texts_of(contents, every=options.all_tables, folder=tables) if wanted else {}
         line.move(what="making figures and tables")
@@ -101,6 +107,9 @@ def run(argv: Sequence[str]) -> int:
     problems = [*contents.problems, *(f"{run.folder}: {text}" for run in contents.runs for text in run.ignored)]
     if problems:
         terminal.warn([problems[0] + (f"; the page names {len(problems) - 1:,} more" if problems[1:] else "")])
+    for missing in chain(*(one.missing_baselines for one in contents.answers)):
+        terminal.tell(missing.words)
+        terminal.tell(missing.command)
     if options.tables and not options.all_tables and contents.runs:
         terminal.tell("--all-tables also writes a file for each table and figure")
     return _show(page, files, options)

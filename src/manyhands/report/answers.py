@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from manyhands.config.json_files import Json
 from manyhands.measures import Measure
 from manyhands.report import numbers
+from manyhands.report.baselines import MissingBaseline, missing_baselines
 from manyhands.report.charts.sweeps import wide_columns
 from manyhands.report.differences import Quantity, gap, may_be_chance, quantities
 from manyhands.report.headline import headline, notes
@@ -47,6 +48,7 @@ class Answers:
     rows: tuple[Row, ...]
     rivals: tuple[Row, ...]
     apart: Groups
+    missing_baselines: tuple[MissingBaseline, ...] = ()
 
     @property
     def varies_workers(self) -> bool:
@@ -120,6 +122,7 @@ class Answers:
                 if (found := gap(row.series, self.rivals[0].series, quantity)) is not None
             ],
             "commands": {label: text for label, _, text in self.repeating.rows},
+            "missing_baselines": [one.command for one in self.missing_baselines],
         }
 
 
@@ -143,6 +146,7 @@ def find_answers(rows: Sequence[Row], about: str = "") -> list[Answers]:
                 circumstances=ranking.circumstances,
                 rows=ranking.rows,
                 rivals=ranking.rivals,
+                missing_baselines=missing_baselines([row.series for row in own]),
                 apart=with_twins(ranking.apart, own, ranking.rows[0].series.clock) if ranking.rows else ranking.apart,
             )
         )

@@ -13,6 +13,7 @@ from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.answers import Answers
 from manyhands.report.charts import asked_figures
+from manyhands.report.charts.coursework import class_results
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.learning import figure_name, judged, logged, tested
 from manyhands.report.charts.sweeps import WORDS as SWEEP_WORDS
@@ -23,6 +24,7 @@ from manyhands.report.run_section import common, plain, unfinished
 from manyhands.report.series import UNDISTURBED, Series
 from manyhands.report.settings import settings
 from manyhands.report.sheets import as_table
+from manyhands.report.speed import speed_table
 from manyhands.report.summary import sentences
 from manyhands.report.tables import Row, Table
 from manyhands.runs import commands
@@ -37,30 +39,32 @@ FIGURES = (
 OF_SWEEPS = ("accuracy_by_time", "time_by_network", "workers_loss", "partition")
 """those of a sweep, after its own"""
 SPREAD = "Means over the seeds; ± is half of their 95\u00a0% interval, and parentheses give the least and most speedup."
+TEXT_WIDTH = "17cm"
 MOST_OF_RUNS = 6  # figures of one kind that show one run each; if there are more, the PDF has none of them
 MOST_COLUMNS, LINE = 9, 88  # columns of a table and characters of a command that fit across a page
 
 
-def write_pdf(contents: Contents, out: Path, figures: Sequence[Figure] = ()) -> Path:
+def write_pdf(contents: Contents, out: Path, figures: Sequence[Figure] = (), text: Sequence[Json] = ()) -> Path:
     """Write the report into the file ``out``, with these figures or the usual ones; returns the file.
 
-    Raises UserError if it cannot be written.
+    ``text`` is the author's own, from `own_text.read_own_text`. Raises UserError if the file cannot be written.
     """
     import typst
 
     figures = figures or usual_figures(contents)
     with TemporaryDirectory() as scratch:
         for figure in figures:
-            write_file(Path(scratch, f"{figure.key}.pdf"), convert(draw(figure, read_width(WIDTH)), "pdf"))
-        texts = json.dumps(_content(contents, figures), ensure_ascii=False)
+            width = read_width(TEXT_WIDTH if _is_broad(figure) else WIDTH)
+            write_file(Path(scratch, f"{figure.key}.pdf"), convert(draw(figure, width), "pdf"))
+        texts = json.dumps(_content(contents, figures) | {"text": text}, ensure_ascii=False)
         write_file(Path(scratch, "report.json"), texts.encode(errors="replace"))
-        template = files("manyhands.report").joinpath("templates/report.typ").read_bytes()
-        main = write_file(Path(scratch, "report.typ"), template)
-        return write_file(out, typst.compile(main))
+        for name in ("report.typ", "own_text.typ"):
+            write_file(Path(scratch, name), files("manyhands.report").joinpath(f"templates/{name}").read_bytes())
+        return write_file(out, typst.compile(Path(scratch, "report.typ")))
 
 
 def usual_figures(contents: Contents) -> list[Figure]:
-    """What the runs vary decides: the figures of a sweep, or of a comparison. Then all figures of the benchmarks."""
+    """What the runs vary decides: the figures of a sweep, or of a comparison. Then those of classes and benchmarks."""
     series = [row.series for row in contents.rows]
     scores = dict.fromkeys(figure_name(tested([one])[0]) for one in series)
     rivals = {one.strategy for one in series if not one.is_baseline}
@@ -74,6 +78,7 @@ def usual_figures(contents: Contents) -> list[Figure]:
         is_crowded = name in ("workers_loss", "partition") and len(found) > MOST_OF_RUNS
         figures += [] if is_crowded or (name == "partition" and _is_even(series)) else found
     figures += _timelines(contents) if is_comparison else []
+    figures += class_results(contents.rows)
     figures += [one for sheet in contents.sheets for one in sheet.figures]
     return list({one.key: one for one in figures}.values())
 
@@ -136,6 +141,8 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
                     " ".join([f"{one.circumstances}." if one.circumstances else "", *_explained(one), *one.notes])
                 ],
                 "commands": [[name, _wrapped(text)] for name, _, text in one.repeating.rows if text],
+                "baselines": [[missing.words, _wrapped(missing.command)] for missing in one.missing_baselines],
+                "speed": _table(speed_table([row.series for row in one.shown])) if one.shown else None,
                 "repeating": one.repeating.words,
                 "header": [column.heading for column in one.wide_columns],
                 "rows": [_cells(row, one) for row in one.rows],
@@ -182,9 +189,20 @@ def _explained(answers: Answers) -> list[str]:
     return [*seeds, SWEEP_WORDS] if answers.varies_workers else seeds
 
 
+def _is_broad(figure: Figure) -> bool:
+    """Whether it needs the width of the page for the numbers in its cells."""
+    return figure.broad and figure.key.endswith(("per_class_accuracy", "confused_classes"))
+
+
 def _figure(figure: Figure, owner: str) -> Json:
-    title = figure.title if figure.title.endswith(owner) else f"{figure.title}: {owner}"
-    return {"file": f"{figure.key}.pdf", "title": title, "caption": figure.caption, "alt": figure.chart.alt}
+    title = figure.title if f": {owner}" in figure.title or figure.title.endswith(owner) else f"{figure.title}: {owner}"
+    return {
+        "file": f"{figure.key}.pdf",
+        "title": title,
+        "caption": figure.caption,
+        "alt": figure.chart.alt,
+        "broad": _is_broad(figure),
+    }
 
 
 def _table(table: Table) -> Json:
@@ -196,7 +214,8 @@ def _fitting(table: Json) -> Table:
     whole = as_table(table)
     if len(whole.header) <= MOST_COLUMNS:
         return whole
-    if len(whole.rows) < MOST_COLUMNS - 1:
+    compares_batches = len({row.get("base_batch") for row in table["rows"]}) > 1
+    if len(whole.rows) < MOST_COLUMNS - 1 and not compares_batches:
         header, *rows = zip(whole.header, *whole.rows, strict=True)
         return replace(whole, header=header, rows=rows)
     main = [column for column in table["columns"] if column.get("short")]

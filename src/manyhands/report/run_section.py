@@ -9,6 +9,7 @@ from manyhands.report import numbers
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.films import Film
+from manyhands.report.settings import is_scaled
 from manyhands.report.tables import Table
 from manyhands.runs import commands, reading
 from manyhands.runs.files import BYTES
@@ -115,6 +116,8 @@ def common(runs: Sequence[RunView]) -> list[tuple[str, str]]:
     flat = [flatten(run.specification) for run in runs]
     shared = [key for key in flat[0] if all(key in other and other[key] == flat[0][key] for other in flat)]
     pairs = _pairs({key: flat[0][key] for key in shared if key in MAIN_FACTORS})
+    if any(map(is_scaled, runs)):
+        pairs = [(f"{name} before scaling" if name == _words("lr") else name, value) for name, value in pairs]
     if any(run.acts or run.sites for run in runs):  # they have no dataset that is divided
         pairs = [(name, value) for name, value in pairs if name != "partition"]
     machines = {json.dumps(run.record.get("hardware"), sort_keys=True) for run in runs}

@@ -1,4 +1,5 @@
 // The report as a PDF: its texts and tables are in report.json, its figures are files of their own.
+#import "own_text.typ": own-text
 #let report = json("report.json")
 #let grey = luma(90)
 // A name such as that of a graph can have many commas without spaces, where a line can end.
@@ -18,10 +19,15 @@
 #par(justify: false, text(size: 17pt, weight: "bold", hyphenate: false, report.title))
 #if report.author != "" { block(below: 1.6em, text(size: 11pt, report.author)) }
 
-// Two in a row, with the charts on one level and the captions below them.
-#let pictures(figures) = for pair in figures.chunks(2) {
+// Two in a row, with the charts on one level and the captions below them. A broad one has its own row.
+#let paired(figures) = figures.fold((), (rows, one) => {
+  let has-room = rows.len() > 0 and rows.last().len() == 1 and not rows.last().first().broad
+  if has-room and not one.broad { rows.last().push(one) } else { rows.push((one,)) }
+  rows
+})
+#let pictures(figures) = for pair in paired(figures) {
   block(breakable: false, above: 6mm, grid(
-    columns: (1fr, 1fr), column-gutter: 6mm,
+    columns: if pair.first().broad { (1fr,) } else { (1fr, 1fr) }, column-gutter: 6mm,
     ..pair.map(one => figure(image(one.file, alt: one.alt), caption: [*#one.title*. #one.caption])),
   ))
 }
@@ -29,8 +35,10 @@
   set text(size: 8.5pt, hyphenate: true)
   set par(justify: false)
   let long = one.rows.any(row => row.first().len() > 40)
+  // Numbers with intervals get more room.
+  let share(column) = calc.clamp(calc.max(0, ..one.rows.map(row => row.at(column).clusters().len())), 10, 16) * 0.1fr
   block(breakable: one.rows.len() > 20, table(
-    columns: (if long { 2fr } else { auto },) + (1fr,) * (one.header.len() - 1),
+    columns: (if long { 2fr } else { auto },) + range(1, one.header.len()).map(share),
     align: (column, row) => (if column == 0 { left } else { right }) + bottom,
     table.hline(),
     table.header(..one.header.map(name => strong(name))),
@@ -74,6 +82,11 @@
     )
   }
   #for note in answer.notes { text(size: 8.5pt, fill: grey, note) }
+  #for (words, command) in answer.baselines { par(words); raw(command, block: true) }
+  #if answer.speed != none [
+    == #answer.speed.title
+    #numbers(answer.speed)
+  ]
   #if answer.commands.len() > 0 {
     set text(size: 8.5pt)
     set par(justify: false)
@@ -86,6 +99,8 @@
 ]
 
 #for sentence in report.sentences [- #sentence]
+
+#own-text(report.text)
 
 #for one in report.sweeps [
   = #one.title
