@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from manyhands.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
 from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, parse
+from manyhands.config.unstated import unstated
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster, Processes
 from manyhands.experiment.specification import Specification
@@ -25,6 +26,7 @@ Part = Literal["strong", "weak", "overlap", "load", "accuracy"]
 Precision = Annotated[
     Literal["fp32", "bf16", "auto"], "precision of the computation; auto measures which one is faster"
 ]
+_EPOCHS = unstated(5)
 
 COMMUNICATION = """Measure latency and bandwidth of all-reduce, all-gather, reduce-scatter, broadcast and send/receive.
 
@@ -100,7 +102,7 @@ class BatchSize:
     precision: Precision = "fp32"
     device: str = "auto"
     """cpu, cuda or mps"""
-    augment: Augment = False
+    augment: Augment = unstated(False)
     samples: FirstSamples = None
     optimizer: Optimizer | None = None
     """optimizer; default: sgd"""
@@ -134,7 +136,7 @@ class Scaling:
     """evaluate on the first N test samples, which is not timed but takes time after each run; default: all"""
     seed: tuple[Whole, ...] = (0, 1, 2, 3, 4)
     """random seeds, for the comparison of accuracies"""
-    accuracy_epochs: Count = 5
+    accuracy_epochs: Count = _EPOCHS
     """epochs of each run, for the comparison of accuracies"""
     margin: Annotated[float, Bounds(above=0, below=1)] = 0.02
     """largest difference at which two accuracies count as equivalent"""
@@ -159,7 +161,7 @@ class LargeBatch:
     """rules that scale the learning rate"""
     batch_size: Count = 32
     """batch size of each worker"""
-    epochs: Count = 5
+    epochs: Count = _EPOCHS
     """epochs after which the accuracy is measured"""
     warm_up: NotNegative = 1.0
     """epochs in which the learning rate of linear and sqrt rises to its full value"""
@@ -169,7 +171,7 @@ class LargeBatch:
     """learning rate of one worker; default: that of the optimizer"""
     optimizer: Optimizer | None = None
     """optimizer; default: sgd"""
-    augment: Augment = False
+    augment: Augment = unstated(False)
     samples: FirstSamples = None
     precision: Precision = "fp32"
     output: Output = field(default_factory=Output, metadata=FLAT)
@@ -265,7 +267,7 @@ def _scaling(argv: Sequence[str]) -> int:
     if not strategies:
         raise UserError("--strategy needs a strategy other than single, which is always measured")
     batch_sizes = tuple(dict.fromkeys(options.batch_size))
-    task = load_task(options.task, options.output.data_dir)
+    task = load_task(options.task, options.output.data_dir, Specification(task=options.task).augment)
     specification = Specification(
         task=task.name,
         cluster=cluster,
@@ -287,7 +289,7 @@ def _scaling(argv: Sequence[str]) -> int:
         parts=tuple(part for part in measure.PARTS if part in options.parts),
         repeats=options.repeats,
         seeds=tuple(dict.fromkeys(options.seed)),
-        accuracy_epochs=options.accuracy_epochs,
+        accuracy_epochs=replace(specification, epochs=options.accuracy_epochs).total,
         margin=options.margin,
         samples=options.samples or len(task.train),
         more_batch_sizes=batch_sizes[1:],
@@ -314,6 +316,7 @@ def _large_batch(argv: Sequence[str]) -> int:
 
     from manyhands.bench import large_batch as measure
     from manyhands.progress import watching
+    from manyhands.tasks.registry import recipe_of
 
     base = Specification(
         task=options.task,
@@ -325,12 +328,14 @@ def _large_batch(argv: Sequence[str]) -> int:
         samples=options.samples,
         precision=options.precision,
     )
+    if recipe_of(base.task):  # its rate would otherwise follow the total batch under every rule
+        base = replace(base, workers=1).resolved()
     runs = measure.plan_runs(base, options.total_batch_size, options.lr_scaling, options.warm_up, options.seed)
     task = measure.prepare(runs, None, options.output.data_dir)
     conditions = {
         "task": task.name,
         "training samples": f"{options.samples or len(task.train):,}",
-        "epochs": str(options.epochs),
+        "epochs": str(base.total),
         "batch of one worker": str(options.batch_size),
         "warm-up of linear and sqrt": f"{options.warm_up:g} epochs",
         "learning rate of one worker": f"{base.chosen_lr:g} ({base.chosen_optimizer.name})",
