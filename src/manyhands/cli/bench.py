@@ -26,7 +26,7 @@ Part = Literal["strong", "weak", "overlap", "load", "accuracy"]
 Precision = Annotated[
     Literal["fp32", "bf16", "auto"], "precision of the computation; auto measures which one is faster"
 ]
-_EPOCHS = unstated(5)
+_EPOCHS, _AUGMENT = unstated(5), unstated(False)
 
 COMMUNICATION = """Measure latency and bandwidth of all-reduce, all-gather, reduce-scatter, broadcast and send/receive.
 
@@ -102,7 +102,7 @@ class BatchSize:
     precision: Precision = "fp32"
     device: str = "auto"
     """cpu, cuda or mps"""
-    augment: Augment = unstated(False)
+    augment: Augment = _AUGMENT
     samples: FirstSamples = None
     optimizer: Optimizer | None = None
     """optimizer; default: sgd"""
@@ -171,7 +171,7 @@ class LargeBatch:
     """learning rate of one worker; default: that of the optimizer"""
     optimizer: Optimizer | None = None
     """optimizer; default: sgd"""
-    augment: Augment = unstated(False)
+    augment: Augment = _AUGMENT
     samples: FirstSamples = None
     precision: Precision = "fp32"
     output: Output = field(default_factory=Output, metadata=FLAT)

@@ -16,7 +16,6 @@ from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.system import shell
 from manyhands.tasks.registry import recipe_of
-from manyhands.tasks.registry import recipe_of
 
 DEVICES = {"nominal": "an invented CPU core (30\u00a0GFLOP/s)", "a100": "a simulated A100"}
 """the profiles that come with the package"""
@@ -97,11 +96,8 @@ def written_out(run: RunView, without: Collection[str] = ()) -> list[str]:
     return words
 
 
-def _words(kind: type[Any], stored: Json, prefix: str = "", every: bool = False) -> Iterator[str]:
-    """The flags for the values that are not the defaults; raises LookupError for what this version does not know.
-
-    Defaults are written too where the task's recipe would replace them, or with ``every``.
-    """
+def _words(kind: type[Any], stored: Json, prefix: str = "") -> Iterator[str]:
+    """The flags for the values that are not the defaults; raises LookupError for what this version does not know."""
     defaults = with_defaults({}, kind)
     has_recipe = kind is Specification and recipe_of(stored["task"]) is not None
     for option in options_of(kind, prefix):
@@ -109,8 +105,6 @@ def _words(kind: type[Any], stored: Json, prefix: str = "", every: bool = False)
         if name not in stored:
             continue
         value, members = stored[name], option.components
-        replaced = option.follows_recipe and bool(recipe_of(stored.get("task", "")))
-        stated = replaced or (every and option.kind is not bool)
         usual = name in defaults and value == defaults[name] and (prefix or name not in _ALWAYS)
         if usual and has_recipe and option.follows_recipe:
             yield from _stated(option, value)
@@ -120,11 +114,11 @@ def _words(kind: type[Any], stored: Json, prefix: str = "", every: bool = False)
             yield from () if usual else (option.flag, value["name"])
             yield from _words(members[value["name"]], value, f"{option.name}.")
         elif isinstance(value, dict) and is_dataclass(option.kind) and not is_value(option.kind):
-            yield from _words(type(option.default), value, f"{option.name}.", stated)
+            yield from _words(type(option.default), value, f"{option.name}.")
         elif isinstance(value, dict):
             raise LookupError(value)
-        elif stated or not usual:
-            yield option.opposite_flag if usual and option.opposite_flag else option.flag
+        elif not usual:
+            yield option.flag
             yield from _texts(value)
 
 
