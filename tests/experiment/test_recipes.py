@@ -37,7 +37,7 @@ def compared(options: str) -> tuple[Specification, ...]:
 def test_the_recipe_gives_the_defaults() -> None:
     assert read() == Specification(task=TASK) == forms()["train"].read({"--task": TASK}).value
     run = read().resolved()
-    assert (run.epochs, run.optimizer, run.lr) == (RECIPE.epochs, RECIPE.optimizer, RECIPE.lr)
+    assert (run.epochs, run.optimizer, run.lr) == (RECIPE.epochs, RECIPE.optimizer, 0.012)
     assert (run.schedule, run.loss.label_smoothing) == (RECIPE.schedule, RECIPE.label_smoothing)
     assert (run.augment, run.evaluate_early) == (True, False)
     assert not Specification(task="hf:some/images/quicknet").augment
@@ -69,14 +69,14 @@ def test_the_form_states_general_defaults() -> None:
 def test_workers_divide_the_batch() -> None:
     runs = compared("--workers 2 8 100")
     assert [run.batch_size for run in runs] == [200, 100, 25, 25]
-    assert {run.chosen_lr for run in runs} == {RECIPE.lr}
+    assert {run.chosen_lr for run in runs} == {0.012}
     assert runs[2] == read()
 
 
-def test_the_rate_belongs_to_the_optimizer_and_its_batch() -> None:
-    assert read("--optimizer adamw").chosen_lr == OPTIMIZERS["adamw"].default_lr
-    assert read("--strategy diloco").chosen_lr == OPTIMIZERS["adamw"].default_lr
-    assert read("--strategy fedavg --workers 4").chosen_lr == RECIPE.lr / 2
+def test_the_rate_belongs_to_the_optimizer() -> None:
+    assert read("--optimizer lars").chosen_lr == OPTIMIZERS["lars"].default_lr
+    assert read("--strategy diloco").chosen_lr == read("--strategy zero").chosen_lr == RECIPE.rates["adamw"]
+    assert read("--optimizer sgd:momentum=0.9").chosen_lr == read("--strategy scaffold").chosen_lr / 10 == 0.05
     assert read("--optimizer.momentum 0.5").optimizer == replace(RECIPE.optimizer, momentum=0.5)
 
 

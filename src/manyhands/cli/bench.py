@@ -316,7 +316,6 @@ def _large_batch(argv: Sequence[str]) -> int:
 
     from manyhands.bench import large_batch as measure
     from manyhands.progress import watching
-    from manyhands.tasks.registry import recipe_of
 
     base = Specification(
         task=options.task,
@@ -328,8 +327,6 @@ def _large_batch(argv: Sequence[str]) -> int:
         samples=options.samples,
         precision=options.precision,
     )
-    if recipe_of(base.task):  # its rate would otherwise follow the total batch under every rule
-        base = replace(base, workers=1).resolved()
     runs = measure.plan_runs(base, options.total_batch_size, options.lr_scaling, options.warm_up, options.seed)
     task = measure.prepare(runs, None, options.output.data_dir)
     conditions = {

@@ -19,7 +19,7 @@ from manyhands.config.values import Component, Value, family_of, is_list, is_val
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Cluster, Simulated
 from manyhands.nodes.faults import Fault, check_faults
-from manyhands.optim.optimizers import OPTIMIZERS, Optimizer
+from manyhands.optim.optimizers import OPTIMIZERS, AdamW, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
 from manyhands.runs.folder import RunFolder, read_record
 from manyhands.runs.format import RunRecord
@@ -230,10 +230,7 @@ class Specification(Training, Variables):
         if self.lr is not None:
             return self.lr
         recipe, optimizer = recipe_of(self.task), self.chosen_optimizer
-        if not recipe or optimizer.name != recipe.optimizer.name:
-            return optimizer.default_lr
-        joint = self.strategy.cohort_size(self.size) if self.strategy.joint_steps else 1
-        return recipe.lr_for(joint * self.samples_per_step if self.lr_scaling == "none" else self.batch_size)
+        return recipe.lr_for(optimizer) if recipe else optimizer.default_lr
 
     @property
     def _chosen_epochs(self) -> int | None:
@@ -294,8 +291,8 @@ def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh |
     recipe = recipe_of(task)
     if recipe and strategy.default_optimizer == Strategy.default_optimizer and not strategy.divides_by_lr:
         by_tensor = strategy.divided_axis == "tensor" or (mesh and mesh.tensor > 1)
-        if not (strategy.sharded or strategy.shares_weights or by_tensor):
-            return recipe.optimizer
+        splits_layers = strategy.sharded or strategy.shares_weights or by_tensor
+        return AdamW() if splits_layers and recipe.optimizer.layerwise else recipe.optimizer
     return OPTIMIZERS[strategy.default_optimizer]()
 
 

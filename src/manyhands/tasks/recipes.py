@@ -1,9 +1,10 @@
 """The training options that a built-in model brings as its defaults. Looking them up does not import torch."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from math import ceil, sqrt
+from math import ceil
 
-from manyhands.optim.optimizers import Muon, Optimizer
+from manyhands.optim.optimizers import SGD, Muon, Optimizer
 from manyhands.optim.schedule import Linear, Schedule
 
 
@@ -17,8 +18,8 @@ class Recipe:
     least_batch: int
     """of a worker, for its batch statistics"""
     optimizer: Optimizer
-    lr: float
-    """for that optimizer and the total batch"""
+    rates: Mapping[str, float]
+    """learning rates, by the name of the optimizer"""
     schedule: Schedule
     label_smoothing: float
     augment: bool
@@ -30,9 +31,12 @@ class Recipe:
         """Each worker's part of the total batch."""
         return max(self.least_batch, ceil(self.total_batch / workers))
 
-    def lr_for(self, samples: int) -> float:
-        """The rate for steps with so many samples. Below the total batch, it falls with their square root."""
-        return float(f"{self.lr * sqrt(min(1.0, samples / self.total_batch)):.2g}")
+    def lr_for(self, optimizer: Optimizer) -> float:
+        """The default rate with an optimizer. Momentum lengthens the steps of SGD, so the rate falls by as much."""
+        if optimizer.name not in self.rates:
+            return optimizer.default_lr
+        momentum = optimizer.momentum if isinstance(optimizer, SGD) else 0.0
+        return float(f"{self.rates[optimizer.name] * (1 - momentum):.3g}")
 
 
 RECIPES = {
@@ -41,7 +45,7 @@ RECIPES = {
         total_batch=200,
         least_batch=25,
         optimizer=Muon(momentum=0.7, weight_decay=0.2, beta2=0.99),
-        lr=0.012,
+        rates={"muon": 0.012, "adamw": 0.01, "sgd": 0.5},
         schedule=Linear(),
         label_smoothing=0.1,
         augment=True,
