@@ -50,7 +50,7 @@ TARGET = "MANYHANDS_PLATFORM"
 
 def compile_kernels(compiler: list[str], processor: str) -> None:
     """Compile all variants for a processor, next to their source; raises OSError or CalledProcessError."""
-    sources = sorted([*FOLDER.glob("*.cpp"), *FOLDER.glob("*.h")])
+    sources = sorted([*FOLDER.rglob("*.cpp"), *FOLDER.rglob("*.h")])
     version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:8]
     units = [str(source) for source in sources if source.suffix == ".cpp"]
     _remove("kernels-*.so")

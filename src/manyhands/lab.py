@@ -272,7 +272,8 @@ def evaluate(
     """
     run = RunFolder(Path(folder))
     specification = read_specification(run, trust=trust, trained=False)
-    specification = replace(as_chosen(run, specification), kernels="torch")  # the others compute only gradients
+    evaluates = run.read_run().get("kernels", {}).get("chosen") == "winograd"  # most compute only gradients
+    specification = replace(as_chosen(run, specification), kernels="auto" if evaluates else "torch")
     experiment = as_begun(run.read_run(), prepare_as(Experiment, specification, task, data_dir, trains=False))
     runtime = Runtime(experiment, choose_hardware(experiment))
     learner = runtime.make_learner()

@@ -250,7 +250,7 @@ def as_chosen(run: RunFolder, specification: Specification) -> Specification:
     """
     record = run.read_run()
     chosen: dict[str, Any] = {part: record[part]["chosen"] for part in ("device", "precision") if part in record}
-    if (kernels := record.get("kernels", {}).get("chosen", "torch")) in ("torch", "compiled"):
+    if (kernels := record.get("kernels", {}).get("chosen", "torch")) in ("torch", "channels-last", "compiled"):
         chosen["kernels"] = kernels  # the others follow from the specification, unless this machine lacks them
     if specification.device != "auto":
         chosen.pop("device", None)

@@ -94,7 +94,7 @@ def check_strategy(experiment: Experiment) -> None:
             f"{optimizer.name} needs {needs}, but each server has only a part of it: use --strategy.servers 1"
         )
     check_division(experiment)
-    if spec.kernels == "native":
+    if spec.kernels in ("native", "winograd", "channels-last"):
         kernels_for(experiment)
 
 

@@ -18,12 +18,15 @@ from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
 from manyhands.training.fast.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
 from manyhands.training.fast.gate import admit, check_features, probe, reason_of
+from manyhands.training.fast.images.team import PANEL
 from manyhands.training.fast.learners import (
+    ChannelsLastLearner,
     CompiledLearner,
     FastLearner,
     GraphLearner,
     NativeLearner,
     TransformerLearner,
+    WinogradLearner,
     takes_tokens,
 )
 from manyhands.training.inspection.models import borrowed
@@ -40,6 +43,8 @@ FEWEST_TRANSFORMER_STEPS = 200
 """and transformers in runs with fewer gradients, which would gain too little to round differently"""
 MOST_THREADS = 4
 """and also those of processes with more threads than this, because the kernels use only one (assumed, not measured)"""
+FEWEST_IMAGE_FLOPS = 50_000_000
+"""of a batch's forward pass; with fewer, the calls of kernels for single layers cost more than they save"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +52,7 @@ class Kernels:
     """What computes the gradients of a run, and the reason for it."""
 
     name: str
-    """native, compiled, cuda-graph or torch"""
+    """native, winograd, channels-last, compiled, cuda-graph or torch"""
     why: str
     """one line"""
 
@@ -85,8 +90,10 @@ def kernels_for(
     try:
         if wanted == "cuda-graph" or (wanted == "auto" and device.type == "cuda"):
             chosen = trial.graph(if_safe=wanted == "auto")
+        elif wanted in ("winograd", "channels-last"):
+            chosen = trial.winograd() if wanted == "winograd" else trial.channels_last()
         else:
-            chosen = trial.native(if_faster=wanted == "auto")
+            chosen = trial.fastest() if wanted == "auto" else trial.native(if_faster=False)
         return chosen if wanted == "auto" else replace(chosen, why="asked for")
     except Unsupported as reason:
         if wanted == "cuda-graph" and device.type == "cuda":
@@ -116,6 +123,36 @@ class _Trial:
     precision: Precision
     device: torch.device
     threads: int
+
+    def fastest(self) -> Kernels:
+        """On a processor, without compiling."""
+        try:
+            return self.native(if_faster=True)
+        except Unsupported:
+            if not self._has_large_convolutions():
+                raise
+        try:
+            return self.winograd()
+        except Unsupported as reason:
+            return replace(self.channels_last(), why=f"auto: {reason}")
+
+    def winograd(self) -> Kernels:
+        self._check_processor()
+        native.library()
+        self._admit(self._learner(WinogradLearner), sizes={EXAMPLES})
+        return Kernels(name="winograd", why="auto: faster than PyTorch for convolutional networks")
+
+    def channels_last(self) -> Kernels:
+        self._check_processor()
+        self._admit(self._learner(ChannelsLastLearner), sizes={EXAMPLES})
+        return Kernels(name="channels-last", why="asked for")
+
+    def _has_large_convolutions(self) -> bool:
+        architecture = self.experiment.architecture
+        if not any(one.dim() == 4 and min(one.shape[:2]) >= PANEL for one in architecture.meta_module.parameters()):
+            return False
+        typical = architecture.passes(FP32).typical
+        return typical.end.flops / typical.samples * max(self.experiment.batch_sizes) >= FEWEST_IMAGE_FLOPS
 
     def native(self, *, if_faster: bool) -> Kernels:
         self._check_processor()
@@ -193,9 +230,13 @@ class _Trial:
         except (TypeError, IndexError, KeyError) as error:  # a layer is called in a way that the path does not know
             raise Unsupported(reason_of(error)) from None
 
-    def _admit(self, learner: FastLearner) -> None:
-        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest."""
-        sizes = {EXAMPLES} if learner.traits.known else {pick(self.experiment.batch_sizes) for pick in (min, max)}
+    def _admit(self, learner: FastLearner, sizes: set[int] | None = None) -> None:
+        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest.
+
+        A path that runs this code in every step needs only small ``sizes``.
+        """
+        ends = {pick(self.experiment.batch_sizes) for pick in (min, max)}
+        sizes = sizes or ({EXAMPLES} if learner.traits.known else ends)
         with repeatable(self.device):
             admit(learner, learner, [probe(learner, samples) for samples in sorted(sizes)])
 

@@ -13,6 +13,8 @@ INDENT = 11
 """columns of a line's topic"""
 _KERNELS = {
     "native": "native kernels",
+    "winograd": "native Winograd kernels",
+    "channels-last": "PyTorch's kernels, channels last",
     "compiled": "kernels from torch.compile",
     "cuda-graph": "a CUDA graph",
     "torch": "PyTorch's kernels",
@@ -148,5 +150,5 @@ def _device(record: Json, is_server: bool) -> Line:
     if is_server:
         return Line("device", f"{precision}; each site chooses its device and kernels")
     kernels = record.get("kernels", {"chosen": "torch"})
-    reason = kernels.get("why", "").removeprefix("auto: ") if kernels["chosen"] == "torch" else ""
+    reason = kernels.get("why", "").removeprefix("auto: ") if kernels["chosen"] in ("torch", "channels-last") else ""
     return Line("device", f"{record['device']['chosen']}, {precision}, {_KERNELS[kernels['chosen']]}", reason)

@@ -107,10 +107,16 @@ class Learner:
         )
         self._reads = not isinstance(task.train, Samples)
         self._on_gpu = device.type != "cpu"
+        self.eager = False
+        """whether `autograd` must leave every layer to PyTorch, as the reference for a fast path"""
         self._prepare()
 
     def _prepare(self) -> None:
         """Make what a subclass computes with."""
+
+    def _computing(self) -> AbstractContextManager[Any]:
+        """The context of forward passes in `autograd` and `evaluate`, in which a subclass can compute single layers."""
+        return nullcontext()
 
     @property
     def overlaps(self) -> bool:
@@ -198,7 +204,8 @@ class Learner:
                 self.module.zero_grad()  # an evaluation may have left some
             with nullcontext() if last or module is None else module.no_sync(), self._seeded(part, rank):
                 with naming_faults(batch, rank):
-                    (loss, weight, summed), term = self._forward(module, data, look, contrast)
+                    with self._computing():
+                        (loss, weight, summed), term = self._forward(module, data, look, contrast)
                     weight = len(part) if weight is None else weight
                     weighed += weight
                     if last and look and not summed and 0 < weighed != whole:  # only now is the whole known
@@ -339,7 +346,8 @@ class Learner:
         if self._trainer:
             self._trainer.move_to(None)
         seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
-        with seeds.seeded(seed, self.device) if self.stochastic and not self.traits.known else nullcontext():
+        draws = self.stochastic and not self.traits.known
+        with seeds.seeded(seed, self.device) if draws else nullcontext(), self._computing():
             return evaluate(
                 self.module,
                 self.task,

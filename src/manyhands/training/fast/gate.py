@@ -103,7 +103,11 @@ def _eager(learner: Learner, request: Request, factor: float) -> dict[str, Tenso
     before = weights * factor
     learner.bind(after := before.clone())
     learner.collect(gradient := torch.zeros(learner.parameters, device=learner.device))
-    return _named(learner, before, after, gradient, learner.autograd(batch, rank))
+    learner.eager = True
+    try:
+        return _named(learner, before, after, gradient, learner.autograd(batch, rank))
+    finally:
+        learner.eager = False
 
 
 def _named(learner: Learner, before: Tensor, after: Tensor, gradient: Tensor, loss: Tensor) -> dict[str, Tensor]:

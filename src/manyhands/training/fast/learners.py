@@ -2,11 +2,12 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from math import isfinite, isnan, prod
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import is_flat
@@ -17,6 +18,8 @@ from manyhands.training.fallback import Unsupported, fall_back
 from manyhands.training.fast.compiled import CompiledGradient
 from manyhands.training.fast.cuda_graph import CudaGraph
 from manyhands.training.fast.gate import Request, admit, probe
+from manyhands.training.fast.images.mode import ChannelsLast, ImageKernels
+from manyhands.training.fast.images.team import Team
 from manyhands.training.fast.native import NativeGradient, TransformerGradient
 from manyhands.training.fast.pure_step import SUPPORTED
 from manyhands.training.learner import Learner, total_loss
@@ -139,6 +142,34 @@ class TransformerLearner(VectorLearner):
         return self._add_eagerly(gradient.zero_(), weights, batch, rank) if loss is None or isnan(loss) else loss
 
 
+class ChannelsLastLearner(FastLearner):
+    """Runs the model's own code in every step and evaluation, with images in PyTorch's faster layout."""
+
+    supports = frozenset(Feature) - {Feature.ACTING, Feature.IRREGULAR_GRADIENTS}
+
+    def _prepare(self) -> None:
+        if any(map(_is_compiled, self.module.modules())):
+            raise Unsupported("the model is compiled")
+        self._mode = ChannelsLast()
+
+    def _computing(self) -> AbstractContextManager[Any]:
+        return nullcontext() if self.eager else self._mode
+
+
+class WinogradLearner(ChannelsLastLearner):
+    """The same with the native kernels for the layers of convolutional networks."""
+
+    def _prepare(self) -> None:
+        super()._prepare()
+        self.team = Team()
+        self.team.accumulates = True
+        self._mode = ImageKernels(self.team)
+
+
+def _is_compiled(layer: nn.Module) -> bool:
+    return isinstance(layer, torch.jit.ScriptModule) or hasattr(layer, "_orig_mod") or bool(layer._compiled_call_impl)
+
+
 class CompiledLearner(VectorLearner):
     """Computes full batches with a compiled function, and all others eagerly: each shape would be compiled anew."""
 
@@ -214,6 +245,8 @@ def _averages_samples(learner: Learner, dimensions: int) -> bool:
 LEARNERS: dict[str, type[Learner]] = {
     "torch": Learner,
     "native": NativeLearner,
+    "winograd": WinogradLearner,
+    "channels-last": ChannelsLastLearner,
     "compiled": CompiledLearner,
     "cuda-graph": GraphLearner,
 }

@@ -38,7 +38,7 @@ class NativeGradient:
     def __init__(self, module: nn.Module, task: Task, loss: Callable[[Any, Tensor], Tensor]) -> None:
         self._table = describe(module, task, loss)
         self.input_shape, self._smoothing = task.input_shape, self._table.smoothing
-        self._library = _chosen_library()
+        self._library = chosen_library()
         self._layers = torch.tensor(self._table.layers)
         self._network = self._layers.data_ptr(), len(self._layers), self._table.numbers
         self._memory, self._arena = _arena((2 * self._table.numbers + self._table.scratch) * TOGETHER)
@@ -129,7 +129,7 @@ class TransformerGradient:
 
     def __init__(self, module: nn.Module, task: Task, loss: object) -> None:
         self._network, self._numbers = describe_transformer(module, task, loss)
-        self._library = _chosen_library()
+        self._library = chosen_library()
 
     @cached_property
     def _memory(self) -> tuple[Tensor, int]:
@@ -162,7 +162,8 @@ def _arena(numbers: int) -> tuple[Tensor, int]:
     return memory, -(-memory.data_ptr() // 64) * 64
 
 
-def _chosen_library() -> ctypes.CDLL:
+def chosen_library() -> ctypes.CDLL:
+    """The kernels of a run that has chosen them; raises UserError if this machine has none."""
     try:
         return library()
     except Unsupported as reason:
@@ -207,7 +208,7 @@ def library_file() -> Path:
         if instructions not in ("avx2", "avx512"):
             raise Unsupported("the kernels need a processor with AVX2")
     folder = Path(__file__).parent
-    sources = sorted([*folder.glob("*.cpp"), *folder.glob("*.h")])
+    sources = sorted([*folder.rglob("*.cpp"), *folder.rglob("*.h")])
     version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:8]
     return folder / f"kernels-{instructions}-{version}.so"
 

@@ -8,7 +8,7 @@
 typedef int64_t i64;
 
 // LANES: floats in a vector. SUMS: vectors that can stay in registers, such as those of TALL outputs and WIDE vectors.
-// zip: the numbers of a and b in turns, as two vectors.
+// zip: the numbers of a and b in turns, as two vectors. bits: one for each lane of a comparison, the first lowest.
 #if defined(__AVX512F__)
 #include <immintrin.h>
 enum { LANES = 16, TALL = 12, WIDE = 2, SUMS = 24 };
@@ -17,6 +17,7 @@ typedef int32_t M __attribute__((vector_size(64)));
 static inline V all(float a) { return (V)_mm512_set1_ps(a); }
 static inline V fma(V a, V b, V c) { return (V)_mm512_fmadd_ps((__m512)a, (__m512)b, (__m512)c); }
 static inline V sqrt(V a) { return (V)_mm512_sqrt_ps((__m512)a); }
+static inline int bits(M m) { return _mm512_test_epi32_mask((__m512i)m, (__m512i)m); }
 static inline void zip(V *to, V a, V b) {
   const M first = {0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23};
   to[0] = (V)_mm512_permutex2var_ps((__m512)a, (__m512i)first, (__m512)b);
@@ -30,6 +31,7 @@ typedef int32_t M __attribute__((vector_size(32)));
 static inline V all(float a) { return (V)_mm256_set1_ps(a); }
 static inline V fma(V a, V b, V c) { return (V)_mm256_fmadd_ps((__m256)a, (__m256)b, (__m256)c); }
 static inline V sqrt(V a) { return (V)_mm256_sqrt_ps((__m256)a); }
+static inline int bits(M m) { return _mm256_movemask_ps((__m256)m); }
 static inline void zip(V *to, V a, V b) {
   const __m256 low = _mm256_unpacklo_ps((__m256)a, (__m256)b), high = _mm256_unpackhi_ps((__m256)a, (__m256)b);
   to[0] = (V)_mm256_permute2f128_ps(low, high, 0x20);
@@ -43,6 +45,7 @@ typedef int32_t M __attribute__((vector_size(16)));
 static inline V all(float a) { return (V)vdupq_n_f32(a); }
 static inline V fma(V a, V b, V c) { return (V)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b); }
 static inline V sqrt(V a) { return (V)vsqrtq_f32((float32x4_t)a); }
+static inline int bits(M m) { return vaddvq_s32((int32x4_t)(m & M{1, 2, 4, 8})); }
 static inline void zip(V *to, V a, V b) {
   to[0] = (V)vzip1q_f32((float32x4_t)a, (float32x4_t)b);
   to[1] = (V)vzip2q_f32((float32x4_t)a, (float32x4_t)b);
@@ -52,6 +55,7 @@ static inline void zip(V *to, V a, V b) {
 #endif
 
 #define UNROLL _Pragma("GCC unroll 16")
+#define INLINE inline __attribute__((always_inline))
 #define OUT_OF_LINE __attribute__((noinline))  // a copy at every call would be no faster, and slow to compile
 
 static inline V load(const float *from) { V v; __builtin_memcpy(&v, from, sizeof v); return v; }
@@ -68,12 +72,49 @@ static inline void save(float *to, V v, i64 count) {
 }
 static inline i64 smaller(i64 a, i64 b) { return a < b ? a : b; }
 static inline i64 larger(i64 a, i64 b) { return a > b ? a : b; }
+static inline i64 pieces(i64 whole, i64 piece) { return (whole + piece - 1) / piece; }
 
-static inline void transpose(V *rows) {  // LANES of them
+static INLINE void transpose(V *rows) {  // LANES of them
   UNROLL for (int width = 1; width < LANES; width *= 2) {
     V zipped[LANES];
     UNROLL for (int i = 0; i < LANES / 2; i++) zip(zipped + 2 * i, rows[i], rows[i + LANES / 2]);
     UNROLL for (int i = 0; i < LANES; i++) rows[i] = zipped[i];
+  }
+}
+
+// Lane i of the result is lane Choice::of(i) of a, or that minus LANES of b.
+template <class Choice, int... I> static INLINE V shuffle(V a, V b) {
+  if constexpr (sizeof...(I) < LANES) return shuffle<Choice, I..., sizeof...(I)>(a, b);
+#if defined(__clang__)
+  else return __builtin_shufflevector(a, b, Choice::of(I)...);
+#else
+  else return __builtin_shuffle(a, b, M{Choice::of(I)...});
+#endif
+}
+template <int A, int B> struct InTurns { static constexpr int of(int i) { return i / 2 + (i % 2 ? LANES + B : A); } };
+template <int A, int B> struct EveryOther { static constexpr int of(int i) { return 2 * i + (i < LANES / 2 ? A : B); } };
+
+// Transpose [LANES, N] to [N, LANES], for an odd N. Each perfect shuffle of all numbers moves one bit of their index.
+template <int N> static INLINE void deinterleave(V *v) {
+  UNROLL for (int width = 1; width < LANES; width *= 2) {
+    V next[N];
+    UNROLL for (int i = 0; i < N; i++) {
+      const V a = v[i / 2], b = v[(i + N) / 2];
+      next[i] = i % 2 ? shuffle<InTurns<LANES / 2, 0>>(a, b) : shuffle<InTurns<0, LANES / 2>>(a, b);
+    }
+    UNROLL for (int i = 0; i < N; i++) v[i] = next[i];
+  }
+}
+
+template <int N> static INLINE void interleave(V *v) {  // the inverse
+  UNROLL for (int width = 1; width < LANES; width *= 2) {
+    V next[N];
+    UNROLL for (int i = 0; i < N; i++) {
+      const V a = v[2 * i % N], b = v[(2 * i + 1) % N];
+      if (i == N / 2) next[i] = shuffle<EveryOther<0, 1>>(a, b);
+      else next[i] = i < N / 2 ? shuffle<EveryOther<0, 0>>(a, b) : shuffle<EveryOther<1, 1>>(a, b);
+    }
+    UNROLL for (int i = 0; i < N; i++) v[i] = next[i];
   }
 }
 
