@@ -1,6 +1,6 @@
 """Compare ``all-reduce`` on 2 processes with a plain DistributedDataParallel script: images per second of ResNet-18.
 
-Both use bf16 with channels_last if the processor has bfloat16 instructions, otherwise fp32.
+Both compute in float32, and the script stores images channels last.
 
 usage: python benchmarks/all_reduce.py [REPEATS]
 """
@@ -18,7 +18,6 @@ import torch.nn.functional as F
 
 from manyhands import lab
 from manyhands.experiment.cluster import Processes
-from manyhands.experiment.precision_choice import has_bf16
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
@@ -27,8 +26,7 @@ from manyhands.tasks.task import Task
 from resnet18 import LR, STEPS, data, resnet18
 from side_by_side import compare
 
-BATCH, PROCESSES = 64, 2
-BF16 = has_bf16(torch.device("cpu"))
+BATCH, PROCESSES = 32, 2
 
 
 def manyhands_rate() -> float:
@@ -44,7 +42,6 @@ def manyhands_rate() -> float:
         batch_size=BATCH,
         lr=LR,
         optimizer=SGD(momentum=0.9),
-        precision="bf16" if BF16 else "fp32",
     )
     with tempfile.TemporaryDirectory() as folder:
         rows = RunFolder(lab.train(specification, task=task, out=Path(folder) / "run", quiet=True)).read_history()
@@ -64,16 +61,13 @@ def plain_script() -> None:
     torch.manual_seed(0)
     model = resnet18()
     inputs, targets = data(BATCH)
-    if BF16:
-        model, inputs = (x.to(memory_format=torch.channels_last) for x in (model, inputs))
+    model, inputs = (x.to(memory_format=torch.channels_last) for x in (model, inputs))
     parallel = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.SGD(parallel.parameters(), LR, momentum=0.9)
 
     def step() -> None:
         optimizer.zero_grad()
-        with torch.autocast("cpu", torch.bfloat16, enabled=BF16):
-            loss = F.cross_entropy(parallel(inputs), targets)
-        loss.backward()
+        F.cross_entropy(parallel(inputs), targets).backward()
         optimizer.step()
 
     for _ in range(STEPS):

@@ -50,7 +50,8 @@ def turns(pipe: Connection) -> Iterator[None]:
 def contend(name: str, model: str, cores: int, folder: str, pipe: Connection) -> None:
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:cores])
     torch.set_num_threads(cores)
-    images, labels = torch.randint(256, (50_000, *SHAPE), dtype=torch.uint8), torch.randint(10, (50_000,))
+    images = torch.randint(256, (1000, *SHAPE), dtype=torch.uint8).repeat(50, 1, 1, 1)
+    labels = torch.randint(10, (len(images),))
     make, clock = partial(build, model, SHAPE, 10), turns(pipe)
     if name == "manyhands":
 

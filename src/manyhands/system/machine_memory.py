@@ -74,6 +74,13 @@ def keep_freed_memory(below: int = 2**30) -> None:
         libc.mallopt(mmap_threshold, min(below, 2**30))
 
 
+def keep_heaps_of_threads() -> None:
+    """The same for other threads than the first. glibc gives them heaps of 64 MiB, and returns each that is empty."""
+    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+        top_pad = -2
+        ctypes.CDLL(None).mallopt(top_pad, 2**26)
+
+
 def return_freed_memory() -> None:
     """Give the system what the C library has kept so far, such as the models of a trial."""
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":

@@ -3,7 +3,7 @@
 //
 // Activations are stored as [channels, rows, columns, samples], so that all vectors run over samples, whatever the
 // shapes.
-#include "vectors.h"
+#include "descent.h"
 
 enum Kind : i64 { CONVOLUTION, LINEAR, POOLING, RELU, DROPOUT };
 
@@ -337,34 +337,6 @@ extern "C" float manyhands_gradient(const Layer *layers, i64 depth, i64 numbers,
 
 // ---- steps
 
-struct Descent {  // of optimizers.py, with the other terms of loss.py; a missing vector is null
-  const float *offset, *anchor;
-  float *velocity;
-  float pull, lr, momentum, decay;  // decay: of the weights, per step
-  float shrink, push;               // with Nesterov momentum, or without any: lr times decay, and lr times momentum
-};
-
-// One step: changes the weights and the velocity as PyTorch does, and clears the gradient
-static void descend(const Descent &by, float *weights, float *gradient, i64 size) {
-  for (i64 i = 0; i < size; i += LANES) {
-    const i64 left = size - i;
-    V w = load(weights + i, left), g = load(gradient + i, left);
-    if (by.offset) g += load(by.offset + i, left);
-    if (by.anchor) g = fma(all(-by.pull), load(by.anchor + i, left), fma(all(by.pull), w, g));
-    V velocity = g;
-    if (by.velocity) {
-      velocity = fma(all(by.momentum), load(by.velocity + i, left), g);
-      if (by.decay) velocity = fma(all(by.decay), w, velocity);
-      save(by.velocity + i, velocity, left);
-    }
-    if (by.shrink) w = fma(all(-by.shrink), w, w);
-    w = fma(all(-by.lr), by.push ? g : velocity, w);
-    if (by.push) w = fma(all(-by.push), velocity, w);
-    save(weights + i, w, left);
-    save(gradient + i, V{}, left);
-  }
-}
-
 struct Samples { float *inputs; i64 *targets, count; };
 
 // Copy the samples at some rows; false if one of these does not exist
@@ -392,7 +364,7 @@ extern "C" i64 manyhands_train(const Layer *layers, i64 depth, i64 numbers, floa
     losses[step] = manyhands_gradient(layers, depth, numbers, model, gradient, batch->inputs, batch->targets, samples,
                                       (float)(1.0 / (double)samples), smoothing, nullptr, arena, together);
     if (losses[step] - losses[step] != 0.0f) return step + 1;
-    descend(*by, model, gradient, size);
+    descend<true>(*by, model, gradient, 0, size);
   }
   return steps;
 }

@@ -18,6 +18,7 @@ from manyhands.training.fallback import Unsupported, fall_back
 from manyhands.training.fast.compiled import CompiledGradient
 from manyhands.training.fast.cuda_graph import CudaGraph
 from manyhands.training.fast.gate import Request, admit, probe
+from manyhands.training.fast.images import updates
 from manyhands.training.fast.images.mode import ChannelsLast, ImageKernels
 from manyhands.training.fast.images.team import Team
 from manyhands.training.fast.native import NativeGradient, TransformerGradient
@@ -164,6 +165,13 @@ class WinogradLearner(ChannelsLastLearner):
         self.team = Team()
         self.team.accumulates = True
         self._mode = ImageKernels(self.team)
+        self._gradients = updates.Recycling(self.parameters)
+
+    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
+        gradient = updates.clear(self.team, self._gradients.empty(), 0.0 if self.traits.known else -0.0)
+        self.bind(weights)
+        self.collect(gradient)
+        return gradient, self.backward(batch, rank)
 
 
 def _is_compiled(layer: nn.Module) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache, cached_property
 from math import isfinite
 from pathlib import Path
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, TypeGuard
 
 import numpy as np
 import torch
@@ -22,7 +22,7 @@ from manyhands.tasks.task import Task
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast.layer_table import describe
 from manyhands.training.fast.transformer_table import describe_transformer
-from manyhands.training.loss import Objective
+from manyhands.training.loss import PLAIN, Objective
 
 TOGETHER = 32
 """samples that the kernels compute at once; more would not fit into the processor's caches"""
@@ -80,8 +80,7 @@ class NativeGradient:
 
     def takes(self, optimizer: Optimizer) -> bool:
         """Whether `train` can make the steps of this optimizer."""
-        plain = type(optimizer) is SGD and optimizer.clip_norm is None and not optimizer.needs_decay_mask
-        return plain and not self._table.dropouts
+        return Descent.takes(optimizer) and not self._table.dropouts
 
     def train(
         self,
@@ -106,11 +105,7 @@ class NativeGradient:
         if self._batch.count < (largest := max(sizes)):
             self._batch = _Samples.of(inputs.new_empty(largest, *self.input_shape), targets.new_empty(largest))
         gradient = torch.zeros_like(weights) if self._gradient is None else self._gradient
-        losses, velocity, nesterov = (ctypes.c_float * steps)(), state.get("momentum"), optimizer.nesterov
-        vectors = _addresses(objective.offset, objective.anchor if objective.pull else None, velocity)
-        momentum, decay = optimizer.momentum, optimizer.weight_decay
-        shrink, push = lr * decay * (nesterov or velocity is None), lr * momentum * nesterov
-        descent = ctypes.byref(_Descent(*vectors, objective.pull, lr, momentum, decay, shrink, push))
+        losses, descent = (ctypes.c_float * steps)(), ctypes.byref(Descent.of(optimizer, state, lr, objective))
         model = *_addresses(weights, gradient), weights.numel()
         batches = data, self._batch, rows.tobytes(), (ctypes.c_int64 * steps)(*sizes), steps
         done = self._library.manyhands_train(
@@ -187,13 +182,26 @@ class _Samples(ctypes.Structure):
         return samples
 
 
-class _Descent(ctypes.Structure):
-    """``Descent`` in `kernels.cpp`."""
+class Descent(ctypes.Structure):
+    """``Descent`` in `descent.h`."""
 
     _fields_: ClassVar = [
         *((name, ctypes.c_void_p) for name in ("offset", "anchor", "velocity")),
         *((name, ctypes.c_float) for name in ("pull", "lr", "momentum", "decay", "shrink", "push")),
     ]
+
+    @staticmethod
+    def takes(optimizer: Optimizer) -> TypeGuard[SGD]:
+        """Whether it can make the steps of this optimizer."""
+        return type(optimizer) is SGD and optimizer.clip_norm is None and not optimizer.needs_decay_mask
+
+    @classmethod
+    def of(cls, optimizer: SGD, state: Mapping[str, Tensor], lr: float, objective: Objective = PLAIN) -> Self:
+        velocity, nesterov = state.get("momentum"), optimizer.nesterov
+        vectors = _addresses(objective.offset, objective.anchor if objective.pull else None, velocity)
+        momentum, decay = optimizer.momentum, optimizer.weight_decay
+        shrink, push = lr * decay * (nesterov or velocity is None), lr * momentum * nesterov
+        return cls(*vectors, objective.pull, lr, momentum, decay, shrink, push)
 
 
 # ---- the library

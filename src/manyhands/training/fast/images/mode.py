@@ -172,7 +172,7 @@ class ImageKernels(ChannelsLast):
         return y
 
     def _norm_of(self, y: Any) -> Norm | None:
-        """The norm of an unfilled output, unless gradients were switched on or off since, as in an autograd.Function."""
+        """The norm of an unfilled output, unless gradients were switched on or off since it was made."""
         if id(y) not in self._unfilled or y.requires_grad != torch.is_grad_enabled():
             return None
         return self._unfilled[id(y)][1]

@@ -13,9 +13,11 @@ static OUT_OF_LINE void block(const Product &p, i64 row, i64 column, Upcoming &u
   const Matrix c = p.c.from(row, column);
   for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N * LANES; n += PANEL) __builtin_prefetch(c[r] + n);
   for (i64 done = 0; done < depth; done += PANEL) {
-    upcoming.fetch();
+    Matrix ahead = upcoming.take();
     if (!TRANSPOSED) UNROLL for (int r = 0; r < ROWS; r++) __builtin_prefetch(a + ROWS * a_stride + r * a_stride);
-    for (i64 left = smaller(PANEL, depth - done); left; left--, a += TRANSPOSED ? a_stride : 1, b += b_stride) {
+    const i64 steps = TRANSPOSED ? smaller(PANEL, depth - done) : PANEL;
+    _Pragma("GCC unroll 4") for (i64 step = 0; step < steps; step++, a += TRANSPOSED ? a_stride : 1, b += b_stride) {
+      __builtin_prefetch(ahead.at, 0, 2), ahead.at += ahead.stride;
       V right[N];
       UNROLL for (int n = 0; n < N; n++) right[n] = load(b + n * LANES);
       UNROLL for (int r = 0; r < ROWS; r++) {

@@ -19,28 +19,28 @@ class Upcoming {
     if (m.stride == columns) columns *= rows, rows = smaller(rows, 1);
     if (rows > 0 && columns > 0) regions[count++] = {m, rows, columns};
   }
-  INLINE void fetch() {
+  INLINE Matrix take() {  // the next PANEL addresses to fetch, as rows
     if (next >= end) {
-      if (!count) return;
+      if (!count) return {(float *)this, 0};
       Region &r = regions[count - 1];
       next = r.rest.at, end = next + r.columns, r.rest.at += r.rest.stride, count -= !--r.rows;
     }
-    for (i64 line = 0; line < pace; line++) __builtin_prefetch(next + line * PANEL, 0, 2);
     next += pace * PANEL;
+    return {next - pace * PANEL, pace};
   }
 
  private:
   struct Region { Matrix rest; i64 rows, columns; } regions[3];
-  const float *next = nullptr, *end = nullptr;
+  float *next = nullptr, *end = nullptr;
   i64 count = 0, pace;
 };
 
 // c [rows, columns] = a [rows, depth] b [depth, columns], plus `base` unless that is null. It may be c, or have the
-// stride 0. The columns are a multiple of PANEL.
+// stride 0. The columns and the depth are multiples of PANEL.
 struct Product { i64 rows, depth, columns; Matrix a, b, c, base; };
 
 void multiply(const Product &product, Upcoming &upcoming);
-void multiply_transposed(const Product &product, Upcoming &upcoming);  // a is [depth, rows]
+void multiply_transposed(const Product &product, Upcoming &upcoming);  // a is [depth, rows], of any depth
 
 void copy(Matrix to, Matrix from, i64 rows, i64 columns);
 void copy_transposed(Matrix to, Matrix from, i64 rows, i64 columns);  // sizes of `from`; both are multiples of PANEL

@@ -1,0 +1,105 @@
+"""Users' convolutional networks on the Winograd kernels, against their own loops."""
+
+import json
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from awkward import MODELS, Dense
+from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
+from torch import nn
+
+from manyhands import Processes, Simulated, Task, lab
+from manyhands.experiment import kernel_choice
+from manyhands.runs.folder import RunFolder
+from manyhands.training.fallback import Unsupported
+from manyhands.training.fast import native
+
+IMAGES = torch.randn(64, 3, 6, 6, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture(autouse=True)
+def every_model_is_large(monkeypatch):
+    try:
+        native.library()
+    except Unsupported as reason:
+        pytest.skip(f"{reason}; python hatch_build.py compiles them")
+    monkeypatch.setattr(kernel_choice, "FEWEST_IMAGE_FLOPS", 0)
+
+
+class Net(nn.Module):
+    """It has no ReLU and no maximum, which rounding could switch."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.norm1 = nn.Conv2d(3, 16, 3, bias=False), nn.BatchNorm2d(16)
+        self.second, self.norm2 = nn.Conv2d(16, 16, 3, padding="same"), nn.GroupNorm(2, 16)
+        self.depthwise, self.last = nn.Conv2d(16, 16, 3, groups=16), nn.Linear(64, 3)
+
+    def forward(self, x):
+        x = self.norm1(self.first(x)).tanh()
+        out = self.norm2(self.second(F.dropout(x, 0.2, self.training)))
+        out += x
+        return self.last(self.depthwise(out.tanh()).view(len(x), -1))
+
+
+TASK = Task(model=Net, train=(IMAGES[:48], Y[:48]), test=(IMAGES[48:], Y[48:]))
+
+
+def step(net, rows):
+    return F.cross_entropy(net(IMAGES[rows]), Y[rows])
+
+
+def kernels_of(folder):
+    return json.loads((folder / "run.json").read_text())["kernels"]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_run_gives_the_weights_of_the_plain_loop(way, tmp_path):
+    assert_same(trained(specify(way), TASK, tmp_path), own_loop(specify(way), TASK, Net, step))
+    assert kernels_of(tmp_path)["chosen"] == "winograd"
+
+
+@pytest.mark.slow
+def test_and_so_on_processes(tmp_path):
+    specification = specify("all-reduce", cluster=Processes(), kernels="winograd")
+    assert_same(trained(specification, TASK, tmp_path), own_loop(specification, TASK, Net, step))
+
+
+def test_without_a_compiler_pytorch_computes_channels_last(tmp_path, monkeypatch):
+    def missing():
+        raise Unsupported("the kernels are not compiled")
+
+    monkeypatch.setattr(native, "library", missing)
+    assert_same(trained(specify(), TASK, tmp_path), own_loop(specify(), TASK, Net, step))
+    assert kernels_of(tmp_path) == {"chosen": "channels-last", "why": "auto: the kernels are not compiled"}
+
+
+def test_threads_change_no_bit_and_kernels_no_simulated_time(tmp_path):
+    one, two = (trained(specify(cluster=Simulated(threads=n)), TASK, tmp_path / str(n)) for n in (1, 2))
+    assert all(tensor.equal(two[name]) for name, tensor in one.items())
+    trained(specify(kernels="torch"), TASK, tmp_path / "torch")
+    ours, eager = (RunFolder(tmp_path / name).read_history()[-1] for name in ("1", "torch"))
+    assert ours["seconds"] == eager["seconds"]
+    assert ours["test_loss"] == pytest.approx(eager["test_loss"], rel=1e-4)
+    assert lab.evaluate(tmp_path / "1", task=TASK).loss == pytest.approx(ours["test_loss"], rel=1e-6)
+
+
+class Awkward(nn.Module):
+    def __init__(self, middle):
+        super().__init__()
+        self.features = DATA["train"][0].shape[1]
+        self.conv, self.norm, self.rest = nn.Conv2d(16, 16, 3), nn.GroupNorm(2, 16), Dense(middle)
+
+    def forward(self, x):
+        images = x.repeat(1, 256)[:, :256].view(-1, 16, 4, 4)
+        return self.rest(self.norm(self.conv(images)).flatten(1)[:, : self.features])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MODELS)
+def test_awkward_models_give_the_plain_loop(name, tmp_path):
+    task = Task(model=(model := partial(Awkward, MODELS[name][0])), **DATA)
+    assert_same(trained(specify("fedavg"), task, tmp_path), own_loop(specify("fedavg"), task, model, classify))
+    assert kernels_of(tmp_path)["chosen"] == "winograd" or "gradients" in kernels_of(tmp_path)["why"]
