@@ -3,7 +3,7 @@
 import subprocess
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from shutil import copy, which
+from shutil import copytree, ignore_patterns, which
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,8 +24,7 @@ def build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     assert specification.loader
     module = module_from_spec(specification)
     specification.loader.exec_module(module)
-    for source in (*module.FOLDER.glob("*.cpp"), *module.FOLDER.glob("*.h")):
-        copy(source, tmp_path)
+    copytree(module.FOLDER, tmp_path, ignore=ignore_patterns("*.so", "*.py", "__pycache__"), dirs_exist_ok=True)
     monkeypatch.setattr(module, "FOLDER", tmp_path)
     return module
 

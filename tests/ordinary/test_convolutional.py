@@ -7,11 +7,12 @@ import pytest
 import torch
 import torch.nn.functional as F
 from awkward import MODELS, Dense
-from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
+from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
 from manyhands.experiment import kernel_choice
+from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
@@ -84,6 +85,33 @@ def test_threads_change_no_bit_and_kernels_no_simulated_time(tmp_path):
     assert ours["seconds"] == eager["seconds"]
     assert ours["test_loss"] == pytest.approx(eager["test_loss"], rel=1e-4)
     assert lab.evaluate(tmp_path / "1", task=TASK).loss == pytest.approx(ours["test_loss"], rel=1e-6)
+
+
+def test_the_kernels_take_the_steps_of_sgd(tmp_path):
+    optimizer = SGD(momentum=0.9, nesterov=True, weight_decay=0.01)
+    kernels = ("winograd", "torch")
+    assert_same(*(trained(specify(optimizer=optimizer, kernels=one), TASK, tmp_path / one) for one in kernels))
+
+
+def test_a_stored_run_keeps_its_kernels(tmp_path, monkeypatch):
+    whole = trained(specify(kernels="torch"), TASK, tmp_path / "whole")
+    with monkeypatch.context() as patch:
+        patch.setattr(kernel_choice, "FEWEST_IMAGE_FLOPS", 10**20)
+        with pytest.raises(KeyboardInterrupt):
+            lab.train(specify(), task=TASK, out=tmp_path / "run", observer=stop_after(1))
+    assert_same(trained(specify(), TASK, tmp_path / "run"), whole, tolerance=0)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_torchscript_that_only_evaluations_use_rules_out_the_kernels(tmp_path):
+    traced = torch.jit.trace(lambda x: x * 2, torch.ones(1))
+
+    class Scripted(Net):
+        def forward(self, x):
+            return super().forward(x) + (0 if self.training else traced(self.norm1(self.first(x))).mean())
+
+    trained(specify(), Task(model=Scripted, train=(IMAGES, Y), test=(IMAGES, Y)), tmp_path)
+    assert kernels_of(tmp_path)["chosen"] == "channels-last"
 
 
 class Awkward(nn.Module):

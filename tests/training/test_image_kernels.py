@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.utils.checkpoint import checkpoint
 
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
@@ -131,6 +132,24 @@ def test_second_derivatives(kind):
         case = kind(random.Random(seed))
         for right, found in zip(*(results(*case, threads, twice=True) for threads in (0, 1)), strict=True):
             assert (found - right).norm() <= 1e-3 * right.norm(), seed
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda y: (y.view(len(y), -1)[:, ::2].mul_(3), y)[1],
+        lambda y: (y.flatten(1).clamp_(max=0.5), y)[1],
+        lambda y: (y.reshape(-1), y.relu_())[0],
+        lambda y: (y > 0).view(-1) * y.double().view(-1),
+        lambda y: checkpoint(lambda x: F.group_norm(x, 2).relu(), y, use_reentrant=False),
+        lambda y: (torch.manual_seed(0), F.dropout(y, inplace=True), y)[2],
+    ],
+)
+def test_a_model_does_not_notice_the_layout(use):
+    torch.manual_seed(0)
+    case = lambda x, weight: use(F.conv2d(x, weight)), (torch.randn(2, 16, 5, 5), torch.randn(16, 16, 3, 3))
+    for right, found in zip(results(*case), results(*case, threads=1), strict=True):
+        assert (found - right).norm() <= 1e-5 * right.norm()
 
 
 def test_nan_passes_through_all_layers():

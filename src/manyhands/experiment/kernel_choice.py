@@ -139,12 +139,12 @@ class _Trial:
     def winograd(self) -> Kernels:
         self._check_processor()
         native.library()
-        self._admit(self._learner(WinogradLearner), sizes={EXAMPLES})
+        self._admit_layers(WinogradLearner)
         return Kernels(name="winograd", why="auto: faster than PyTorch for convolutional networks")
 
     def channels_last(self) -> Kernels:
         self._check_processor()
-        self._admit(self._learner(ChannelsLastLearner), sizes={EXAMPLES})
+        self._admit_layers(ChannelsLastLearner)
         return Kernels(name="channels-last", why="asked for")
 
     def _has_large_convolutions(self) -> bool:
@@ -230,13 +230,19 @@ class _Trial:
         except (TypeError, IndexError, KeyError) as error:  # a layer is called in a way that the path does not know
             raise Unsupported(reason_of(error)) from None
 
-    def _admit(self, learner: FastLearner, sizes: set[int] | None = None) -> None:
-        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest.
+    def _admit_layers(self, kind: type[ChannelsLastLearner]) -> None:
+        """These paths run the model's own code in every step, so a small batch is enough."""
+        learner = self._learner(kind)
+        admit(learner, learner, [probe(learner, EXAMPLES)])
+        if not learner.traits.known:
+            try:
+                learner.check_evaluation()
+            except Exception as error:
+                raise Unsupported(reason_of(error)) from None
 
-        A path that runs this code in every step needs only small ``sizes``.
-        """
-        ends = {pick(self.experiment.batch_sizes) for pick in (min, max)}
-        sizes = sizes or ({EXAMPLES} if learner.traits.known else ends)
+    def _admit(self, learner: FastLearner) -> None:
+        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest."""
+        sizes = {EXAMPLES} if learner.traits.known else {pick(self.experiment.batch_sizes) for pick in (min, max)}
         with repeatable(self.device):
             admit(learner, learner, [probe(learner, samples) for samples in sorted(sizes)])
 

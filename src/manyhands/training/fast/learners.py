@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
 from math import isfinite, isnan, prod
 from typing import Any, ClassVar
 
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.optim.optimizers import Optimizer
+from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.profile import FEW, Feature
 from manyhands.tasks.sampler import Batch
@@ -19,7 +21,8 @@ from manyhands.training.fast.compiled import CompiledGradient
 from manyhands.training.fast.cuda_graph import CudaGraph
 from manyhands.training.fast.gate import Request, admit, probe
 from manyhands.training.fast.images import updates
-from manyhands.training.fast.images.mode import ChannelsLast, ImageKernels
+from manyhands.training.fast.images.layout import ChannelsLast
+from manyhands.training.fast.images.mode import ImageKernels
 from manyhands.training.fast.images.team import Team
 from manyhands.training.fast.native import NativeGradient, TransformerGradient
 from manyhands.training.fast.pure_step import SUPPORTED
@@ -155,6 +158,16 @@ class ChannelsLastLearner(FastLearner):
 
     def _computing(self) -> AbstractContextManager[Any]:
         return nullcontext() if self.eager else self._mode
+
+    def check_evaluation(self) -> None:
+        """Raise Unsupported unless the loss is that of eager PyTorch in evaluation mode too, where code may differ."""
+        losses, (weights, batch, rank) = [], probe(self, FEW)
+        for context in (nullcontext(), self._mode):
+            self.bind(weights.clone())
+            with torch.set_grad_enabled(self.traits.differentiates), evaluation_mode(self.module), context:
+                losses.append(self.batch_loss(deepcopy(batch), rank).detach())
+        if not losses[1].allclose(losses[0], rtol=1e-3, atol=1e-5, equal_nan=True):
+            raise Unsupported("the loss of an evaluation would not be that of eager PyTorch")
 
 
 class WinogradLearner(ChannelsLastLearner):

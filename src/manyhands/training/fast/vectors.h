@@ -92,7 +92,9 @@ template <class Choice, int... I> static INLINE V shuffle(V a, V b) {
 #endif
 }
 template <int A, int B> struct InTurns { static constexpr int of(int i) { return i / 2 + (i % 2 ? LANES + B : A); } };
-template <int A, int B> struct EveryOther { static constexpr int of(int i) { return 2 * i + (i < LANES / 2 ? A : B); } };
+template <int A, int B> struct EveryOther {
+  static constexpr int of(int i) { return 2 * i + (i < LANES / 2 ? A : B); }
+};
 
 // Transpose [LANES, N] to [N, LANES], for an odd N. Each perfect shuffle of all numbers moves one bit of their index.
 template <int N> static INLINE void deinterleave(V *v) {

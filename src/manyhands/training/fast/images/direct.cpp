@@ -18,7 +18,8 @@ class Direct {
     team.run(parts * slices, [&](i64 job, float *own) {
       const Range out = outputs.piece(job % slices, width), some = pixels.part(job / slices, parts);
       PIECES(block, some, BLOCK) {
-        const Matrix x = patches(block, {own + depth * width, spread(depth)}), y{c.y + block.first * c.outputs, c.outputs};
+        const Matrix x = patches(block, {own + depth * width, spread(depth)}),
+                     y{c.y + block.first * c.outputs, c.outputs};
         Upcoming upcoming(smaller(16, 2 + 384 / depth + 384 / out.size));
         if (block.end() < some.end()) {
           upcoming.add(y.from(BLOCK, out.first), BLOCK, out.size);
@@ -38,7 +39,8 @@ class Direct {
 
   // A job has a part of the pixels, and as many inputs as keep their weights and those gradients in the cache.
   bool backward() {
-    const i64 width = slice(depth, CACHED_WEIGHTS / c.outputs), slices = pieces(depth, width), count = c.outputs * depth;
+    const i64 width = slice(depth, CACHED_WEIGHTS / c.outputs), slices = pieces(depth, width),
+              count = c.outputs * depth;
     const i64 parts = smaller(pieces(MOST_PARTS, slices), pieces(pixels.size, LEAST_PIXELS));
     const i64 cached = c.outputs * width, blocks = BLOCK * (spread(DEPTH) + 2 * width) + gathered;
     if (!team.reserve(parts > 1 ? parts * (count + c.outputs) : 0, 2 * cached + blocks)) return false;
@@ -62,7 +64,8 @@ class Direct {
           copy(dy, all_dy.from(0, out.first), block.size, out.size);
           if (dbias) add_rows(dbias + out.first, dy, block.size, out.size);
           PIECES(strip, in, STRIP) {
-            const i64 before = strip.first - in.first, place = first && last ? 0 : before * c.outputs + out.first * strip.size;
+            const i64 before = strip.first - in.first,
+                      place = first && last ? 0 : before * c.outputs + out.first * strip.size;
             const Matrix w{own + place, strip.size}, dw{w.at + cached, strip.size};
             const Matrix x{strips_of_x + before * BLOCK, strip.size}, dx{strips_of_dx + before * BLOCK, strip.size};
             if (c.dx) {
@@ -73,7 +76,9 @@ class Direct {
               if (complete && gathers) scatter(block, strip, dx);
             }
             if (c.dweight) {
-              const Matrix total = dweight.from(out.first, strip.first), base = !first ? dw : parts > 1 ? Matrix{} : total;
+              const Matrix total = dweight.from(out.first, strip.first), base = !first      ? dw
+                                                                                : parts > 1 ? Matrix{}
+                                                                                            : total;
               if (!out.first) copy(x, all_x.from(0, strip.first), block.size, strip.size);
               multiply_transposed({out.size, block.size, strip.size, dy, x, last ? total : dw, base}, upcoming);
             }

@@ -10,41 +10,18 @@ from weakref import ref
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
+from torch import Tensor
 
 from manyhands.training.fast.images.convolution import convolve, dense
+from manyhands.training.fast.images.layout import ChannelsLast, Function, is_eager, is_plain
 from manyhands.training.fast.images.norm import Norm
 from manyhands.training.fast.images.pooling import max_pool
 from manyhands.training.fast.images.team import PANEL, Team, channels_last
 
-Function = Callable[..., Any]
-_DRAWS_IN_MEMORY_ORDER = {F.dropout, F.alpha_dropout, torch.rand_like, torch.randn_like, torch.empty_like}
 _READS_NO_VALUES = {Tensor.dim, Tensor.size, Tensor.shape.__get__, Tensor.ndim.__get__}  # type: ignore[attr-defined]
 _IN_PLACE = {torch.relu_, Tensor.relu_, Tensor.add_, Tensor.__iadd__}
 _RELUS = {F.relu, torch.relu, torch.relu_, Tensor.relu, Tensor.relu_}
 _SUMS = {torch.add, Tensor.add, Tensor.add_, Tensor.__add__, Tensor.__iadd__}
-
-
-class ChannelsLast(TorchFunctionMode):
-    """PyTorch computes, with images that are stored pixel by pixel. Views and random numbers stay as they were."""
-
-    def __torch_function__(self, function: Function, types: Any, arguments: Any = (), options: Any = None) -> Any:
-        options = options or {}
-        if not arguments or not _is_plain(x := arguments[0]) or x.dim() < 3:
-            return function(*arguments, **options)
-        if function in (Tensor.view, Tensor.view_as):
-            try:
-                return function(*arguments, **options)
-            except RuntimeError:
-                x = x.contiguous()
-        elif function in _DRAWS_IN_MEMORY_ORDER and not options.get("inplace"):
-            x = x.contiguous()
-        elif function is torch.conv2d and x.dim() == 4 and len(arguments) > 1:
-            _, inputs, *window = arguments[1].shape
-            # oneDNN would corrupt memory, see `precision_choice.meets_onednn_defect`.
-            x = x.contiguous() if window == [1, 1] and inputs < PANEL else channels_last(x)
-        return function(x, *arguments[1:], **options)
 
 
 class ImageKernels(ChannelsLast):
@@ -66,7 +43,7 @@ class ImageKernels(ChannelsLast):
         return self
 
     def __exit__(self, *error: Any) -> None:
-        super().__exit__(*error)  # type: ignore[no-untyped-call]
+        super().__exit__(*error)
         self.team.accumulates = self._accumulated
         self._fill_all()
 
@@ -74,7 +51,7 @@ class ImageKernels(ChannelsLast):
         options, result = options or {}, None
         if function in _READS_NO_VALUES or (function is Tensor.add_ and arguments[0].dtype == torch.int64):
             return function(*arguments, **options)  # the latter is batch norm's count of batches
-        if arguments and _is_plain(arguments[0]) and _is_eager():
+        if arguments and is_plain(arguments[0]) and is_eager():
             if layer := _LAYERS.get(function):
                 for one in (*arguments, *options.values()) if self._unfilled else ():
                     self._fill(one)
@@ -100,7 +77,7 @@ class ImageKernels(ChannelsLast):
         dilation: Any = 1,
         groups: int = 1,
     ) -> Tensor | None:
-        if not (_is_plain(weight) and x.dim() == weight.dim() == 4 and _are_vectors(len(weight), bias)):
+        if not (is_plain(weight) and x.dim() == weight.dim() == 4 and _are_vectors(len(weight), bias)):
             return None
         stride, side = _square(stride), weight.shape[2]
         if padding == "valid" or (padding == "same" and side % 2 and stride == 1):
@@ -110,7 +87,7 @@ class ImageKernels(ChannelsLast):
         return convolve(self.team, x, weight, bias, stride, padding)
 
     def _linear(self, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor | None:
-        suits = _is_plain(weight) and x.dim() == weight.dim() == 2 and _are_vectors(len(weight), bias)
+        suits = is_plain(weight) and x.dim() == weight.dim() == 2 and _are_vectors(len(weight), bias)
         return dense(self.team, x, weight, bias) if suits else None
 
     def _max_pool2d(
@@ -160,7 +137,7 @@ class ImageKernels(ChannelsLast):
         if not (in_place or self._norm_of(y)):
             y, other = other, y
         norm = self._norm_of(y)
-        if not (norm and norm.other is None and _is_plain(other) and other.shape == y.shape) or other is y:
+        if not (norm and norm.other is None and is_plain(other) and other.shape == y.shape) or other is y:
             return None
         self._fill(other)
         return self._defer(replace(norm, other=channels_last(other)), y if in_place else None)
@@ -195,24 +172,12 @@ _LAYERS: dict[Function, Callable[..., Tensor | None]] = {
 }
 
 
-def _is_eager() -> bool:
-    """Whether functions compute just what they say: not under autocast, vmap or torch.compile."""
-    transformed = torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active()
-    return not (transformed or torch.is_autocast_enabled("cpu"))
-
-
-def _is_plain(x: Any) -> bool:
-    """Whether it is float32 numbers in the processor's memory. The kernels get only its address."""
-    is_real = type(x) in (Tensor, nn.Parameter) and x.dtype == torch.float32
-    return bool(is_real and x.is_cpu and x.layout == torch.strided and x.numel())
-
-
 def _are_wide_images(x: Tensor) -> bool:
     return x.dim() == 4 and not x.shape[1] % PANEL
 
 
 def _are_vectors(size: int, *tensors: Tensor | None) -> bool:
-    return all(one is None or (_is_plain(one) and one.shape == (size,) and one.is_contiguous()) for one in tensors)
+    return all(one is None or (is_plain(one) and one.shape == (size,) and one.is_contiguous()) for one in tensors)
 
 
 def _pair(option: Any) -> tuple[int, int] | None:

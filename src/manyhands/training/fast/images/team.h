@@ -21,8 +21,9 @@ struct Range {
 };
 
 // A loop over the pieces of a range, each with at most `most` members
-#define PIECES(name, range, most) \
-  for (Range name = (range).piece(0, most); name.size > 0; name = {name.end(), smaller(most, (range).end() - name.end())})
+#define PIECES(name, range, most)                          \
+  for (Range name = (range).piece(0, most); name.size > 0; \
+       name = {name.end(), smaller(most, (range).end() - name.end())})
 
 struct Team {                                                   // as in team.py
   void (*launch)(void (*)(void *), void *, unsigned, unsigned);  // GOMP_parallel of PyTorch's OpenMP

@@ -112,7 +112,9 @@ template <int TILE, int KERNEL, int STRIDE> struct Transforms {
       if (T == B) top = top * STRIDE - c.top, left = left * STRIDE - c.left;
       corner = ((tile / across / down * height + top) * width + left) * channels;
     }
-    INLINE bool has(int i, int j) const { return (uint64_t)(top + i) < (uint64_t)height && (uint64_t)(left + j) < (uint64_t)width; }
+    INLINE bool has(int i, int j) const {
+      return (uint64_t)(top + i) < (uint64_t)height && (uint64_t)(left + j) < (uint64_t)width;
+    }
     INLINE i64 operator()(int i, int j) const { return corner + (i * width + j) * channels; }
   };
 
@@ -220,9 +222,12 @@ class Winograd {
   // Fetch about those pixels of images that some tiles are the first to need.
   void expect(Upcoming &upcoming, float *images, bool like_x, Range some, Range channels) const {
     const i64 pixels = like_x ? c.height * c.width : c.rows * c.columns, across = pieces(c.columns, c.tile);
-    const auto pixel = [&](i64 tile) { return smaller(pieces(tile, across) * across, tiles.size) * pixels / per_sample; };
+    const auto pixel = [&](i64 tile) {
+      return smaller(pieces(tile, across) * across, tiles.size) * pixels / per_sample;
+    };
     const Matrix all{images, like_x ? c.inputs : c.outputs};
-    if (images) upcoming.add(all.from(pixel(some.first), channels.first), pixel(some.end()) - pixel(some.first), channels.size);
+    if (images)
+      upcoming.add(all.from(pixel(some.first), channels.first), pixel(some.end()) - pixel(some.first), channels.size);
   }
 
   bool forward_narrow() {
@@ -251,7 +256,8 @@ class Winograd {
     const i64 parts = smaller(smaller(MOST_PARTS, c.samples), pieces(tiles.size, WIDE_BLOCK));
     const i64 count = c.outputs * weights.stride;
     const i64 transformed = size(c.outputs, c.inputs), most = 32;
-    if (!team.reserve(transformed + parts * (count + c.outputs), transformed + size(most, c.inputs) + size(most, c.outputs)))
+    if (!team.reserve(transformed + parts * (count + c.outputs),
+                      transformed + size(most, c.inputs) + size(most, c.outputs)))
       return false;
     float *shared = team.memory;
     const Points u = take(shared, c.outputs, c.inputs);
@@ -307,7 +313,8 @@ class Winograd {
 
   bool forward_wide() {
     const i64 most = wide_block(), width = slice(c.outputs, 64);
-    if (!team.reserve(pieces(c.inputs, DEPTH) * size(most, DEPTH), size(DEPTH, width) + size(most, width))) return false;
+    if (!team.reserve(pieces(c.inputs, DEPTH) * size(most, DEPTH), size(DEPTH, width) + size(most, width)))
+      return false;
     PIECES(block, tiles, most) {
       share_tiles(read_x, block, inputs);
       team.run(pieces(c.outputs, width), [&](i64 job, float *own) {
@@ -348,7 +355,8 @@ class Winograd {
           if (c.dweight) upcoming.add(gradients.from(out.first, in.first * taps), out.size, in.size * taps);
           if (c.dx) read_weights(weights.from(out.first, in.first * taps), out.size, in.size, u);
           for (i64 p = 0; p < points; p++) {
-            if (c.dx) multiply({block.size, out.size, in.size, dm[p], u[p], dv[p], out.first ? dv[p] : Matrix{}}, upcoming);
+            if (c.dx)
+              multiply({block.size, out.size, in.size, dm[p], u[p], dv[p], out.first ? dv[p] : Matrix{}}, upcoming);
             if (c.dweight) multiply_transposed({out.size, block.size, in.size, dm[p], v[p], du[p], {}}, upcoming);
           }
           if (c.dweight) add_weights(gradients.from(out.first, in.first * taps), out.size, in.size, du);
