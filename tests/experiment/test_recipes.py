@@ -48,6 +48,19 @@ def test_other_tasks_have_the_plain_general_defaults() -> None:
     assert json.dumps([run.batch_size, run.augment, run.evaluate_early, run.epochs]) == "[32, false, true, null]"
     assert type(run.batch_size) is int
     assert Specification.batch_size == 32
+    assert Specification.augment is False
+
+
+def test_a_scaled_rate_comes_with_a_larger_total_batch() -> None:
+    assert read("--lr-scaling linear").batch_size == RECIPE.total_batch
+
+
+def test_compare_runs_and_does_not_switch_optimizers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    tiny = f"compare --task {TASK} --workers 2 --samples 32 --test-samples 8 --epochs 1 --jobs 1"
+    words = [*tiny.split(), "--out", str(tmp_path), "--optimizer.weight-decay", "0.1", "--strategy", "all-reduce"]
+    assert main([*words, "diloco"]) == 2
+    assert "these runs use adamw and muon" in capsys.readouterr().err
+    assert main(words) == 0
 
 
 def test_a_stated_value_wins_even_if_it_is_the_general_default() -> None:

@@ -49,6 +49,11 @@ def test_no_text_is_lost_silently(text: str, error: str, tmp_path: Path) -> None
         read_own_text(file)
 
 
+def test_products_are_not_emphasis(tmp_path: Path) -> None:
+    (file := tmp_path / "notes.md").write_text("*So* 32*32*3, a*b*c and 2**3**2")
+    assert "".join(one["text"] for one in read_own_text(file)[0]["spans"]) == "So 32*32*3, a*b*c and 2**3**2"
+
+
 def test_images_and_broken_tables_get_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (file := tmp_path / "notes.md").write_text("![a plot](a.png)\n\n| a | b |\n| 1 | 2 |")
     assert read_own_text(file)[0]["spans"] == [span("a plot")]

@@ -31,7 +31,7 @@ def test_it_has_the_rate_that_was_used(strategy: str, rate: str, told: str, tmp_
     run = read_run(train(specification, out=tmp_path / "run"))
     series = collect_series([run])
     table = speed_table(series)
-    assert table.rows[0][1:6] == ["3", "8", rate, "2", "simulated"]
+    assert table.rows[0][1:7] == ["3", "8", "sgd", rate, "2", "simulated"]
     assert (table.header[-1], table.rows[0][-1]) == ("Images per second", f"{192 / run.history[-1]['seconds']:,.0f}")
     assert settings(series[0]) == ["lr 0.1", told]
 

@@ -18,7 +18,7 @@ from manyhands.config.unstated import unstated
 from manyhands.config.values import Component
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
-from manyhands.experiment.specification import Specification, Training
+from manyhands.experiment.specification import Specification, Training, usual_optimizer
 from manyhands.export import Tool, check_tools
 from manyhands.nodes.faults import Crash
 from manyhands.strategies import STRATEGIES, Single
@@ -176,6 +176,12 @@ def run(argv: Sequence[str]) -> int:
         return 0
     import_torch()
     plan = study_of(options, argv)
+    if (recipe or others) and options.optimizer and not values_of(argv, "--optimizer"):
+        names = {usual_optimizer(one.task, one.strategy, one.mesh).name for one in plan.specifications}
+        if names != {options.optimizer.name}:
+            raise UserError(
+                f"these runs use {' and '.join(sorted(names))}: name one with --optimizer to give it options"
+            )
     if options.ray:
         own = [] if options.output.out else ["--out", str(_folder(options))]
         _use_ray([*(word for word in argv if word != "--ray"), *own])

@@ -167,7 +167,7 @@ class Specification(Training, Variables):
         if recipe := recipe_of(self.task):
             defaults = {
                 "epochs": recipe.epochs,  # for commands that have another default than None
-                "batch_size": recipe.batch_size(self.size),
+                "batch_size": recipe.batch_size(self.size if self.lr_scaling == "none" else 1),
                 "schedule": recipe.schedule,
                 "loss": CrossEntropy(label_smoothing=recipe.label_smoothing),
                 "augment": recipe.augment,
@@ -285,6 +285,11 @@ class Specification(Training, Variables):
         data = migrated_specification(data) if isinstance(data, dict) else data
         specification: Specification = _from_json(cls, data, "the specification")
         return specification
+
+
+# Only the defaults of __init__ need their marks. Programs may read those of the classes.
+Variables.batch_size = plain(Variables.batch_size)
+Training.augment, Training.evaluate_early = plain(Training.augment), plain(Training.evaluate_early)
 
 
 def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh | None = None) -> Optimizer:

@@ -32,10 +32,23 @@ def read_own_text(file: Path) -> list[Json]:
     tokens = MarkdownIt("commonmark", {"html": False}).enable(["table", "strikethrough"]).parse(text)
     if not tokens:
         raise UserError(f"{file} has no text: write your sections into it, or remove --text")
+    for token in tokens:
+        _keep_products(token.children or ())
     _check(file, tokens, text.split("\n"))
     for token in tokens:  # emphasis can be nested too deeply for a tree
         token.meta["spans"], token.children = list(_spans(token.children or ())), None
     return _blocks(SyntaxTreeNode(tokens))
+
+
+def _keep_products(tokens: Sequence[Token]) -> None:
+    """Make stars directly after a number, a letter or a bracket text again: Markdown would print 2*3*4 as 234."""
+    are_products: list[bool] = []
+    for before, token in zip([None, *tokens], tokens, strict=False):
+        if token.tag in ("em", "strong"):
+            if token.nesting > 0:
+                are_products.append(bool(before and re.search(r"[0-9A-Za-z)]$", before.content)))
+            if are_products[-1] if token.nesting > 0 else are_products.pop():
+                token.type, token.tag, token.nesting, token.content = "text", "", 0, token.markup
 
 
 def _check(file: Path, tokens: Sequence[Token], lines: Sequence[str]) -> None:

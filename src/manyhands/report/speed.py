@@ -20,6 +20,7 @@ def speed_table(series: Sequence[Series]) -> Table:
         "Strategy": lambda one: one.name,
         "Workers": lambda one: f"{one.workers:,}",
         "Batch per worker": lambda one: _batch(one.runs[0]),
+        "Optimizer": lambda one: _optimizer(one.runs[0]),
         "Learning rate": lambda one: learning_rate(one.runs[0]),
         "Epochs": lambda one: numbers.general(one.estimate(partial(reading.final, quantity="epoch"))),
         "Clock": lambda one: one.timing,
@@ -39,6 +40,11 @@ def speed_table(series: Sequence[Series]) -> Table:
 def _has_images(run: RunView) -> bool:
     """Whether the run took its inputs for pixels."""
     return bool((run.record.get("understood", {}).get("scaling") or {}).get("divided_by_255"))
+
+
+def _optimizer(run: RunView) -> str:
+    optimizer = run.specification.get("optimizer")
+    return str(optimizer.get("name", "–")) if isinstance(optimizer, dict) else "–"
 
 
 def _batch(run: RunView) -> str:

@@ -1,7 +1,7 @@
 """The training options that a built-in model brings as its defaults. Looking them up does not import torch."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import ceil
 
 from manyhands.optim.optimizers import SGD, Muon, Optimizer
@@ -18,7 +18,7 @@ class Recipe:
     least_batch: int
     """of a worker, for its batch statistics"""
     optimizer: Optimizer
-    rates: Mapping[str, float]
+    rates: Mapping[str, float] = field(hash=False)
     """learning rates, by the name of the optimizer"""
     schedule: Schedule
     label_smoothing: float

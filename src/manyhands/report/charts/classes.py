@@ -46,6 +46,7 @@ def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) ->
     ]
     least, name, label = min(values, default=(None, "", ""))
     caption = f"{RECALL}{', as a mean over the seeds' if any(len(one.runs) > 1 for one in known) else ''}, in percent."
+    caption += " Darker cells are less accurate."
     if len(drawn) < len(classes):
         caption += f" The chart shows the {len(drawn)} least accurate of {len(classes)} classes."
     return [
