@@ -3,11 +3,15 @@
 import ctypes
 import platform
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from math import inf
 from pathlib import Path
 
 from manyhands.errors import UserError
+
+_HUGE_PAGE = 2**21
 
 
 def memory_gib() -> float | None:
@@ -79,6 +83,18 @@ def keep_heaps_of_threads() -> None:
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
         top_pad = -2
         ctypes.CDLL(None).mallopt(top_pad, 2**26)
+
+
+def prefer_huge_pages(address: int, size: int) -> None:
+    """Ask Linux for pages of 2 MiB for these bytes, if they are many. Fewer pages make passes over them faster."""
+    if size >= _HUGE_PAGE and (advise := _madvise()):
+        start, huge = address - address % _HUGE_PAGE, 14
+        advise(ctypes.c_void_p(start), ctypes.c_size_t(-((start - address - size) // _HUGE_PAGE) * _HUGE_PAGE), huge)
+
+
+@cache
+def _madvise() -> Callable[..., int] | None:
+    return ctypes.CDLL(None).madvise if sys.platform == "linux" else None
 
 
 def return_freed_memory() -> None:

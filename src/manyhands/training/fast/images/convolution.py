@@ -7,7 +7,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.training.fast.images.team import PANEL, Team, channels_last, differentiable_gradients, fields
+from manyhands.training.fast.images.team import (
+    PANEL,
+    Team,
+    channels_last,
+    differentiable_gradients,
+    empty_images,
+    fields,
+)
 
 WINOGRAD = {(3, 1): 1, (3, 2): 3, (5, 1): 3}
 """by the side of the weights and the stride: the shortest side of the outputs for which it pays"""
@@ -61,7 +68,7 @@ class _Convolution(torch.autograd.Function):
         ctx.team, ctx.layer, ctx.kernel = team, layer, "winograd" if layer.tile else "direct"
         ctx.layout = torch.channels_last if x.dim() == 4 else torch.contiguous_format
         shape = (layer.samples, layer.outputs, layer.rows, layer.columns)[: x.dim()]
-        y = torch.empty(shape, dtype=torch.float32, memory_format=ctx.layout)
+        y = empty_images(*shape)
         team.run(ctx.kernel, layer, x=x, weight=weight, bias=bias, y=y)
         ctx.save_for_backward(x, weight, bias)
         return y

@@ -29,6 +29,10 @@ class Direct {
           const i64 place = some.size > BLOCK ? (strip.first - out.first) * depth + in.first * strip.size : 0;
           const Matrix w{own + place, strip.size}, to = y.from(0, strip.first);
           const Matrix base = in.first ? to : Matrix{c.bias ? c.bias + strip.first : nullptr, 0};
+          if (some.size <= BLOCK) {  // as in a dense layer, which has more weights than inputs
+            upcoming = Upcoming(DEPTH / PANEL);
+            upcoming.add(weights.from(strip.first, in.end()), strip.size, DEPTH);
+          }
           if (block.first == some.first) copy_transposed(w, weights.from(strip.first, in.first), strip.size, in.size);
           multiply({block.size, in.size, strip.size, x.from(0, in.first), w, to, base}, upcoming);
         }
@@ -39,10 +43,10 @@ class Direct {
 
   // A job has a part of the pixels, and as many inputs as keep their weights and those gradients in the cache.
   bool backward() {
-    const i64 width = slice(depth, CACHED_WEIGHTS / c.outputs), slices = pieces(depth, width),
+    const i64 width = slice(depth, pixels.size <= BLOCK ? 512 : CACHED_WEIGHTS / c.outputs), slices = pieces(depth, width),
               count = c.outputs * depth;
     const i64 parts = smaller(pieces(MOST_PARTS, slices), pieces(pixels.size, LEAST_PIXELS));
-    const i64 cached = c.outputs * width, blocks = BLOCK * (spread(DEPTH) + 2 * width) + gathered;
+    const i64 cached = pixels.size <= BLOCK ? DEPTH * STRIP : c.outputs * width, blocks = BLOCK * (spread(DEPTH) + 2 * width) + gathered;
     if (!team.reserve(parts > 1 ? parts * (count + c.outputs) : 0, 2 * cached + blocks)) return false;
     const Matrix gradients{team.memory, count + c.outputs};
     team.run(parts * slices, [&](i64 job, float *own) {
@@ -68,6 +72,13 @@ class Direct {
                       place = first && last ? 0 : before * c.outputs + out.first * strip.size;
             const Matrix w{own + place, strip.size}, dw{w.at + cached, strip.size};
             const Matrix x{strips_of_x + before * BLOCK, strip.size}, dx{strips_of_dx + before * BLOCK, strip.size};
+            if (first && last) {
+              const bool below = strip.end() == in.end();
+              const i64 row = below ? out.end() : out.first, column = below ? in.first : strip.end();
+              upcoming = Upcoming(STRIP / PANEL);
+              if (row < c.outputs) upcoming.add(weights.from(row, column), DEPTH, STRIP);
+              if (c.dweight) upcoming.add(dweight.from(out.first, strip.first), out.size, strip.size);
+            }
             if (c.dx) {
               const bool complete = out.end() == c.outputs;
               const Matrix to = complete && !gathers ? Matrix{c.dx, depth}.from(block.first, strip.first) : dx;

@@ -8,7 +8,14 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.training.fast.images.team import PANEL, Team, channels_last, differentiable_gradients, fields
+from manyhands.training.fast.images.team import (
+    PANEL,
+    Team,
+    channels_last,
+    differentiable_gradients,
+    empty_images,
+    fields,
+)
 
 
 class _Arguments(ctypes.Structure):
@@ -82,7 +89,7 @@ class _Norm(torch.autograd.Function):
         ctx.save_for_backward(x, gain, bias)
         ctx.set_materialize_grads(False)
         if y is None:
-            y = torch.empty_like(x)
+            y = empty_images(*x.shape)
             # Code that reads the memory without asking PyTorch must not get plausible numbers.
             ctypes.memset(y.data_ptr(), 0xFF, 4 * x.shape[1])  # NaN
         else:

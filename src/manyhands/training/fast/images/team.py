@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from manyhands.system.machine_memory import prefer_huge_pages
 from manyhands.training.fast.native import chosen_library
 
 PANEL = 16
@@ -68,8 +69,11 @@ def channels_last(images: Tensor) -> Tensor:
 
 
 def empty_images(*shape: int) -> Tensor:
-    """New ones, with any values."""
-    return torch.empty(shape, dtype=torch.float32, memory_format=torch.channels_last)
+    """New ones with any values, or vectors [b, c]."""
+    layout = torch.channels_last if len(shape) == 4 else torch.contiguous_format
+    images = torch.empty(shape, dtype=torch.float32, memory_format=layout)
+    prefer_huge_pages(images.data_ptr(), images.nbytes)
+    return images
 
 
 def differentiable_gradients(y: Tensor, inputs: Sequence[Tensor | None], dy: Tensor) -> list[Tensor | None]:

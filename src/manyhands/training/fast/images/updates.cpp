@@ -14,7 +14,11 @@ enum { JOB = 65536 };  // floats
 extern "C" bool manyhands_clear(Team *team, const Update *u) {
   team->run(pieces(u->size, JOB), [&](i64 job, float *) {
     const Range some = Range{0, u->size}.piece(job, JOB);
-    for (i64 i = some.first; i < some.end(); i += LANES) save(u->gradient + i, all(u->zero), some.end() - i);
+    const V zero = all(u->zero);
+    for (float *at = u->gradient + some.first, *end = at + some.size; at < end; at += LANES) {
+      __builtin_prefetch(at + 1024, 0, 2);
+      save(at, zero, end - at);
+    }
   });
   return true;
 }

@@ -336,7 +336,7 @@ class Winograd {
   }
 
   bool backward_wide() {
-    const i64 most = wide_block(), width = slice(c.inputs, most * points > 2304 ? 32 : 64);
+    const i64 most = wide_block(), width = slice(c.inputs, 64);
     if (!team.reserve(pieces(c.outputs, DEPTH) * size(most, DEPTH), size(DEPTH, width) + 2 * size(most, width)))
       return false;
     const Matrix gradients{c.dweight, weights.stride};
