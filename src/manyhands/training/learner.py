@@ -259,10 +259,13 @@ class Learner:
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         """The gradient of a batch at ``weights``, float32 [T], and its loss, a scalar; updates the batch statistics."""
-        gradient = self.clear(torch.empty(self.parameters, device=self.device))
+        gradient = self._new_gradient()
         self.bind(weights)
         self.collect(gradient)
         return gradient, self.backward(batch, rank)
+
+    def _new_gradient(self) -> Tensor:
+        return self.clear(torch.empty(self.parameters, device=self.device))
 
     def leaves_unused(self, batch: Batch, rank: int) -> bool:
         """Whether the loss does not depend on some trainable parameters; updates batch statistics."""

@@ -50,7 +50,7 @@ class VectorLearner(FastLearner, ABC):
         return False
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
-        gradient = self.clear(torch.empty(self.parameters, device=self.device))
+        gradient = self._new_gradient()
         return gradient, (self._add_eagerly if self.fallbacks.kernels else self._add)(gradient, weights, batch, rank)
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
@@ -180,11 +180,8 @@ class WinogradLearner(ChannelsLastLearner):
         self._mode = ImageKernels(self.team)
         self._gradients = updates.Recycling(self.parameters)
 
-    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
-        gradient = updates.clear(self.team, self._gradients.empty(), 0.0 if self.traits.known else -0.0)
-        self.bind(weights)
-        self.collect(gradient)
-        return gradient, self.backward(batch, rank)
+    def _new_gradient(self) -> Tensor:
+        return updates.clear(self.team, self._gradients.empty(), 0.0 if self.traits.known else -0.0)
 
 
 def _is_compiled(layer: nn.Module) -> bool:

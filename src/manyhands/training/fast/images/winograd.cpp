@@ -308,11 +308,11 @@ class Winograd {
     });
   }
   i64 wide_block() const { return pieces(tiles.size, pieces(tiles.size, points > 64 ? WIDE_BLOCK / 2 : WIDE_BLOCK)); }
-  // The channels of a job: at most so many, and fewer if some threads would have none
-  i64 slice(i64 channels, i64 most) const { return smaller(most, pieces(channels, team.threads * PANEL) * PANEL); }
+  // The channels of a job: at most DEPTH, and fewer if some threads would have none
+  i64 slice(i64 channels) const { return smaller(DEPTH, pieces(channels, team.threads * PANEL) * PANEL); }
 
   bool forward_wide() {
-    const i64 most = wide_block(), width = slice(c.outputs, 64);
+    const i64 most = wide_block(), width = slice(c.outputs);
     if (!team.reserve(pieces(c.inputs, DEPTH) * size(most, DEPTH), size(DEPTH, width) + size(most, width)))
       return false;
     PIECES(block, tiles, most) {
@@ -336,7 +336,7 @@ class Winograd {
   }
 
   bool backward_wide() {
-    const i64 most = wide_block(), width = slice(c.inputs, 64);
+    const i64 most = wide_block(), width = slice(c.inputs);
     if (!team.reserve(pieces(c.outputs, DEPTH) * size(most, DEPTH), size(DEPTH, width) + 2 * size(most, width)))
       return false;
     const Matrix gradients{c.dweight, weights.stride};
