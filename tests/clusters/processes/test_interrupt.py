@@ -4,13 +4,15 @@ import os
 import signal
 import subprocess
 import sys
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
 import pytest
 from proc import TWO_WORKERS, alive, descendants
 
-from manyhands import lab
+from manyhands import Processes, lab
+from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.runs.folder import RunFolder
 from waiting import PATIENCE, until
 
@@ -45,6 +47,22 @@ def test_an_interrupt_while_processes_start_gives_one_line(tmp_path: Path) -> No
     assert complaint.startswith("manyhands: interrupted")
     assert complaint.count("\n") == 1
     assert until(lambda: not any(map(alive, pids)))
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_an_interrupt_at_the_start_of_a_process_does_not_leave_it_behind(has_started, monkeypatch):
+    really_start, processes = BaseProcess.start, []
+
+    def interrupted(process):
+        processes.append(process)
+        if has_started:
+            really_start(process)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(BaseProcess, "start", interrupted)
+    with pytest.raises(KeyboardInterrupt), ProcessPool(2, Processes()) as pool:
+        pool.call(print)
+    assert [process.is_alive() for process in processes] == [False]
 
 
 DAWDLING = """

@@ -194,7 +194,7 @@ class ProcessPool:
             self._workers[rank].process.kill()
             self._workers[rank].process.join()
             self._workers[rank].pipe.close()
-            self._workers[rank] = self._start(rank, None)
+            self._start(rank, None)
         time.sleep(change.get("waited", 0))
         checkpoint.save(folder)
         folder.update_run(changes=members.changes)
@@ -293,15 +293,15 @@ class ProcessPool:
                         with contextlib.suppress(BrokenPipeError):  # it has just died; `_wait` reports it
                             worker.pipe.send(call)
             else:
-                for rank in range(self.nodes):  # one by one: if this is interrupted, the others must be known
-                    self._workers.append(self._start(rank, call if rank < nodes else None))
+                for rank in range(self.nodes):
+                    self._start(rank, call if rank < nodes else None)
             return self._wait(self._workers[:nodes], partial(look, call.store_in(self._store)), options.timeout)
         except BaseException:
             self._end()
             raise
 
-    def _start(self, rank: int, call: Call | None) -> _Worker:
-        """Start a process; if it takes part in the first call, it gets it as an argument."""
+    def _start(self, rank: int, call: Call | None) -> None:
+        """Start the process of a rank; if it takes part in the first call, it gets it as an argument."""
         context = starter(IMPORTED)
         ours, theirs = context.Pipe()
         host = self.hosts.host(rank % self.hosts.count) if self.hosts else None
@@ -311,10 +311,10 @@ class ProcessPool:
             name=f"manyhands-node-{rank}",
             daemon=True,
         )
-        with interrupts_blocked(), program.hidden() if self._imported is None else contextlib.nullcontext():
+        # Note it before it starts. It ignores SIGTERM, so Python would wait forever for one that `_end` has missed.
+        self._workers[rank : rank + 1] = [_Worker(process, ours, [])]
+        with theirs, interrupts_blocked(), program.hidden() if self._imported is None else contextlib.nullcontext():
             process.start()
-        theirs.close()
-        return _Worker(process, ours, [])
 
     def _wait(self, workers: list[_Worker], look: Callable[[], None], timeout: float) -> list[Any]:
         """Wait for the results; raises RunError as soon as it is clear which node failed first."""
@@ -345,10 +345,12 @@ class ProcessPool:
     def _end(self) -> None:
         """End the processes."""
         workers, self._workers = self._workers, []
+        started = [worker.process for worker in workers if worker.process.pid]
+        for process in started:
+            process.kill()
+        for process in started:
+            process.join()
         for worker in workers:
-            worker.process.kill()
-        for worker in workers:
-            worker.process.join()
             worker.pipe.close()
 
 
