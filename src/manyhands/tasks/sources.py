@@ -266,6 +266,8 @@ class Items(Source):
     """default: `batches.stack`"""
     name: str = "the dataset"
     """in messages"""
+    keeps_collate: bool = False
+    """whether ``collate`` is meant for just these items, so that the task's does not replace it"""
     _examples: dict[int, Any] = field(default_factory=dict, init=False, repr=False)
     """by size. They go to other processes with the source, which then need not open data that are not their own"""
 
@@ -346,7 +348,19 @@ class Items(Source):
 
     def _label(self, place: int) -> int | None:
         targets = targets_of(self.read(np.array([place]), 0))
+        if not are_classes(targets) and self.collate:  # such as MixUp, which makes probabilities of the classes
+            with seeds.seeded(0):
+                own = targets_of(self._items([int(self.places[place])])[0])
+            is_number = isinstance(own, int | np.integer) or (isinstance(own, Tensor) and not own.dim())
+            targets = torch.as_tensor(own)[None] if is_number else None
         return int(targets) if are_classes(targets) and len(targets) == 1 else None
+
+    def for_evaluation(self, test: Source) -> "Items":
+        """The same items, collated like the test samples if their own ``collate`` mixes the classes."""
+        mixes = self.collate and not are_classes(targets_of(self.example(2))) and self._label(0) is not None
+        if mixes and are_classes(targets_of(test.example(1))):
+            return replace(self, collate=getattr(test, "collate", None), keeps_collate=True)
+        return self
 
     @property
     def probed(self) -> list[int]:
