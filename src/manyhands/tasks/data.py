@@ -37,6 +37,8 @@ class DataPart:
     loader: "Loader | None" = None
     notes: tuple[str, ...] = ()
     """for `Task.notes`"""
+    batch_size: int | None = None
+    """of its DataLoader; the smallest, if each client has one"""
 
 
 @dataclass(frozen=True)
@@ -91,7 +93,7 @@ class Conversion:
 
     def _one(self, data: Any, name: str) -> DataPart:
         if isinstance(data, Source):
-            if isinstance(data, Items) and self.collate not in (None, data.collate):
+            if isinstance(data, Items) and not data.keeps_collate and self.collate not in (None, data.collate):
                 data = replace(data, collate=self.collate)
             return DataPart(data)
         if isinstance(data, torch_data.DataLoader):
@@ -136,6 +138,9 @@ class Conversion:
         shuffles = type(sampler) is torch_data.RandomSampler and not (sampler.replacement or sampler._num_samples)
         named = "" if shuffles or isinstance(sampler, usual) or _is_stream(dataset) else type(sampler).__name__
         data = replace(self, collate=self.collate or own)._one(dataset, name)
+        data = replace(data, batch_size=getattr(loader.batch_sampler, "batch_size", None))
+        if own not in (None, torch_data.default_collate) and not name.startswith("train"):
+            data = _collated(data, own)
         return replace(data, loader=Loader(loader.batch_size, "list of batches" if listed else named, loader.drop_last))
 
     def dataset(self, data: Any, name: str) -> Any:
@@ -230,6 +235,7 @@ class Conversion:
             first = replace(
                 first, notes=(f"the IterableDatasets of the clients in {name}= were read once, to their end",)
             )
+        first = replace(first, batch_size=min(filter(None, (part.batch_size for part in parts.values())), default=None))
         if any(part.classes != first.classes for part in parts.values()):
             raise UserError(f"the datasets of {name}= have different classes: number them in the same way")
         tensors = [source for source in sources.values() if isinstance(source, Samples)]
@@ -240,13 +246,25 @@ class Conversion:
             for client, source in sources.items()
         ]
         collates = [source.collate for source in sources.values() if isinstance(source, Items)]
-        if len({getattr(one, "__qualname__", type(one)) for one in collates}) > 1:
+        differ = len({getattr(one, "__qualname__", type(one)) for one in collates}) > 1
+        if differ and not self.collate:
             raise UserError(
                 f"the DataLoaders of {name}= differ in their collate_fn: give the task one collate= for all"
             )
-        collate = next(iter(collates), None)
+        collate = self.collate if differ else next(iter(collates), None)
+        keeps = not differ and getattr(first.source, "keeps_collate", False)
         joined = ClientDatasets(clients)
-        return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}="), clients=sizes)
+        return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}=", keeps), clients=sizes)
+
+
+def _collated(data: DataPart, collate: Collate | None) -> DataPart:
+    """Test or validation data with the ``collate_fn`` of their DataLoader, whatever the task has."""
+    source = data.source
+    return (
+        replace(data, source=replace(source, collate=collate, keeps_collate=True))
+        if isinstance(source, Items)
+        else data
+    )
 
 
 def _open(data: Any, client: str) -> Any:

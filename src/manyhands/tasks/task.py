@@ -102,6 +102,11 @@ class Task:
     step: Callable[[Any, Any], Any] | None = None
     """``step(model, batch)`` returns the loss of a batch. Default: the ``training_step`` of a LightningModule; for a
     dict ``model(**batch)``; otherwise ``loss(model(*inputs), targets)``"""
+    test_step: Callable[[Any, Any], Any] | None = None
+    """``test_step(model, batch)`` is for test and validation data. It returns what ``step`` may return, or only
+    ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
+    test_batch_size: int | None = None
+    """of evaluations; default: that of the DataLoader of the test or validation data, or as many as fit"""
     name: str = ""
     """default: ``custom/`` and the model's name"""
     classes: tuple[str, ...] = ()
@@ -146,6 +151,8 @@ class Task:
     clients: tuple[str, ...] = field(default=(), repr=False)
     """their names, if each has its own dataset; `groups` then has their numbers"""
     validation_groups: Any = field(default=None, repr=False)
+    loader_batch_sizes: Mapping[str, int] = field(default_factory=dict, repr=False)
+    """by the name of each part of the data that came with a DataLoader"""
     loader: Loader | None = field(default=None, repr=False)
     """of the training data, if they came with one"""
     notes: tuple[str, ...] = field(default=(), repr=False)
@@ -166,6 +173,7 @@ class Task:
         self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
         self._set(notes=(*self.notes, *(note for part in data.values() for note in part.notes)))
         self._take_groups(data)
+        self._take_batch_sizes(data)
         if self.traits is None:
             self._guess(classes, data["train"].classes)
         self._check_metrics()
@@ -192,6 +200,7 @@ class Task:
             "model": "a module, or a function that makes one",
             "collate": "a function of a list of items",
             "step": "a function of (model, batch)",
+            "test_step": "a function of (model, batch)",
             "loss": "a function of (outputs, targets)",
             "optimizer": "a function such as lambda model: torch.optim.Adam(model.parameters())",
             "scheduler": "a function such as lambda optimizer: StepLR(optimizer, 10)",
@@ -243,6 +252,16 @@ class Task:
             self._set(test_groups=match_groups(self.groups, self.test_groups, len(self.test)))
         if self.groups is not None:
             self._set(groups=check_groups(self.groups, len(self.train), "the task"))
+
+    def _take_batch_sizes(self, data: Mapping[str, DataPart]) -> None:
+        if (size := self.test_batch_size) is not None and (type(size) is not int or size < 1):
+            raise UserError(f"test_batch_size must be a whole number from 1, not {size!r:.60}")
+        sizes = {name: part.batch_size for name, part in data.items() if part.batch_size}
+        self._set(loader_batch_sizes={**self.loader_batch_sizes, **sizes})
+
+    def batch_size_of(self, part: Literal["test", "validation"]) -> int | None:
+        """The batch size for these data, if the user has chosen one."""
+        return self.test_batch_size or self.loader_batch_sizes.get(part) or self.loader_batch_sizes.get("test")
 
     def _guess(self, chosen: tuple[str, ...], listed: tuple[str, ...]) -> None:
         """Fill in the classes and metrics, as far as the data show them."""
@@ -303,7 +322,7 @@ class Task:
         if not self.has_data:
             return
         for name, part in self._parts.items():
-            if isinstance(part, Samples) and isinstance(self.train, Samples) and not self.acting:
+            if isinstance(part, Samples) and isinstance(self.train, Samples) and not (self.acting or self.test_step):
                 _check_alike(self.train, part, name)
         if (self.mean is None) != (self.std is None):
             raise UserError("give both mean and std, or neither")
@@ -345,15 +364,16 @@ class Task:
         If each client has its own dataset, each keeps the same share of it.
         """
         if self.clients:
-            sizes = np.bincount(self.groups)
-            progress = (np.arange(len(self.groups)) - (sizes.cumsum() - sizes)[self.groups]) / sizes[self.groups]
-            places = np.sort(np.argsort(progress, kind="stable")[:count])
+            places = _first_of_each(self.groups, count)
             return replace(self, train=self.train.select(places), groups=self.groups[places])
         groups = None if self.groups is None else self.groups[:count]
         return replace(self, train=self.train.first(count), groups=groups)
 
     def first_tests(self, count: int) -> "Task":
-        """The same task with the first ``count`` of its test samples, or all if there are fewer."""
+        """As `first`, for the test samples."""
+        if self.clients and self.test_groups is not None:
+            places = _first_of_each(self.test_groups, count)
+            return replace(self, test=self.test.select(places), test_groups=self.test_groups[places])
         groups = None if self.test_groups is None else self.test_groups[:count]
         return replace(self, test=self.test.first(count), test_groups=groups)
 
@@ -396,12 +416,13 @@ class Task:
         split: dict[str, Any] = (
             {} if self.groups is None else {"groups": groups[kept], "validation_groups": groups[held]}
         )
-        if isinstance(self.train, Items) and self.train.is_random:
+        source = self.train.for_evaluation(self.test) if isinstance(self.train, Items) else self.train
+        if isinstance(source, Items) and source.is_random:
             split["notes"] = (
                 *self.notes,
                 "the validation data have the random transforms of train=; validation= avoids this",
             )
-        return replace(self, train=self.train.select(kept), validation=self.train.select(held), **split)
+        return replace(self, train=self.train.select(kept), validation=source.select(held), **split)
 
     def with_model(self, change: Callable[[nn.Module], nn.Module]) -> "Task":
         """The same task with another model: what ``change`` returns for the one that the task makes."""
@@ -450,6 +471,10 @@ class Task:
     def example(self, count: int) -> Any:
         """A batch of the first training samples, as the model and the loss take it."""
         return self.unpack(self.train.example(count))
+
+    def test_example(self, most: int) -> Any:
+        """The same of the first test samples, and no more than a batch of them."""
+        return self.unpack(self.test.example(min(most, self.batch_size_of("test") or most)))
 
     def prepared(self, limit: int) -> Tensor | None:
         """All training inputs as `prepare` returns them; None if they are not in memory, or above ``limit`` bytes."""
@@ -509,6 +534,13 @@ class Task:
         """``mean`` and ``std`` on the device of the samples, float32 [2, C]."""
         device = self.train.inputs.device if isinstance(self.train, Samples) else "cpu"
         return torch.tensor([self.mean, self.std], dtype=torch.float32, device=device)
+
+
+def _first_of_each(groups: Indices, count: int) -> Indices:
+    """The positions of ``count`` samples: the first ones of each group, and the same share of each."""
+    sizes, order = np.bincount(groups), np.argsort(groups, kind="stable")
+    progress = (np.arange(len(groups)) - (sizes.cumsum() - sizes)[groups[order]]) / sizes[groups[order]]
+    return np.sort(order[np.argsort(progress, kind="stable")[:count]])
 
 
 def _check_alike(train: Samples, other: Samples, name: str) -> None:

@@ -349,7 +349,7 @@ class Learner:
         if self._trainer:
             self._trainer.move_to(None)
         seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
-        draws = self.stochastic and not self.traits.known
+        draws = self.stochastic and (not self.traits.known or self.task.test_step is not None)
         with seeds.seeded(seed, self.device) if draws else nullcontext(), self._computing():
             return evaluate(
                 self.module,

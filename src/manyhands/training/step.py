@@ -52,7 +52,7 @@ class TaskStep:
         """Without ``look``, which takes a little time, only the loss is sure to be known."""
         calls = LossCalls() if look else None
         if self.task.step:
-            with calls or nullcontext(), _outputs_of(model, look) as outputs:
+            with calls or nullcontext(), outputs_of(model, look) as outputs:
                 returned = self.task.step(model, batch)
             return self._of_step(returned, calls, outputs)
         if self._known:
@@ -215,7 +215,7 @@ def _loss_in(outputs: Any, informed: bool) -> Tensor | None:
 
 
 @contextmanager
-def _outputs_of(model: nn.Module, look: bool) -> Iterator[list[Any]]:
+def outputs_of(model: nn.Module, look: bool) -> Iterator[list[Any]]:
     """A list that collects what the model returns inside the ``with`` block, if it is to ``look``."""
     outputs: list[Any] = []
     if not look or isinstance(model, torch.jit.ScriptModule):  # which has no hooks

@@ -20,10 +20,10 @@ from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import describe
 from manyhands.tasks.models.shapes import copy_of, emptied, on_meta
 from manyhands.tasks.task import Task
+from manyhands.training.evaluation_step import EvaluationStep
 from manyhands.training.known_layers import hooks_of
 from manyhands.training.lightning import as_lightning, is_lightning
 from manyhands.training.loss import loss_of
-from manyhands.training.step import TaskStep
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
 """attribute of a model that was made with layers in evaluation mode"""
@@ -120,9 +120,10 @@ def _training(module: nn.Module) -> nn.Module:
 
 def _initialise(module: nn.Module, task: Task) -> nn.Module:
     """Let lazy layers see a batch, from which they take their shapes."""
-    batch = task.example(2)
+    step = EvaluationStep(task, loss_of(task))
+    batch = step.example(2)
     with evaluation_mode(module), taking(task, batch):
-        TaskStep(task, loss_of(task))(module, batch, look=False)
+        step(module, batch, look=False)
     if lazy := [name for name, parameter in module.named_parameters() if is_lazy(parameter)]:
         raise UserError(f"the lazy parameter '{lazy[0]}' of {task.name} has no shape after a batch: give its layer one")
     return module

@@ -19,6 +19,7 @@ from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.profile import EXAMPLES, FEW, Feature, State, Traits
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import Adapter
+from manyhands.training.evaluation_step import EvaluationStep
 from manyhands.training.inspection.activations import storage_of
 from manyhands.training.inspection.flops import Count, counting_flops, uncompiled
 from manyhands.training.inspection.measurement import graph_of
@@ -176,13 +177,13 @@ class Behaviour:
         if not self._dry:
             touches, repeats = _in_training(step, module)
             with nullcontext() if known else counting_flops(count):
-                differentiates, draws = _in_evaluation(step, module)
+                differentiates, draws = _in_evaluation(EvaluationStep(task, loss_of(task)), module)
             sums = sums or (task.reduction is None and _sums(step, module))
             features |= set() if repeats or Feature.OWN_BUFFERS in features else {Feature.REMEMBERS}
         sums = sums if task.reduction is None else task.reduction == "sum"
         features |= {Feature.SUMMED_LOSS} if sums else set()
         features |= {Feature.IRREGULAR_GRADIENTS} if touches else set()
-        draws = draws or bool(features & _UNSTEADY and not known)
+        draws = draws or bool(features & _UNSTEADY and not known) or task.test_step is not None
         return replace(
             task.traits,
             features=frozenset(features),
@@ -193,7 +194,7 @@ class Behaviour:
             touches_gradients=touches,
             differentiates=differentiates,
             sums=sums,
-            evaluation_flops=count.total or None,
+            evaluation_flops=None if task.test_step else count.total or None,
         )
 
 
@@ -262,9 +263,9 @@ def _in_training(step: TaskStep, module: nn.Module) -> tuple[bool, bool]:
     return touches, losses[0].allclose(losses[1], rtol=0, atol=0, equal_nan=True)
 
 
-def _in_evaluation(step: TaskStep, module: nn.Module) -> tuple[bool, bool]:
+def _in_evaluation(step: EvaluationStep, module: nn.Module) -> tuple[bool, bool]:
     """Whether a step in evaluation mode fails without gradients, and whether it may draw random numbers."""
-    batch = step.task.example(FEW)
+    batch = step.example(FEW)
     with seeds.seeded(0), torch.no_grad(), evaluation_mode(module), uncompiled():
         before = global_generators()
         try:
