@@ -249,6 +249,7 @@ class RunFolder:
             return read_tensors(path)
         except FileNotFoundError:
             if self.is_finished():
+                require_task(self.read_run(), self.path)
                 raise UserError(f"{path} is missing: train the run again with --from {self.path}") from None
             raise UserError(f"{path} is missing: the run has not finished; use --resume {self.path}") from None
         except (OSError, SafetensorError) as error:
@@ -350,6 +351,15 @@ def read_record(file: Path, what: Kind, kind: Any) -> dict[str, Any]:
     except UserError as error:
         raise UserError(f"{file} is damaged: {error}") from None
     return record
+
+
+def require_task(record: Mapping[str, Any], place: Path) -> None:
+    """Raise UserError if a ``run.json`` is that of a script with its own loop."""
+    if script := record.get("script"):
+        raise UserError(
+            f"{place} has no task and no model, because {script['file']} has trained it in its own loop: "
+            "use that script, or look at the run with report or ui"
+        )
 
 
 def _compact(data: dict[str, Any]) -> bytes:

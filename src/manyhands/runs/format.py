@@ -173,6 +173,14 @@ class ElsewhereRecord(TypedDict):
     """the same for the evaluations within epochs"""
 
 
+class ScriptRecord(TypedDict):
+    """The script that has trained a run in its own loop."""
+
+    file: str
+    run: str
+    """a random name, which the script's checkpoints have too"""
+
+
 class RunRecord(Formatted):
     """``run.json``."""
 
@@ -203,6 +211,7 @@ class RunRecord(Formatted):
     host: NotRequired[str]
     kept: NotRequired[Whole]
     spilled: NotRequired[Whole]
+    script: NotRequired[ScriptRecord]
 
 
 class SavedLedger(TypedDict):
