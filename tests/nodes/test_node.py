@@ -81,7 +81,8 @@ def test_each_cluster_does_what_a_node_leaves_to_it(kind: type[Node]) -> None:
     left = {
         name for name, method in methods.items() if {"NotImplementedError", "missing"} & {*method.__code__.co_names}
     }
-    assert {"_gradient", "send", "_end_round", "halt"} < left <= vars(kind).keys()
+    assert {"_gradient", "send", "_end_round", "halt"} < left
+    assert not [name for name in left if getattr(kind, name) is methods[name]]
 
 
 def test_each_node_has_weights_of_its_own() -> None:

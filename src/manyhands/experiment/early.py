@@ -45,19 +45,24 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
 
 
 def position(experiment: Experiment, step: int) -> Json:
+    """`position_among` the exchanges of an experiment."""
+    exchanges = experiment.specification.strategy.exchanges(experiment.plan)
+    return position_among(exchanges, step, len(experiment.coordinators))
+
+
+def position_among(exchanges: Sequence[int] | None, step: int, coordinators: int) -> Json:
     """The entries of a row that say after which step it was made, and after which exchange if one has just ended.
 
     Between exchanges, nobody has paid for the mean of the workers. That matters while one more exchange would add more
     than the `TOLERANCE` to the time.
     """
-    exchanges = experiment.specification.strategy.exchanges(experiment.plan)
     if exchanges is None:
         return {"step": step}
     done = bisect_right(exchanges, step)
     since = step - exchanges[done - 1] if done else step
     if not since:
         return {"step": step, "exchange": done}
-    unpaid = done * TOLERANCE < 1 and len(experiment.coordinators) > 1
+    unpaid = done * TOLERANCE < 1 and coordinators > 1
     return {"step": step, "unpaid": since} if unpaid else {"step": step}
 
 

@@ -14,6 +14,12 @@ def is_torchrun() -> bool:
     return "TORCHELASTIC_RUN_ID" in os.environ
 
 
+def adopt_slurm() -> None:
+    """If srun has started several processes without another launcher, set the variables that one would set."""
+    if "RANK" not in os.environ and (tasks := os.environ.get("SLURM_STEP_NUM_TASKS", "1")) != "1":
+        os.environ.update(RANK=variable("SLURM_PROCID"), WORLD_SIZE=tasks)
+
+
 def variable(name: str) -> str:
     """Raises UserError if it is not set."""
     if not (value := os.environ.get(name, "").strip()):

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from manyhands import lab
 from manyhands.clusters.processes import account as module
-from manyhands.clusters.processes import node as node_module
+from manyhands.clusters.processes import connected_node as node_module
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import Header, Kind

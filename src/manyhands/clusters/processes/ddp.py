@@ -20,31 +20,42 @@ from manyhands.training.learner import Learner
 from manyhands.training.mesh import Ranks
 
 
-class DdpGradient:
-    """One worker's part of it; ``group``: all workers."""
+class Buckets:
+    """Averages the buckets of a DistributedDataParallel over a ``group``, and books their time and bytes."""
 
-    def __init__(self, learner: Learner, node: Node, timer: Timer, group: dist.ProcessGroup | None) -> None:
-        self.learner, self.node, self.timer, self.group = learner, node, timer, group
-        self.module: DistributedDataParallel | None = None
-        self.gradient = torch.zeros(learner.parameters, device=learner.device)
+    def __init__(self, node: Node, timer: Timer, group: dist.ProcessGroup | None) -> None:
+        self.node, self.timer, self.group = node, timer, group
         self._starts: list[Moment] = []
         """when the backward pass finished each bucket"""
         self._ends: dict[int, Moment] = {}
         """when the mean of each bucket was there"""
 
-    def mean_gradient(self, batch: Batch) -> Tensor:
-        """The mean gradient, float32 [T]; the next call overwrites it."""
-        node = self.node
-        self.learner.bind(node.weights)
-        self.learner.collect(self.gradient)
-        if self.module is None:
-            self.timer.arithmetic()
-            with self.timer.paused("preparing"), waiting(group=self.group):
-                self.module = self._wrap(batch)
-        self.learner.clear(self.gradient)
+    def wrap(self, module: torch.nn.Module, *, unused: bool, as_views: bool = False) -> DistributedDataParallel:
+        """All workers must have the same module. Its weights stay as they are.
+
+        ``unused``: whether a loss may not depend on all parameters. ``as_views``: gradients become views of buckets.
+        """
+        with warnings.catch_warnings():
+            # The replacement in torch 2.13 is missing in 2.11, and overwrites the batch statistics of a resumed run.
+            warnings.simplefilter("ignore", FutureWarning)
+            parallel = DistributedDataParallel(
+                module,
+                process_group=self.group,
+                broadcast_buffers=False,
+                find_unused_parameters=unused,
+                gradient_as_bucket_view=as_views,
+                init_sync=False,
+            )
+        # The wrapper holds a reference that the garbage collector cannot see, so it must be a weak one.
+        parallel.register_comm_hook(weakref.proxy(self), Buckets._reduce_bucket)
+        return parallel
+
+    def begin(self) -> None:
+        """Before a backward pass."""
         self._starts, self._ends = [], {}
-        with expecting(), waiting(group=self.group):  # it computes too, but cannot end before all have begun
-            loss = self.learner.autograd(batch, node.rank, self.module)
+
+    def book(self) -> None:
+        """After it."""
         starts, ends, end = self._starts, self._ends, self.timer.moment()
 
         def book(now: Moment) -> None:
@@ -56,37 +67,6 @@ class DdpGradient:
             self.timer.operate(transfers[-1].start, transfers, end.before(now), "gradient")
 
         self.timer.later(book)
-        node.note_loss(loss, len(batch), batch.number)
-        return self.gradient
-
-    def _wrap(self, batch: Batch) -> DistributedDataParallel:
-        buffers, stepping = self.node.buffers.clone(), self.learner.stepping
-        if unused := self._may_leave_unused(batch):  # torch warns at length if the first step uses all parameters
-            stepping.nothing = torch.nn.Parameter(self.gradient.new_empty(0))
-        with warnings.catch_warnings():
-            # The replacement in torch 2.13 is missing in 2.11, and overwrites the batch statistics of a resumed run.
-            warnings.simplefilter("ignore", FutureWarning)
-            parallel = DistributedDataParallel(
-                stepping,
-                process_group=self.group,
-                broadcast_buffers=False,
-                find_unused_parameters=unused,
-            )
-        # The wrapper holds a reference that the garbage collector cannot see, so it must be a weak one.
-        parallel.register_comm_hook(weakref.proxy(self), DdpGradient._reduce_bucket)
-        # The first backward pass rearranges the buckets, which changes the order of sums. We do it here and ignore its
-        # result, so that resumed and uninterrupted runs give the same sums.
-        with expecting():
-            self.learner.autograd(self.learner.loader.micro_batches(batch)[0], self.node.rank, parallel)
-        self.node.buffers = buffers
-        return parallel
-
-    def _may_leave_unused(self, batch: Batch) -> bool:
-        """Whether the loss of some batch may not depend on all parameters; changes the batch statistics."""
-        traits = self.learner.traits
-        if traits.known:
-            return self.learner.leaves_unused(batch, self.node.rank)
-        return traits.draws or Feature.UNUSED in traits.features  # a model that may change counts as drawing
 
     def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         number = len(self._starts)
@@ -104,6 +84,52 @@ class DdpGradient:
             return done.value()[0] if buffer is exact else exact.copy_(done.value()[0])
 
         return future.then(conclude)
+
+
+class DdpGradient:
+    """The mean gradient for a worker's learner; ``group``: all workers."""
+
+    def __init__(self, learner: Learner, node: Node, timer: Timer, group: dist.ProcessGroup | None) -> None:
+        self.learner, self.node, self.timer, self.group = learner, node, timer, group
+        self.module: DistributedDataParallel | None = None
+        self.gradient = torch.zeros(learner.parameters, device=learner.device)
+        self._buckets = Buckets(node, timer, group)
+
+    def mean_gradient(self, batch: Batch) -> Tensor:
+        """The mean gradient, float32 [T]; the next call overwrites it."""
+        node = self.node
+        self.learner.bind(node.weights)
+        self.learner.collect(self.gradient)
+        if self.module is None:
+            self.timer.arithmetic()
+            with self.timer.paused("preparing"), waiting(group=self.group):
+                self.module = self._wrap(batch)
+        self.learner.clear(self.gradient)
+        self._buckets.begin()
+        with expecting(), waiting(group=self.group):  # it computes too, but cannot end before all have begun
+            loss = self.learner.autograd(batch, node.rank, self.module)
+        self._buckets.book()
+        node.note_loss(loss, len(batch), batch.number)
+        return self.gradient
+
+    def _wrap(self, batch: Batch) -> DistributedDataParallel:
+        buffers, stepping = self.node.buffers.clone(), self.learner.stepping
+        if unused := self._may_leave_unused(batch):  # torch warns at length if the first step uses all parameters
+            stepping.nothing = torch.nn.Parameter(self.gradient.new_empty(0))
+        parallel = self._buckets.wrap(stepping, unused=unused)
+        # The first backward pass rearranges the buckets, which changes the order of sums. We do it here and ignore its
+        # result, so that resumed and uninterrupted runs give the same sums.
+        with expecting():
+            self.learner.autograd(self.learner.loader.micro_batches(batch)[0], self.node.rank, parallel)
+        self.node.buffers = buffers
+        return parallel
+
+    def _may_leave_unused(self, batch: Batch) -> bool:
+        """Whether the loss of some batch may not depend on all parameters; changes the batch statistics."""
+        traits = self.learner.traits
+        if traits.known:
+            return self.learner.leaves_unused(batch, self.node.rank)
+        return traits.draws or Feature.UNUSED in traits.features  # a model that may change counts as drawing
 
 
 def count(node: Node, tensor: Tensor, ranks: Ranks, collective: Native | HalfRing = NATIVE) -> None:

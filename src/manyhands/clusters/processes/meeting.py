@@ -55,21 +55,22 @@ class Meeting:
 
 
 @contextmanager
-def meet(place: ProcessRank, timeout: float) -> Iterator[Meeting]:
-    """Wait for all processes, and say who is missing. Raises RunError if one stays away, or cannot reach another."""
-    master, port = launcher.variable("MASTER_ADDR"), launcher.number("MASTER_PORT", range(1, 2**16))
-    hosts_store = place.rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+def meet(place: ProcessRank, timeout: float, store: Store | None = None) -> Iterator[Meeting]:
+    """Wait for all processes, and say who is missing. Raises RunError if one stays away, or cannot reach another.
+
+    ``store``: one that they share already.
+    """
+    where = "the meeting of all ranks" if store is not None else ":".join(map(str, _master()))
     with ExitStack() as sockets:
         listener = sockets.enter_context(_listen(place.world))
         own = Member(secrets.token_hex(8), socket.gethostname(), *listener.getsockname()[:2])
-        if not hosts_store:
-            _wait_until(lambda: _why_unreachable(place.rank, master, port), timeout)
         try:
-            store, members = _gather(_store(master, port, hosts_store), place, own, f"{master}:{port}", timeout)
+            whole = _reach_store(place.rank, timeout) if store is None else store
+            store, members = _gather(whole, place, own, where, timeout)
             connections = _connect_all(store, place.rank, members, sockets, timeout)
         except dist.DistError as error:
             cause = str(error).partition("\n")[0]
-            raise RunError(f"rank {place.rank} has lost its connection to {master}:{port} ({cause})") from None
+            raise RunError(f"rank {place.rank} has lost its connection to {where} ({cause})") from None
         place = _among_neighbours(place, members)
         yield Meeting(place=place, store=store, members=members, listener=listener, connections=connections)
 
@@ -88,6 +89,18 @@ def _wait_until(missing: Callable[[], str], timeout: float) -> None:
 
 
 # ---- the store
+
+
+def _master() -> tuple[str, int]:
+    return launcher.variable("MASTER_ADDR"), launcher.number("MASTER_PORT", range(1, 2**16))
+
+
+def _reach_store(rank: int, timeout: float) -> Store:
+    master, port = _master()
+    hosts_store = rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+    if not hosts_store:
+        _wait_until(lambda: _why_unreachable(rank, master, port), timeout)
+    return _store(master, port, hosts_store)
 
 
 def _why_unreachable(rank: int, master: str, port: int) -> str:

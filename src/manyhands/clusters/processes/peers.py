@@ -9,7 +9,7 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Self
 
@@ -45,6 +45,12 @@ class Peers:
         """the beginning of each peer's next line"""
         self._endings: list[Ending] = []
         self._ended, self._over = threading.Event(), threading.Event()
+        self.position: Sequence[int] = ()
+        """how far this process is, if the others need to know; it travels with the beats"""
+        self.positions: dict[int, Sequence[int]] = {}
+        """the last ones that the others have told, by rank"""
+        self.gone: list[int] = []
+        """the ranks that have ended, with or without a reason"""
 
     def __enter__(self) -> Self:
         self._meeting.listener.setblocking(False)
@@ -67,9 +73,9 @@ class Peers:
         self._endings.append(ending)
         self._ended.set()
 
-    def why_ended(self) -> Ending | None:
+    def why_ended(self, seconds: float = GRACE) -> Ending | None:
         """For a node that has lost a connection: the reason, which may take a moment to arrive."""
-        return self._endings[0] if self._ended.wait(GRACE) else None
+        return self._endings[0] if self._ended.wait(seconds) else None
 
     def _watch(self, node: int) -> None:
         due = 0.0
@@ -78,6 +84,8 @@ class Peers:
                 due, beat = time.monotonic() + self._period, beat_of(node)
                 self._monitor.hear(self._rank, beat)
                 self._tell("beat", beat)
+                if self.position:
+                    self._tell("position", self.position)
             for key, _ in self._selector.select(0) if self._unread else ():
                 self._read(key.data)
             if verdict := self._monitor.verdict():
@@ -107,11 +115,14 @@ class Peers:
         for kind, content in map(json.loads, lines):
             if kind == "beat":
                 self._monitor.hear(rank, Beat(content[0], content[1], tuple(content[2])))
+            elif kind == "position":
+                self.positions[rank] = content
             else:
                 ending, is_gone = content, True
         if ending:
             self.end(Ending(*ending))
         if is_gone:
+            self.gone.append(rank)
             self._monitor.forget(rank)
             self._selector.unregister(connection)
             del self._unread[rank]

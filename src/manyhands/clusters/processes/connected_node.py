@@ -1,0 +1,236 @@
+"""The calls with which a node in its own process communicates, whatever computes its gradients."""
+
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from manyhands.clusters.processes.account import Moment, Stopwatch, Timer, Transfer
+from manyhands.clusters.processes.connections import Connections
+from manyhands.clusters.processes.ddp import count
+from manyhands.clusters.processes.heartbeat import waiting
+from manyhands.clusters.processes.wire import Abandoned, Exchange, Header, Kind, add_up
+from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, Collective, HalfRing, Native, mean_of_parts
+from manyhands.nodes.message import NOTHING, Message, Tensors
+from manyhands.nodes.node import Node, Started
+from manyhands.training.mesh import Axis, Ranks
+
+
+@dataclass(eq=False, kw_only=True, repr=False)
+class ConnectedNode(Node):
+    """A node that sends and receives in real time.
+
+    A strategy's own arithmetic takes time as well. So each call first books the time since the last one as arithmetic,
+    and at its end its own time as a lap.
+    """
+
+    links: Connections
+    watch: Stopwatch
+    polls: bool = False
+    """whether nodes look for messages, which must then be announced"""
+    received: int = 0
+    """messages that the strategy has received"""
+    order: list[int] = field(default_factory=list)
+    """what chance has decided since the last report, such as whose message came first, or who took which step"""
+
+    def __post_init__(self) -> None:
+        self.timer = Timer(self, self.watch, self.initial_weights.device)
+
+    # ---- messages, collective operations and shared steps
+
+    async def send(self, to: int, *tensors: Tensor, tag: int = 0) -> None:
+        self.timer.arithmetic()
+        size = self.links.wire.send(to, Kind.DATA, *tensors, progress=self.progress, tag=tag)
+        if self.polls:
+            self.links.channel.announce(to)
+        self.timer.lap("exposed", f"to {to}")
+        self.account.ledger.note_sent(size, to)
+
+    async def ask(self, sources: Iterable[int]) -> None:
+        self.timer.arithmetic()
+        for source in sources:
+            self.links.wire.ask(source, self.watch.wall)
+        self.timer.lap("exposed", "asking for messages")
+
+    async def _next_message(self, source: int | None, until: float | None = None) -> Message | None:
+        self.timer.arithmetic()
+        if until is not None and not self.links.channel.wait(self.received, until - self.watch.now() / 1e9):
+            self.timer.lap("waiting", "for anybody")
+            self.order.append(NOTHING)
+            return None
+        return self._take(source)
+
+    async def poll(self) -> Message | None:
+        self.timer.arithmetic()
+        announced = self.links.channel.announced()
+        self.timer.lap("exposed", "polling")
+        if announced > self.received:
+            return self._take(None)
+        self.order.append(NOTHING)
+        return None
+
+    def _take(self, source: int | None) -> Message | None:
+        """Wait for the next message. The time until its header is here counts as waiting, the rest as communication."""
+        if arriving := self.links.wire.arriving(source):
+            with waiting(source):
+                header, tensors, travelled = arriving.result()
+            self.timer.arrived(travelled)
+            return self._message(header, tensors)
+        while True:
+            header = self.links.wire.receive_header(source)
+            self.timer.lap("waiting", f"for {'anybody' if source is None else source}")
+            if header.kind == Kind.CLOSE:
+                if header.tag:
+                    raise Abandoned(header)
+                return None
+            if header.kind == Kind.DATA:
+                break
+            self._answer(header)
+        tensors = self.links.wire.receive_tensors(header)
+        self.timer.lap("exposed", f"from {header.source}")
+        if source is None:
+            self.order.append(header.source)
+        return self._message(header, tensors)
+
+    def _answer(self, header: Header) -> None:
+        """Handle a message of the cluster itself."""
+        raise AssertionError(header.kind)
+
+    def _message(self, header: Header, tensors: Tensors) -> Message:
+        """A message that has arrived; it counts from now on."""
+        self.received += 1
+        self.account.ledger.note_received(sum(tensor.nbytes for tensor in tensors))
+        self.progress = max(self.progress, header.progress)
+        return Message(header.source, tensors, header.tag)
+
+    async def next_number(self, pool: int, limit: int) -> int | None:
+        self.timer.arithmetic()
+        number = self.links.channel.next_number(pool)
+        self.timer.lap("exposed", "next step")
+        self.order.append(number if number < limit else NOTHING)
+        return number if number < limit else None
+
+    async def all_reduce(self, tensor: Tensor, collective: Collective = NATIVE) -> Tensor:
+        if not isinstance(collective, Native):
+            return await collective.mean(self, tensor)
+        mean = tensor.clone(memory_format=torch.contiguous_format)
+        if len(self.workers) > 1:
+            self.timer.arithmetic()
+            add_up(mean, self.links.group_for(self.workers, mean))
+            mean.div_(len(self.workers))
+            count(self, mean, self.workers)
+            self._book_collective()
+        return mean
+
+    async def add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
+        ranks = self.groups[axis]
+        if len(ranks) == 1:
+            return tensor
+        total = tensor.clone(memory_format=torch.contiguous_format)
+        self.timer.arithmetic()
+        add_up(total, self.links.groups[ranks])
+        count(self, total, ranks)
+        self._book_collective()
+        return total
+
+    async def reduce_scatter(self, vector: Tensor) -> Tensor:
+        parts = vector.tensor_split(len(self.workers))
+        return mean_of_parts(self._exchange(parts, [len(parts[self.place])] * len(parts), REDUCE_SCATTER), self.place)
+
+    async def all_gather(self, tensor: Tensor, sizes: Sequence[int] | None = None) -> list[Tensor]:
+        count = len(self.workers)
+        gathered = self._exchange([tensor.flatten()] * count, sizes or [tensor.numel()] * count, ALL_GATHER)
+        return gathered if sizes else [each.view(tensor.shape) for each in gathered]
+
+    async def add_up_positions(self, tensor: Tensor) -> Tensor:
+        ranks = self.groups["tensor"]
+        parts = tensor.chunk(len(ranks), dim=1)
+        sizes = [part.numel() for part in parts]
+        first, *others = self._exchange([part.flatten() for part in parts], sizes, REDUCE_SCATTER, ranks)
+        return sum(others, first).view(parts[0].shape)
+
+    async def gather_positions(self, tensor: Tensor) -> Tensor:
+        ranks = self.groups["tensor"]
+        parts = self._exchange([tensor.flatten()] * len(ranks), [tensor.numel()] * len(ranks), ALL_GATHER, ranks)
+        return torch.cat([part.view(tensor.shape) for part in parts], dim=1)
+
+    async def start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
+        if len(self.workers) == 1:
+            return await super().start_all_gather(tensor, sizes)
+        return self._in_background([tensor] * len(sizes), sizes, ALL_GATHER, "all-gather")
+
+    async def start_reduce_scatter(self, vector: Tensor) -> Started[Tensor]:
+        if len(self.workers) == 1:
+            return await super().start_reduce_scatter(vector)
+        parts = vector.tensor_split(len(self.workers))
+        received = self._in_background(parts, [len(parts[self.place])] * len(parts), REDUCE_SCATTER, "reduce-scatter")
+
+        async def mean() -> Tensor:
+            return mean_of_parts(await received(), self.place)
+
+        return mean
+
+    def _exchange(
+        self, parts: Sequence[Tensor], sizes: Sequence[int], collective: HalfRing, ranks: Ranks | None = None
+    ) -> list[Tensor]:
+        """Give each worker, or each of these ranks, a part, and get one of these sizes from each."""
+        if len(parts) == 1:
+            return list(parts)
+        received = self._start_exchange(parts, sizes, collective, ranks or self.workers).result()
+        self._book_collective()
+        return received
+
+    def _start_exchange(
+        self, parts: Sequence[Tensor], sizes: Sequence[int], collective: HalfRing, ranks: Ranks
+    ) -> Exchange:
+        self.timer.arithmetic()
+        whole = sum(sizes) if collective == ALL_GATHER else sum(map(len, parts))
+        count(self, parts[0].new_empty(whole, device="meta"), ranks, collective)
+        return Exchange(parts, sizes, self.links.group_for(ranks, parts[0]))
+
+    def _in_background(
+        self, parts: Sequence[Tensor], sizes: Sequence[int], collective: HalfRing, name: str
+    ) -> Started[list[Tensor]]:
+        """As `_exchange`, while this node computes. Its time is hidden until the node waits for it."""
+        timer, exchange = self.timer, self._start_exchange(parts, sizes, collective, self.workers)
+        timer.lap("exposed", name)
+        start, ends = timer.moment(), list[Moment]()
+        exchange.at_end(lambda: ends.append(timer.moment()))
+
+        async def finish() -> list[Tensor]:
+            timer.arithmetic()
+            end = ends[0] if ends else None
+            received = exchange.result()
+            end = end or timer.moment()
+
+            def book(now: Moment) -> None:
+                timer.booked = self.account.book_transfer(timer.booked, start.before(now), end.before(now), name)
+
+            timer.later(book)
+            return received
+
+        return finish
+
+    def _book_collective(self) -> None:
+        """Book a collective operation that has just ended, since the last lap."""
+        timer, end = self.timer, self.timer.moment()
+
+        def book(now: Moment) -> None:
+            ready, done = timer.booked, end.before(now)
+            timer.operate(ready, [Transfer("all-reduce", ready, done)], done)
+
+        timer.later(book)
+
+    # ---- time
+
+    async def now(self) -> float:
+        self.timer.arithmetic()
+        self.order.append(self.watch.now())
+        return self.order[-1] / 1e9
+
+    async def sleep(self, seconds: float) -> None:
+        self.timer.arithmetic()
+        time.sleep(seconds)
+        self.timer.lap("waiting", "asleep")
