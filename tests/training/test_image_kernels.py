@@ -59,6 +59,10 @@ def pooling(draw):
     return partial(F.max_pool2d, **options), (images(draw, 32, side).round(),)  # with equal maxima
 
 
+def relu(draw):
+    return F.relu, (torch.randn(draw.randint(1, 9), 37, 41, 48).permute(0, 3, 1, 2).round(),)  # with zeros
+
+
 ENDINGS = [
     lambda y, other: y,
     lambda y, other: F.relu(y),
@@ -112,7 +116,7 @@ def results(layer, tensors, threads=0, twice=False):
     return y.detach(), *torch.autograd.grad(loss, tensors, materialize_grads=True)
 
 
-CASES = {convolution: 80, norm: 60, first_layer: 15, dense: 8, pooling: 20}
+CASES = {convolution: 80, norm: 60, first_layer: 15, dense: 8, pooling: 20, relu: 4}
 
 
 @pytest.mark.parametrize("kind", CASES)

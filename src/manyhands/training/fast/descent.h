@@ -13,6 +13,10 @@ struct Descent {  // of optimizers.py, with the other terms of loss.py; a missin
 template <bool CLEARS> static void descend(const Descent by, float *weights, float *gradient, i64 first, i64 end) {
   for (i64 i = first; i < end; i += LANES) {
     const i64 left = end - i;
+    if (!CLEARS) {  // these models are too large for the cache
+      __builtin_prefetch(weights + i + 1024, 0, 2), __builtin_prefetch(gradient + i + 1024, 0, 2);
+      if (by.velocity) __builtin_prefetch(by.velocity + i + 1024, 0, 2);
+    }
     V w = load(weights + i, left), g = load(gradient + i, left);
     if (by.offset) g += load(by.offset + i, left);
     if (by.anchor) g = fma(all(-by.pull), load(by.anchor + i, left), fma(all(by.pull), w, g));

@@ -126,10 +126,14 @@ class Direct {
     const float *end = c.x + c.samples * c.height * down, *from = nullptr;
     for (i64 p = 0, left = 0; p < block.size; p++, left--, from += right) {
       if (!left) from = c.x + corner(block.first + p), left = c.columns - (block.first + p) % c.columns;
-      for (i64 row = 0; row < kernel; row++)  // whole vectors: what follows overwrites the excess
-        for (i64 i = 0; i < length; i += LANES)
-          save(room[p] + row * length + i, load(from + row * down + i, end - (from + row * down + i)));
-      clear(room[p] + kernel * length, depth - kernel * length);
+      float *to = room[p];  // whole vectors: what follows overwrites the excess
+      if (length <= LANES && end - from >= (kernel - 1) * down + LANES)
+        for (i64 row = 0; row < kernel; row++) save(to + row * length, load(from + row * down));
+      else
+        for (i64 row = 0; row < kernel; row++)
+          for (i64 i = 0; i < length; i += LANES)
+            save(to + row * length + i, load(from + row * down + i, end - (from + row * down + i)));
+      clear(to + kernel * length, PANEL);
     }
     return room;
   }

@@ -12,7 +12,8 @@ from torch.overrides import TorchFunctionMode
 from manyhands.training.fast.images.team import PANEL, channels_last
 
 Function = Callable[..., Any]
-_DRAWS_IN_MEMORY_ORDER = {F.dropout, F.alpha_dropout, torch.rand_like, torch.randn_like, torch.empty_like}
+_DRAWS_IN_MEMORY_ORDER = {F.dropout, F.alpha_dropout}
+_KEEPS_LAYOUT = {torch.rand_like, torch.randn_like, torch.empty_like}
 _VIEWS = {Tensor.view, Tensor.view_as}
 _RESHAPES = {Tensor.reshape, Tensor.reshape_as, Tensor.flatten, torch.reshape, torch.flatten}
 
@@ -46,6 +47,8 @@ class ChannelsLast(TorchFunctionMode):
         elif function in _DRAWS_IN_MEMORY_ORDER and _has_channels_last(x):
             result = function(x.contiguous(), *others, **options)
             return x.copy_(result) if options.get("inplace") else result
+        elif function in _KEEPS_LAYOUT and _has_channels_last(x):
+            x = x.new_empty(x.shape)  # only its form counts
         elif function in _RESHAPES and _has_channels_last(x):
             result = function(x, *others, **options)
             return result if result is x or result._is_view() else self._as_view(result, x)

@@ -16,6 +16,7 @@ from manyhands.training.fast.images.convolution import convolve, dense
 from manyhands.training.fast.images.layout import ChannelsLast, Function, is_eager, is_plain
 from manyhands.training.fast.images.norm import Norm
 from manyhands.training.fast.images.pooling import max_pool
+from manyhands.training.fast.images.relu import relu
 from manyhands.training.fast.images.team import PANEL, Team, channels_last
 
 _READS_NO_VALUES = {Tensor.dim, Tensor.size, Tensor.shape.__get__, Tensor.ndim.__get__}  # type: ignore[attr-defined]
@@ -128,7 +129,8 @@ class ImageKernels(ChannelsLast):
 
     def _relu(self, y: Tensor, in_place: bool) -> Tensor | None:
         if not (norm := self._norm_of(y)):
-            return None
+            self._fill(y)
+            return relu(self.team, y) if _are_wide_images(y) and not in_place else None
         if in_place:
             del self._unfilled[id(y)]
         return norm.fill(y if in_place else norm.output(), relu=True)

@@ -108,9 +108,8 @@ extern "C" bool manyhands_moments(Team *team, const Norm *norm) {
 }
 
 extern "C" bool manyhands_norm(Team *team, const Norm *norm) {
-  team->run(norm->samples, [&](i64 job, float *) {
+  team->run_in_reverse(norm->samples, [&](i64 sample, float *) {
     const Norm n = *norm;
-    const i64 sample = n.samples - 1 - job;  // the last ones are still in the cache
     const float *mean = n.moments + n.moments_of(sample), *scale = mean + n.channels;
     for (i64 i = n.start(sample); i < n.start(sample + 1);)
       for (i64 c = 0; c < n.channels;) {
@@ -155,9 +154,8 @@ extern "C" bool manyhands_norm_backward(Team *team, const Norm *norm) {
   });
   if (n.groups) sums.add_to_first();
   for (i64 c = 0; c < n.channels; c++) n.dbias[c] = sums[0][c], n.dgain[c] = sums[0][n.channels + c];
-  team->run(n.samples, [&](i64 job, float *) {
+  team->run_in_reverse(n.samples, [&](i64 sample, float *) {
     const Norm n = *norm;
-    const i64 sample = n.samples - 1 - job;
     const float *mean = n.moments + n.moments_of(sample), *scale = mean + n.channels;
     const float *level = means + n.moments_of(sample), *slope = level + n.channels;
     for (i64 i = n.start(sample); i < n.start(sample + 1);)

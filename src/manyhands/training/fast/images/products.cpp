@@ -3,10 +3,10 @@
 
 enum { WIDEST = SUMS / 6 };  // vectors in a row of a block
 
-// ROWS rows and N vectors of a product, whose sums stay in registers
-template <int ROWS, int N, bool TRANSPOSED>
+// ROWS rows and N vectors of a product, whose sums stay in registers. STRIDE: of a, if it is known.
+template <int ROWS, int N, bool TRANSPOSED, int STRIDE = 0>
 static OUT_OF_LINE void block(const Product &p, i64 row, i64 column, Upcoming &upcoming) {
-  const i64 a_stride = p.a.stride, b_stride = p.b.stride, depth = p.depth;
+  const i64 a_stride = STRIDE ? STRIDE : p.a.stride, b_stride = p.b.stride, depth = p.depth;
   const float *a = TRANSPOSED ? p.a.at + row : p.a[row], *b = p.b.at + column;
   V sums[ROWS][N];
   UNROLL for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N; n++) sums[r][n] = V{};
@@ -36,9 +36,12 @@ static OUT_OF_LINE void block(const Product &p, i64 row, i64 column, Upcoming &u
 // The columns from this one on, N vectors at a time, and the rest in narrower blocks
 template <int N, bool TRANSPOSED> static void columns(const Product &p, i64 column, Upcoming &upcoming) {
   constexpr int ROWS = N == WIDEST ? 6 : 8;
+  auto whole = block<ROWS, N, TRANSPOSED>;
+  if constexpr (!TRANSPOSED && N < WIDEST)  // narrow blocks spend much of their time on addresses
+    whole = p.a.stride == 16 ? block<ROWS, N, false, 16> : p.a.stride == 32 ? block<ROWS, N, false, 32> : whole;
   for (; column + N * LANES <= p.columns; column += N * LANES)
     for (i64 row = 0, left; (left = p.rows - row);) {
-      if (left >= ROWS && left != ROWS + 2) block<ROWS, N, TRANSPOSED>(p, row, column, upcoming), row += ROWS;
+      if (left >= ROWS && left != ROWS + 2) whole(p, row, column, upcoming), row += ROWS;
       else if (left >= 4) block<4, N, TRANSPOSED>(p, row, column, upcoming), row += 4;
       else block<1, N, TRANSPOSED>(p, row++, column, upcoming);
     }

@@ -6,6 +6,7 @@
 #include "../vectors.h"
 
 enum { PANEL = 16 };  // floats in a cache line; numbers of channels are multiples of it
+enum { MOST_THREADS = 128 };
 
 // A distance between rows. An odd number of cache lines spreads them over all sets of the cache.
 static inline i64 spread(i64 floats) { return floats | PANEL; }
@@ -27,6 +28,7 @@ struct Range {
 
 struct Team {                                                   // as in team.py
   void (*launch)(void (*)(void *), void *, unsigned, unsigned);  // GOMP_parallel of PyTorch's OpenMP
+  int (*thread_number)();                                        // its omp_get_thread_num
   i64 threads;
   float *memory;
   i64 capacity, shared, own;  // floats: that there are, that all threads need together, and that each needs
@@ -38,14 +40,23 @@ struct Team {                                                   // as in team.py
   }
 
   // Call job(number, memory of the thread) for all numbers below `jobs`, and wait for them.
-  template <class Job> void run(i64 jobs, const Job &job) const {
-    struct Work { const Team &team; const Job &job; i64 jobs, taken, joined; } work{*this, job, jobs, 0, 0};
-    const auto help = [](void *address) {
-      Work &w = *(Work *)address;
-      float *own = w.team.memory + w.team.shared + __atomic_fetch_add(&w.joined, 1, __ATOMIC_RELAXED) * w.team.own;
-      for (i64 number; (number = __atomic_fetch_add(&w.taken, 1, __ATOMIC_RELAXED)) < w.jobs;) w.job(number, own);
+  //
+  // Each thread begins with its own part of the jobs, whose samples the last kernel has left in its cache, and then
+  // helps the others. In `reverse`, it begins at the end of that part, which was used last.
+  template <class Job> void run(i64 jobs, const Job &job, bool reverse = false) const {
+    struct alignas(64) { i64 taken; } counts[MOST_THREADS];
+    const i64 parts = jobs > 1 ? smaller(threads, MOST_THREADS) : 1;
+    for (i64 part = 0; part < parts; part++) counts[part].taken = 0;
+    auto work = [&] {
+      const i64 thread = parts > 1 ? thread_number() : 0;
+      for (i64 part = thread; part < thread + parts; part++) {
+        const Range some = Range{0, jobs}.part(part % parts, parts);
+        for (i64 i; (i = __atomic_fetch_add(&counts[part % parts].taken, 1, __ATOMIC_RELAXED)) < some.size;)
+          job(reverse ? some.end() - 1 - i : some.first + i, memory + shared + thread * own);
+      }
     };
-    if (threads > 1 && jobs > 1) launch(help, &work, threads, 0);
-    else help(&work);
+    if (parts > 1) launch([](void *address) { (*(decltype(work) *)address)(); }, &work, parts, 0);
+    else work();
   }
+  template <class Job> void run_in_reverse(i64 jobs, const Job &job) const { run(jobs, job, true); }
 };

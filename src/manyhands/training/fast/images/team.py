@@ -26,7 +26,7 @@ class _Team(ctypes.Structure):
     """``Team`` in `team.h`."""
 
     _fields_: ClassVar = [
-        ("launch", ctypes.c_void_p),
+        *fields(ctypes.c_void_p, "launch thread_number"),
         ("threads", ctypes.c_int64),
         ("memory", ctypes.c_void_p),
         *fields(ctypes.c_int64, "capacity shared own"),
@@ -41,7 +41,7 @@ class Team:
         """how many the next kernel may use"""
         self.accumulates = False
         """whether a backward pass may add to ``.grad`` itself, which saves a copy of each gradient"""
-        self._library, self._team = chosen_library(), _Team(launch=_openmp())
+        self._library, self._team = chosen_library(), _Team(_openmp("GOMP_parallel"), _openmp("omp_get_thread_num"))
 
     def run(self, kernel: str, arguments: ctypes.Structure, **tensors: Tensor | None) -> None:
         """Call a kernel. The addresses of the ``tensors`` are written into its ``arguments`` first."""
@@ -55,11 +55,20 @@ class Team:
             team.memory = -(-self._memory.ctypes.data // 64) * 64
 
 
+def dismiss_idle_threads() -> None:
+    """End the threads that PyTorch keeps for the calling one. It starts them again if it needs them.
+
+    If GNU OpenMP has more threads than cores, even idle ones, all of them go to sleep between two kernels.
+    """
+    if _openmp("acc_init") and (pause := _openmp("omp_pause_resource_all")):  # only GNU's has the first
+        ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int)(pause)(1)  # omp_pause_soft
+
+
 @cache
-def _openmp() -> int | None:
-    """The function that starts PyTorch's own threads, if it can be found. Other threads would compete with these."""
+def _openmp(name: str) -> int | None:
+    """The address of a function of PyTorch's OpenMP, if it can be found. Other threads would compete with its own."""
     with suppress(OSError, AttributeError):
-        return ctypes.cast(ctypes.CDLL(torch._C.__file__).GOMP_parallel, ctypes.c_void_p).value
+        return ctypes.cast(ctypes.CDLL(torch._C.__file__)[name], ctypes.c_void_p).value
     return None
 
 
