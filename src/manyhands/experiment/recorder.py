@@ -235,9 +235,9 @@ class Recorder:
         elif len(workers) > 1:
             losses = [node.mean_loss for node in workers]
             self.folder.append_row(WORKERS, {"completed": completed, "train_loss": list(map(_short, losses))})
-        if figures := _counted(nodes):
+        if figures := counted_by(nodes):
             row["figures"] = figures
-        if logged := _logged(nodes):
+        if logged := logged_by(nodes):
             row["logged"] = logged
         self.folder.append_row(HISTORY, row)
         self.rows += 1
@@ -308,7 +308,7 @@ def _measured(evaluation: Evaluation) -> Row:
     return row
 
 
-def _counted(nodes: Sequence[NodeAccount]) -> dict[str, float]:
+def counted_by(nodes: Sequence[NodeAccount]) -> dict[str, float]:
     """The sum of each counter over all nodes."""
     sums: dict[str, float] = {}
     for node in nodes:
@@ -317,7 +317,7 @@ def _counted(nodes: Sequence[NodeAccount]) -> dict[str, float]:
     return sums
 
 
-def _logged(nodes: Sequence[NodeAccount]) -> dict[str, float | None]:
+def logged_by(nodes: Sequence[NodeAccount]) -> dict[str, float | None]:
     """The mean of the values of each name over all nodes."""
     sums: dict[str, tuple[float, int]] = {}
     for node in nodes:

@@ -1,5 +1,7 @@
 """All connections of one process to the others."""
 
+from collections.abc import Iterable
+
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -8,27 +10,35 @@ from torch._C._distributed_c10d import Store
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.clusters.processes.wire import Wire, nccl_group
-from manyhands.experiment.experiment import Experiment
 from manyhands.training.mesh import Ranks
 
 
 class Connections:
     """All processes of a run must make theirs together."""
 
-    def __init__(self, experiment: Experiment, device: torch.device, rank: int, store: Store, one_host: bool) -> None:
-        self._workers = experiment.workers
+    def __init__(
+        self, workers: Ranks, groups: Iterable[Ranks], device: torch.device, rank: int, store: Store, one_host: bool
+    ) -> None:
+        """``groups``: all other nodes that have collective operations together."""
+        self._workers = workers
         self.channel = StoreChannel(store, rank)
         self.wire = Wire(rank, device, FOREVER, one_host=one_host)
         # All processes must take part in making each group, including those outside it.
-        together = [experiment.workers, experiment.coordinators, *experiment.mesh.groups()]
         self.groups: dict[Ranks, dist.ProcessGroup | None] = {
-            ranks: dist.new_group(list(ranks), timeout=FOREVER) if len(ranks) > 1 else None
-            for ranks in dict.fromkeys(together)
+            ranks: dist.new_group(list(ranks), timeout=FOREVER, backend="gloo") if len(ranks) > 1 else None
+            for ranks in dict.fromkeys([workers, *groups])
         }
         """of workers that average or add up tensors, and of the coordinators"""
-        self.nccl = nccl_group(device, experiment.workers, FOREVER)
+        self.nccl = nccl_group(device, workers, FOREVER)
         """of all workers, if each has a GPU of its own"""
 
     def group_for(self, ranks: Ranks, tensor: Tensor) -> dist.ProcessGroup | None:
         """The fastest connection of these nodes for a tensor."""
         return self.nccl if self.nccl and tensor.is_cuda and ranks == self._workers else self.groups[ranks]
+
+    def close(self) -> None:
+        """Free them while the default group goes on. All processes must call this together."""
+        self.wire.close()
+        for group in filter(None, (*self.groups.values(), self.nccl)):
+            dist.destroy_process_group(group)
+        self.groups, self.nccl = {}, None
