@@ -59,6 +59,8 @@ class Traits:
     """whether the loss of each sample is known"""
     sums: bool = False
     """whether the loss grows with the number of samples"""
+    weighs: bool = False
+    """whether the weight of a batch's loss may not follow from its size, as with padding or class weights"""
     touches_gradients: bool = False
     """whether the step itself calls ``zero_grad`` or ``backward``"""
     differentiates: bool = False
