@@ -21,7 +21,7 @@ from manyhands.experiment.cluster import Cluster, Simulated
 from manyhands.nodes.faults import Fault, check_faults
 from manyhands.optim.optimizers import OPTIMIZERS, AdamW, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
-from manyhands.runs.folder import RunFolder, read_record
+from manyhands.runs.folder import RunFolder, read_record, require_task
 from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
@@ -363,6 +363,7 @@ def read_specification(
     stored = run if isinstance(run, Path) else run.path / "run.json"
     place = stored.parent if stored.name == "run.json" else stored
     record = read_record(stored, "run", RunRecord)
+    require_task(record, place)
     data = record["specification"]
     if task:  # its file is not that of the folder, and is run only when the task is loaded
         data, record = data | {"task": task}, record | {"specification": data | {"task": ""}}
