@@ -50,6 +50,59 @@ def write(file: Path, content: Any) -> None:
     file.write_text(json.dumps(content), encoding="utf-8")
 
 
+def simulate(folder: Path, *sites: str) -> bytes:
+    """The simulator listens on the loopback interface only, and NVFlare sends no telemetry."""
+    command = [sys.executable, "-m", "nvflare.private.fed.app.simulator.simulator", "trial", "-w", "workspace"]
+    command += ["-c", ",".join(sites), "-t", str(len(sites))]
+    ended = subprocess.run(command, cwd=folder, capture_output=True, timeout=PATIENCE, check=False)
+    return ended.stdout + ended.stderr
+
+
+CARELESS = """
+import logging, sys, warnings
+from manyhands.errors import UserError
+
+CELL = "marked-cell".upper()
+
+def refused():
+    print(CELL, "printed")
+    warnings.simplefilter("always")
+    warnings.warn(f"{CELL} warned")
+    logging.getLogger("mine").error("%s logged", CELL, exc_info=ValueError(CELL))
+    raise UserError(f"{CELL} refused")
+
+def broken():
+    def defect(*arguments):
+        raise KeyError(f"{CELL} raised")
+    sys.modules["manyhands.lab"].Site.run = defect
+    return south
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("nvflare"), reason="needs the extra nvflare")
+@pytest.mark.unix
+def test_no_log_of_nvflare_has_a_cell(simulated, tmp_path):
+    """A provisioned NVFlare streams the logs of the sites to the server, so those count too."""
+    job = ["--sites", "north", "south", "--quorum", "1", "--out", str(tmp_path / "trial")]
+    assert main(["nvflare", str(simulated), *job]) == 0
+    local = tmp_path / "workspace" / "local"
+    tasks = {"server": "model", "north": "refused", "south": "broken"}
+    write(local / SETTINGS, {name: {"task": f"tasks.py:{task}"} for name, task in tasks.items()})
+    write(local / "resources.json", {"class_allow_list": ["manyhands.nvflare."]})
+    (local / "tasks.py").write_text(TASKS + CARELESS, encoding="utf-8")
+
+    output = simulate(tmp_path, "north", "south")
+
+    assert b"site.out says why" in output
+    assert b"MARKED" not in output
+    marked = sorted(file for file in tmp_path.rglob("*") if file.is_file() and b"MARKED" in file.read_bytes())
+    assert marked == [local.parent / site / "manyhands" / "trial" / "site.out" for site in ("north", "south")]
+    kept = "".join(file.read_text(encoding="utf-8") for file in marked)
+    assert all(f"MARKED-CELL {way}" in kept for way in ("printed", "warned", "logged", "refused", "raised"))
+    assert "Traceback" in kept
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("nvflare"), reason="needs the extra nvflare")
 @pytest.mark.unix
@@ -61,14 +114,10 @@ def test_nvflare_gives_the_weights_of_the_simulation(simulated: Path, tmp_path: 
     write(local / "resources.json", {"class_allow_list": ["manyhands.nvflare."]})
     (local / "tasks.py").write_text(TASKS, encoding="utf-8")
 
-    # The simulator listens on the loopback interface only, and NVFlare sends no telemetry.
-    command = [sys.executable, "-m", "nvflare.private.fed.app.simulator.simulator", "trial", "-w", "workspace"]
-    ended = subprocess.run(
-        [*command, "-c", "North,south", "-t", "2"], cwd=tmp_path, capture_output=True, timeout=PATIENCE, check=False
-    )
+    output = simulate(tmp_path, "North", "south")
 
     result = tmp_path / "workspace" / "server" / "simulate_job" / "trial"
-    assert (result / "model.safetensors").exists(), (ended.stdout + ended.stderr).decode()
+    assert (result / "model.safetensors").exists(), output.decode()
     (at_site,) = (tmp_path / "workspace" / "south" / "manyhands" / "trial").glob("*/model.safetensors")
     for folder in (result, at_site.parent):
         weights = RunFolder(folder).read_model()

@@ -104,7 +104,7 @@ class SitesController(Controller):  # type: ignore[misc]
 
         def is_stopped() -> bool:
             if len(job.sites) - len(self._failed) < job.least_sites:  # they cannot return to this job
-                raise RunError(f"the run cannot go on without {', '.join(self._failed)}: their own logs say why")
+                raise RunError(f"the run cannot go on without {', '.join(self._failed)}: their own output says why")
             return bool(abort_signal.triggered)
 
         if run_unless(is_stopped, lambda: run_experiment(experiment, SitesBackend(pipes), folder, None)):

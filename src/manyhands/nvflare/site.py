@@ -16,6 +16,7 @@ from manyhands.errors import RunError, UserError
 from manyhands.nvflare.background import run_unless
 from manyhands.nvflare.job import SERVER, TASK, Job, Settings
 from manyhands.nvflare.pipe import TOPIC, Pipe, ended
+from manyhands.nvflare.private_output import OUTPUT, kept_in
 
 
 class Dialler:
@@ -44,15 +45,17 @@ class SiteExecutor(Executor):  # type: ignore[misc]
         try:
             done = run_unless(lambda: abort_signal.triggered, lambda: self._take_part(shareable["ticket"], fl_ctx))
         except (UserError, RunError) as error:
-            self.log_error(fl_ctx, f"manyhands: {error}", fire_event=False)  # it may quote data, so it stays here
+            self.log_error(fl_ctx, f"manyhands: {error}", fire_event=False)
             return make_reply(ReturnCode.EXECUTION_EXCEPTION)
         return make_reply(ReturnCode.OK if done else ReturnCode.TASK_ABORTED)
 
     def _take_part(self, ticket: str, fl_ctx: FLContext) -> None:
         workspace, name = fl_ctx.get_workspace(), fl_ctx.get_identity_name()
         job = Job.read(Path(workspace.get_app_config_dir(fl_ctx.get_job_id())))
-        settings = Settings.load(Path(workspace.get_site_config_dir()), name)
         state = Path(workspace.get_root_dir()) / TASK / job.name
-        torch.set_num_threads(settings.threads)
-        connect = Dialler(fl_ctx.get_engine(), ticket).connect
-        lab.take_part(name.lower(), connect, settings.task, settings.options(state))
+        self.log_info(fl_ctx, f"manyhands: the output of this site is in {state / OUTPUT}")
+        with kept_in(state / OUTPUT):
+            settings = Settings.load(Path(workspace.get_site_config_dir()), name)
+            torch.set_num_threads(settings.threads)
+            connect = Dialler(fl_ctx.get_engine(), ticket).connect
+            lab.take_part(name.lower(), connect, settings.task, settings.options(state))

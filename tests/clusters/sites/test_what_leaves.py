@@ -1,15 +1,32 @@
 """A recording of all messages shows what the server gets to know."""
 
 import json
+import logging
+import warnings
 from pathlib import Path
 
 import pytest
-from federation import NAMES, TEST, TRAIN, Federation, everything, finish, own, specified, split, states
+from federation import (
+    IMPATIENT,
+    NAMES,
+    TEST,
+    TRAIN,
+    Federation,
+    at_answer,
+    everything,
+    finish,
+    own,
+    specified,
+    split,
+    states,
+)
 
 from manyhands import RunView, lab
 from manyhands.cli import train
 from manyhands.cli.flags import Output
+from manyhands.errors import RunError, UserError
 from manyhands.runs.folder import RunFolder
+from waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +49,25 @@ def test_no_message_and_no_file_of_the_server_has_a_sample(strategy: str, tmp_pa
     assert not has_a_sample(b"".join(part for end in federation.connections for part in end.sent))
     assert not has_a_sample(b"".join(file.read_bytes() for file in real.rglob("*") if file.is_file()))
     assert has_a_sample(b"-" + TRAIN["south"][0][3].numpy().tobytes())
+
+
+@pytest.mark.filterwarnings("ignore:MARKED")
+@pytest.mark.parametrize("failure", [UserError, RunError, KeyError])
+def test_errors_and_warnings_stay_at_the_site(failure, tmp_path):
+    def careless(packet):
+        warnings.warn("MARKED", stacklevel=1)
+        logging.getLogger("mine").error("MARKED")
+        raise failure("MARKED")
+
+    federation = Federation(tmp_path, NAMES[:2])
+    north = federation.join("north")
+    south = federation.join("south", own("south", notes=("MARKED",)), tamper=at_answer(1, careless))
+    real = federation.serve(specified("fedavg", 1, workers=2), IMPATIENT)
+    finish(north)
+    assert "MARKED" in str(south.exception(PATIENCE))
+    assert states(real)["south"]["why"]
+    assert b"MARKED" not in b"".join(part for end in federation.connections for part in end.sent)
+    assert b"MARKED" not in b"".join(file.read_bytes() for file in real.rglob("*") if file.is_file())
 
 
 def test_personal_layers_stay_and_the_site_lists_all_that_it_sends(tmp_path: Path) -> None:

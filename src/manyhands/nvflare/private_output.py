@@ -1,0 +1,67 @@
+"""Keeps what a site prints, logs and raises out of NVFlare's logs.
+
+Any such text may quote data. A provisioned NVFlare streams a client's log of errors to the server, and a job can ask
+for its other logs.
+"""
+
+import logging
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from typing import Any, TextIO
+
+import nvflare
+
+from manyhands.errors import RunError, UserError
+from manyhands.runs.folder import disk_errors
+from manyhands.system.files import keep_private
+
+OUTPUT = "site.out"
+"""NVFlare's administrators can read a client's files that end in .log or .txt, but not this one"""
+_NVFLARE = Path(nvflare.__file__).parent
+_FORMAT = logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s")
+
+
+@contextmanager
+def kept_in(file: Path) -> Iterator[None]:
+    """Append the output of this process to a file. Any failure becomes a RunError that only names the file.
+
+    NVFlare gives each job its own process, so this concerns no other job.
+    """
+    with disk_errors(file.parent):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        output = file.open("a", buffering=1, encoding="utf-8", errors="replace")
+    keep_private(file)
+    with output, redirect_stdout(output), redirect_stderr(output), _logging_to(output):
+        try:
+            yield
+            return
+        except (UserError, RunError) as error:
+            why = f"manyhands: error: {error}\n"
+        except (Exception, SystemExit):
+            why = traceback.format_exc()
+        output.write(why)  # if this fails, its error has no link to the first one
+    raise RunError(f"this site has stopped: {file} says why")
+
+
+@contextmanager
+def _logging_to(output: TextIO) -> Iterator[None]:
+    """Take the text out of all records but NVFlare's own. A filter would be lost when NVFlare replaces its handlers."""
+    usual = logging.getLogRecordFactory()
+
+    def make(*arguments: Any, **options: Any) -> logging.LogRecord:
+        record = usual(*arguments, **options)
+        if not Path(record.pathname).is_relative_to(_NVFLARE):
+            handler.handle(record)
+            record.msg = record.message = f"see {OUTPUT} at the site"
+            record.args = record.exc_info = record.exc_text = record.stack_info = None
+        return record
+
+    handler = logging.StreamHandler(output)
+    handler.setFormatter(_FORMAT)
+    logging.setLogRecordFactory(make)
+    try:
+        yield
+    finally:
+        logging.setLogRecordFactory(usual)
