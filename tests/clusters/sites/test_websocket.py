@@ -3,6 +3,7 @@
 import json
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -14,11 +15,12 @@ from queue import SimpleQueue
 from typing import Any
 
 import pytest
+from cryptography import x509
 from federation import NAMES, everything, finish, free_port, in_thread, network, own, specified, states, weights
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
-from manyhands.clusters.sites import hub, invitations
+from manyhands.clusters.sites import hub, invitations, websocket
 from manyhands.clusters.sites.invitations import SERVER, Address, Invitation, Keys
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.transport import PART, Connection, LostError, RefusedError
@@ -150,6 +152,53 @@ def test_a_part_above_the_limit_and_reasons(door: Door) -> None:
         assert "exceeds limit" in door.lines.get(timeout=PATIENCE)
         other.close("é" * 100, refused=True)
         assert door.lines.get(timeout=PATIENCE) == f"RefusedError: {'é' * 61}"
+
+
+def test_a_side_that_stops_reading_is_noticed_during_a_large_message(door, monkeypatch):
+    invitation, over = Invitation.read(door.invite("north")), threading.Event()
+    arrived = SimpleQueue()
+
+    def sleep(name, connection):
+        arrived.put(connection)
+        over.wait()
+
+    monkeypatch.setattr(websocket, "SILENCE", PATIENCE)
+    monkeypatch.setattr(websocket, "CLOSING", 0)
+    with WebSockets(door.keys, Sites().listen).listen(sleep, print):
+        near, far = connect(invitation, door.address), arrived.get(timeout=PATIENCE)
+        monkeypatch.setattr(websocket, "SILENCE", 0.2)
+        sending = in_thread(lambda: [near.send(bytes(PART)) for _ in range(1000)])
+        assert isinstance(sending.exception(PATIENCE), LostError)
+        in_thread(lambda: list(iter(far.receive, None))).exception(PATIENCE)
+        over.set()
+
+
+def test_certificates_pass_strict_verification(door, monkeypatch):
+    usual = invitations._context
+
+    def strict(*arguments):
+        context = usual(*arguments)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(invitations, "_context", strict)
+    invitation = Invitation.read(door.invite("north"))
+    with door.open():
+        assert door.knock(invitation) == b"north!"
+
+
+def test_keys_without_key_usage_keep_working(door, monkeypatch):
+    usual = x509.CertificateBuilder.add_extension
+
+    def add(builder, extension, critical):
+        return builder if isinstance(extension, x509.KeyUsage) else usual(builder, extension, critical)
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr(x509.CertificateBuilder, "add_extension", add)
+        old = Invitation.read(door.invite("north"))
+    new = Invitation.read(door.invite("south"))
+    with door.open():
+        assert (door.knock(old), door.knock(new)) == (b"north!", b"south!")
 
 
 def test_a_port_that_is_taken(door: Door) -> None:

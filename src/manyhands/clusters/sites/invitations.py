@@ -184,6 +184,17 @@ def _certify(
     now, is_server = datetime.now(UTC), key is signer
     subject, issuer = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, one)]) for one in (name, SERVER))
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if is_server else [])]
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=is_server,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        crl_sign=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -193,6 +204,7 @@ def _certify(
         .not_valid_before(now - SLOW_CLOCKS)
         .not_valid_after(now + lasts)
         .add_extension(x509.BasicConstraints(ca=is_server, path_length=0 if is_server else None), critical=True)
+        .add_extension(usage, critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)

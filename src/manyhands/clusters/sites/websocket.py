@@ -6,20 +6,26 @@ import ssl
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Any
 
-from websockets.exceptions import ConnectionClosed, WebSocketException
+from websockets.exceptions import ConnectionClosed, InvalidProxyStatus, WebSocketException
 from websockets.frames import CloseCode
 from websockets.sync import client, connection, server
 
 from manyhands.clusters.sites.invitations import SERVER, Address, Invitation, Keys
+from manyhands.clusters.sites.proxies import proxy_for
 from manyhands.clusters.sites.transport import PART, Connection, LostError, RefusedError
 from manyhands.errors import UserError
 from manyhands.system import network
 
 CLOSING = 5.0
 """seconds after which a connection is cut, if the other side does not confirm its end"""
+PING = 20.0
+"""seconds between two pings"""
+SILENCE = 80.0
+"""seconds after which a connection is cut, if no ping was answered and no part has got through"""
 LONGEST_REASON = 123
 """bytes, by RFC 6455"""
 _SILENT = logging.Logger("websockets", logging.CRITICAL + 1)
@@ -28,12 +34,12 @@ _OPTIONS: dict[str, Any] = {
     "max_size": PART,
     "max_queue": 4,
     "open_timeout": 60,
-    "ping_interval": 20,
-    "ping_timeout": 60,  # on a slow link, a ping waits behind the parts of a model
+    "ping_interval": None,  # their time limit would not start while a part is stuck: see `WebSocket._watch`
     "close_timeout": CLOSING,
     "logger": _SILENT,
 }
 _FINAL = (CloseCode.POLICY_VIOLATION, CloseCode.MESSAGE_TOO_BIG)
+_NEEDS_PASSWORD = HTTPStatus.PROXY_AUTHENTICATION_REQUIRED
 _TLS_FAILURES = {
     "certificate has expired": "its invitation has expired",
     "certificate verify failed": "its key is unknown here",
@@ -48,14 +54,34 @@ class WebSocket:
 
     def __init__(self, opened: connection.Connection) -> None:
         self._opened = opened
+        self._sign_of_life, self._ended = threading.Event(), threading.Event()
+        for work in (self._ping, self._watch):
+            threading.Thread(target=work, daemon=True).start()
 
     def send(self, part: bytes | memoryview) -> None:
         with _ending():
             self._opened.send(part)
+        self._sign_of_life.set()  # on a slow link, a ping waits behind the parts of a model
 
     def receive(self) -> bytes:
         with _ending():
-            return self._opened.recv(decode=False)
+            part = self._opened.recv(decode=False)
+        self._sign_of_life.set()
+        return part
+
+    def _ping(self) -> None:
+        with suppress(ConnectionClosed):
+            while not self._ended.wait(PING):
+                self._opened.ping(ack_on_close=True).wait()
+                self._sign_of_life.set()
+
+    def _watch(self) -> None:
+        """Cut a silent connection. This thread never writes, so a side that has stopped reading cannot block it."""
+        while not self._ended.is_set():
+            if not self._sign_of_life.wait(SILENCE):
+                self._cut()
+                return
+            self._sign_of_life.clear()
 
     def close(self, why: str = "", *, refused: bool = False) -> None:
         cut = threading.Timer(CLOSING, self._cut)  # another thread may be stuck in sending, and block this one
@@ -64,6 +90,8 @@ class WebSocket:
         reason = why.encode(errors="replace")[:LONGEST_REASON].decode(errors="ignore")
         self._opened.close(CloseCode.POLICY_VIOLATION if refused else CloseCode.GOING_AWAY, reason)
         cut.cancel()
+        self._ended.set()
+        self._sign_of_life.set()
 
     def _cut(self) -> None:
         with suppress(OSError):
@@ -170,12 +198,13 @@ def connect(invitation: Invitation, address: Address) -> Connection:
 
     invitation.context.sslsocket_class = Noting
     uri = f"wss://{f'[{host}]' if ':' in host else host}:{address['port']}"
+    proxy = None if _is_loopback(host) else proxy_for(host, address["port"])
     try:
         opened = client.connect(
             uri,
             ssl=invitation.context,
             server_hostname=SERVER,
-            proxy=None if _is_loopback(host) else True,
+            proxy=proxy.url if proxy else None,
             user_agent_header=None,
             **_OPTIONS,
         ).__enter__()  # `WebSocket.close` leaves this context
@@ -184,8 +213,12 @@ def connect(invitation: Invitation, address: Address) -> Connection:
     except (OSError, EOFError, WebSocketException) as error:
         if alert := next((text for text in [*alerts, str(error)] if " alert " in text), ""):
             raise RefusedError("its invitation has expired" if "expired" in alert else "its key is unknown") from None
-        why = getattr(error, "strerror", None) or str(error)
-        raise LostError(f"cannot reach port {address['port']} of {host} ({why})") from None
+        if isinstance(error, InvalidProxyStatus) and error.response.status_code == _NEEDS_PASSWORD:
+            raise RefusedError(
+                f"{proxy} wants another user or password: write http://USER:PASSWORD@HOST:PORT"
+            ) from None
+        why, way = getattr(error, "strerror", None) or str(error), f" through {proxy}" if proxy else ""
+        raise LostError(f"cannot reach port {address['port']} of {host}{way} ({why})") from None
     return WebSocket(opened)
 
 
