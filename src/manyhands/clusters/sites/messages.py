@@ -157,7 +157,7 @@ class Done(TypedDict):
     seconds: Annotated[float, Bounds(least=0, most=1e9)]
     samples: Number
     loss_sum: Sum
-    loss_samples: Number
+    loss_samples: Annotated[float, Bounds(least=0, most=1e30)]
     figures: dict[str, Sum]
     logged: dict[str, list[Sum]]
     """by name: a sum, and of how many values"""
