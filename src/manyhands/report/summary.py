@@ -108,6 +108,7 @@ def _privacy(rows: Sequence[Row]) -> str:
     """What differential privacy guarantees to the clients."""
     guaranteed = [
         f"{in_text(row.series.label)} with {guarantee(facts)}"
+        + " for each of their records" * (facts.get("privacy_unit") == "record")
         for row in rows
         if "epsilon" in (facts := row.series.runs[0].facts) and "delta" in facts
     ]
