@@ -17,6 +17,7 @@ from manyhands.clusters.sites.experiments import (
     SitesExperiment,
     without_data,
 )
+from manyhands.clusters.sites.server_task import server_experiment
 from manyhands.errors import UserError
 from manyhands.experiment import checks
 from manyhands.experiment.cluster import Sites
@@ -32,7 +33,7 @@ from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.profile import Traits
-from manyhands.tasks.registry import load_task, outline_task
+from manyhands.tasks.registry import load_task
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Metric, Task
 from manyhands.training.inspection.adoption import Adopted, adopt, build, made_once
@@ -48,7 +49,7 @@ AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
 def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
     """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
     if isinstance(specification.cluster, Sites):
-        experiment = _prepare_server(specification, task or outline_task(specification.task))
+        experiment = server_experiment(specification, task, _prepare_server)
     else:
         experiment = prepare_as(Experiment, specification, task, data_dir)
     _check_memory(experiment)

@@ -11,6 +11,7 @@ import torch
 
 from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.record_privacy import record_privacy
 from manyhands.system import terminal
 from manyhands.system.device import CPU, repeatable, torch_threads
 from manyhands.tasks.profile import EXAMPLES, FEW
@@ -82,6 +83,8 @@ def kernels_for(
     wanted, trial = experiment.specification.kernels, _Trial(experiment, precision, device, threads)
     if wanted == "torch":
         return Kernels(name="torch", why="asked for")
+    if record_privacy(experiment.specification):
+        return Kernels(name="torch", why="auto: DP-SGD needs the gradient of each record")
     if wanted == "compiled":
         try:
             return trial.compile(trial.traced(), "asked for")

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU, Hardware
+from manyhands.experiment.record_privacy import mechanism_of, record_privacy
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
@@ -32,6 +33,7 @@ from manyhands.training.parallel.recomputation import Recomputation
 from manyhands.training.parallel.stage import Stage
 from manyhands.training.parallel.traced_division import TracedDivision
 from manyhands.training.parallel.traced_stage import PipelineStage, ZeroStage
+from manyhands.training.private_learner import PrivateLearner
 from manyhands.training.reader import Reader, holds_open_files
 from manyhands.training.step import TaskStep
 
@@ -70,7 +72,9 @@ class Runtime:
 
     def make_learner(self) -> Learner:
         """A new instance of the model. One thread at a time may compute with it."""
-        return learner_for(self.hardware.kernels.name, self.task)(
+        is_private = record_privacy(self.experiment.specification)
+        kind = PrivateLearner if is_private else learner_for(self.hardware.kernels.name, self.task)
+        learner = kind(
             self.task,
             loss=loss_of(self.task, self.experiment.specification.loss),
             precision=self.hardware.precision,
@@ -79,6 +83,9 @@ class Runtime:
             micro_batch=self.experiment.specification.batch_size,
             fallbacks=self.fallbacks,
         )
+        if isinstance(learner, PrivateLearner):
+            learner.mechanism_of = partial(mechanism_of, self.experiment)
+        return learner
 
     @cached_property
     def fallbacks(self) -> Fallbacks:
