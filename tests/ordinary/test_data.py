@@ -317,7 +317,6 @@ def test_a_real_worker_opens_only_its_own_dataset(tmp_path):
         ),
         (Rows(range(48), lambda row: X[row]), "has no targets, and the model returns no loss"),
         ({"x": X[:48], "labels": Y[:40]}, r"train\['x'\] has 48, train\['labels'\] has 40"),
-        (table(range(48)).assign(town="Ulm"), "the column 'town' cannot be used"),
         (table(range(48)).rename(columns={"label": "kind"}), "has no column called labels, label"),
         ({"a": (X, Y), "b": (X[:, :5], Y)}, "the samples of 'a' and 'b' differ in type or shape"),
         ([], "train= is empty"),

@@ -3,6 +3,7 @@
 import json
 import re
 import stat
+from codecs import BOM_UTF8
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.resources.abc import Traversable
@@ -32,14 +33,24 @@ def read_text(file: Path | Traversable, *, missing: str = "", warn: Callable[[li
     check_size(file)
     _check_beginning(file, read_bytes(file, missing, _LOOKED_AT))
     try:
-        text = _decode(file, read_bytes(file), warn)
-        text = text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace("\r", "\n")
-        text = text.replace("\n\ufeff", "\n").lstrip("\ufeff")  # files that were joined have several marks
+        return as_utf8(file, read_bytes(file), warn).decode()
     except MemoryError:
         raise UserError(f"{file} does not fit into the memory: use a smaller file") from None
-    if (place := text.find("\0")) >= 0:
-        raise UserError(f"{file} is damaged or not a text file: line {line_at(text, place)} has a zero byte")
-    return text.removesuffix("\x1a")  # the end of a file in DOS
+
+
+def as_utf8(file: Path | Traversable, content: bytes, warn: Callable[[list[str]], None] | None) -> bytes:
+    """The content of a file as `read_text` gives it, in UTF-8."""
+    _check_beginning(file, content[:_LOOKED_AT])
+    if not content.isascii() or b"\0" in content[:4]:
+        content = _decode(file, content, warn).lstrip("\ufeff").encode()
+    if b"\r" in content:
+        content = content.replace(b"\r\r\n", b"\n").replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    if BOM_UTF8[:1] in content:
+        content = content.replace(b"\n" + BOM_UTF8, b"\n")  # files that were joined have several marks
+    if (place := content.find(b"\0")) >= 0:
+        line = content.count(b"\n", 0, place) + 1
+        raise UserError(f"{file} is damaged or not a text file: line {line} has a zero byte")
+    return content.removesuffix(b"\x1a")  # the end of a file in DOS
 
 
 def read_bytes(file: Path | Traversable, missing: str = "", most: int = -1) -> bytes:

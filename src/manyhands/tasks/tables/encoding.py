@@ -1,0 +1,112 @@
+"""Aligns a table to a schema by the names of its columns, and makes the inputs and targets of a model."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.errors import UserError
+from manyhands.system.machine_memory import check_memory
+from manyhands.system.terminal import warn
+from manyhands.tasks.tables.cells import Numbers, Places
+from manyhands.tasks.tables.layout import UNNAMED
+from manyhands.tasks.tables.rows import Rows
+from manyhands.tasks.tables.schema import Column, Encoding, Schema
+from manyhands.tasks.tables.table import Table, raise_all
+from manyhands.tasks.tables.words import listed, places_among
+
+_AT_ONCE = 4096
+"""rows that are written together, so that they stay in the processor's cache"""
+
+
+def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> Table:
+    """The table of rows that a schema was not made from; ``options`` are those of `SPELLING`."""
+    names = {schema.target.name, *(column.name for column in schema.inputs), *schema.skipped}
+    numbered = [f"{UNNAMED}{place + 1}" for place in range(len(names))]
+    if not rows.has_header and names == set(numbered) and len(rows.columns) != len(names):
+        if len(rows.columns) != len(names) - 1:
+            raise UserError(f"{rows.file} has {len(rows.columns)} columns without names, but it needs {len(names)}")
+        numbered.remove(schema.target.name)
+        rows = replace(
+            rows, columns=dict(zip(numbered, rows.columns.values(), strict=True)), unnamed=frozenset(numbered)
+        )
+    used = [rows.find([column.name]) for column in (schema.target, *schema.inputs) if column.type == "number"]
+    return Table(rows, options, list(filter(None, used)), schema.missing)
+
+
+def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) -> NDArray[Any]:
+    """These rows as the model takes them, [rows, schema.width]. Warns of missing cells and unknown categories.
+
+    Raises one UserError for all columns that the table lacks, or for all that have wrong cells.
+    """
+    own = _own_names(table.rows, schema)
+    check_memory(4 * len(rows) * schema.width, f"the inputs from {table.rows.file} need", "file")
+    converted: list[Numbers | Places] = []
+    problems, gaps = [], []
+    for column, name in zip(schema.inputs, own, strict=True):
+        try:
+            if column.categories:
+                values, missing = _categories(table, name, column, rows, "so it counts as none of them")
+                converted.append(values)
+            else:
+                converted.append(table.checked(name, column.type))
+                missing = np.isnan(converted[-1])
+                if encoding.whole and (broken := converted[-1] % 1 != 0).any():
+                    raise UserError(f"{table.cell(name, broken.argmax())} is not a whole number")
+            if column.fill is not None and (count := np.count_nonzero(missing[rows])):
+                gaps.append(f"'{name}' ({count:,})")
+        except UserError as error:
+            problems.append(error)
+    raise_all(problems, table.rows, "Correct such cells, or name those that mean missing with na=WORD+WORD")
+    if gaps:
+        warn([f"{table.rows.file}: missing cells are filled in {listed(gaps)}"])
+    inputs = np.empty((len(rows), schema.width), np.int64 if encoding.whole else np.float32)
+    scaled, ends = encoding.scaled and schema.normalise, np.cumsum([one.width for one in schema.inputs])
+    for start in range(0, len(rows), _AT_ONCE):
+        some = slice(start, start + _AT_ONCE)
+        for column, whole, end in zip(schema.inputs, converted, ends, strict=True):
+            inputs[some, end - column.width : end] = _encoded(column, whole[rows[some], None], scaled)
+    return inputs
+
+
+def _encoded(column: Column, values: NDArray[Any], scaled: bool) -> NDArray[Any]:
+    if column.categories:
+        return np.asarray(values == np.arange(column.width))
+    if column.fill is not None:
+        values[np.isnan(values)] = column.fill
+    return (values - column.mean) / column.std if scaled else values
+
+
+def targets_of(table: Table, schema: Schema, rows: Places) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+    """The classes of these rows, int64 [n], or their amounts, float64 [n, 1]; and which rows have one."""
+    name = table.rows.column("targets", [schema.target.name])
+    if schema.classes:
+        classes = _categories(table, name, schema.target, rows, "so its row does not count")[0][rows]
+        return classes, classes >= 0
+    amounts = table.checked(name, "number")[rows]
+    return amounts[:, None], ~np.isnan(amounts)
+
+
+def _own_names(rows: Rows, schema: Schema) -> list[str]:
+    """What a table calls each input."""
+    exact = {schema.target.name, *(column.name for column in schema.inputs)}
+    found = {column.name: rows.find([column.name]) or "" for column in schema.inputs}
+    if lacking := [f"'{name}'" for name, own in found.items() if not own or (own != name and own in exact)]:
+        known = {*found.values(), *(rows.find([name]) for name in (schema.target.name, *schema.skipped))}
+        others = listed(f"'{name}'" for name in rows.columns if name not in known)
+        hint = f"; its other columns are {others}" * bool(others) if rows.has_header else ": add a line with the names"
+        raise UserError(f"{rows.file} lacks the column{'s' * (len(lacking) > 1)} {listed(lacking, 30)}{hint}")
+    return list(found.values())
+
+
+def _categories(table: Table, name: str, column: Column, rows: Places, result: str) -> tuple[Places, NDArray[np.bool_]]:
+    """The place of each cell among the categories, or -1; and which cells are missing. Warns of the other ``rows``."""
+    names = table.names(name)
+    places = np.array(places_among(column.categories, names.texts))
+    missing = names.missing & (places < 0)
+    if len(unknown := rows[((places < 0) & ~missing)[names.places[rows]]]):
+        known = f"is not one of {listed(column.categories, 4)}"
+        warn([f"{table.cell(name, unknown.min())} {known}, {result} ({len(unknown):,} in all)"])
+    return places[names.places], missing[names.places]

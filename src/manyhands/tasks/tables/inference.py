@@ -1,0 +1,222 @@
+"""Finds out what each column of a table is, and sums it up. What the cells cannot show gets a warning or an error."""
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from manyhands.errors import UserError
+from manyhands.system.terminal import warn
+from manyhands.tasks.tables import cells
+from manyhands.tasks.tables.cells import Numbers, Places
+from manyhands.tasks.tables.layout import SNIFFED
+from manyhands.tasks.tables.rows import Ambiguous
+from manyhands.tasks.tables.summary import ColumnSummary, Kind, Sums
+from manyhands.tasks.tables.table import Table, raise_all
+from manyhands.tasks.tables.words import MISSING, TRUTHS, doubts, is_number, listed, loose
+
+FEW = 20
+"""so many different whole numbers can be classes or codes"""
+
+# These match the name of a column, as in patient_id.
+_ID = re.compile(r"(^|_)(id|identifier|uuid|mrn|ssn)$|^id_|^(patient|subject|user|record|case|customer|pat|p)id$")
+_PERSON = re.compile(r"^(patient|subject|person|participant|user|customer)_?(id|name|no|nr|number)$|^(mrn|ssn)$")
+_COUNTER = re.compile(r"(^|_)(no|nr|number|key)$|^(index|idx|row|rownames|patient|subject|case|record|sample|#)$")
+_CODE = re.compile(r"(?<!_of)(^|_)(code|zip|zipcode|postcode|plz|icd_?\d*)$")
+_DATE = re.compile(r"(^|_)(date|dob|birthdate|birthday)(_|$)")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Roles:
+    """What the user has said about the columns of a table."""
+
+    target: str = ""
+    group: str = ""
+    inputs: Sequence[str]
+    are_chosen: bool = False
+    """whether an option has listed the inputs, so that none may be skipped"""
+    numbers: Collection[str] = ()
+    categories: Collection[str] = ()
+    regression: bool | None = None
+
+
+def kinds_of(table: Table, roles: Roles, advice: str) -> dict[str, Kind]:
+    """What the target and each input is. Raises one UserError, with the ``advice``, for all that need a decision."""
+    kinds: dict[str, Kind] = {}
+    problems = {}
+    for column in filter(None, (roles.target, *roles.inputs)):
+        try:
+            kinds[column] = kind = (_of_target if column == roles.target else _of_input)(table, column, roles)
+            if kind in ("number", "date"):
+                table.checked(column, kind)
+        except UserError as error:
+            problems[column] = error
+    raise_all(list(problems.values()), table.rows, advice.format("+".join(problems)))
+    for column, kind in kinds.items():
+        if kind == "category":
+            _warn_of_names(table, column, classes=column == roles.target)
+    if skipped := [f"'{name}' ({kind})" for name, kind in kinds.items() if kind in ("identifier", "text", "empty")]:
+        warn([f"{table.rows.file}: the model does not learn from {listed(skipped)}"])
+    return kinds
+
+
+def _of_target(table: Table, column: str, roles: Roles) -> Kind:
+    """Words and a few whole numbers are classes. Other numbers are amounts."""
+    if roles.regression is not None:
+        return "number" if roles.regression else "category"
+    subject = f"{table.rows.file}: '{column}'"
+    if not _are_mostly_numbers(table, column):
+        counts = table.names(column).counts()
+        if len(counts) > max(FEW, 0.9 * counts.total()):
+            raise Ambiguous(f"{subject} differs in nearly every row: choose another target, or add regression=false")
+        return "category"
+    values = table.values(column, "number")
+    different = np.unique(values[np.isfinite(values)])
+    if not _are_whole(different):
+        if len(different) <= min(FEW, len(values) / 5) or _CODE.search(_words_of(column)):
+            warn([f"{subject} counts as an amount: if its {len(different):,} numbers are codes, add regression=false"])
+        return "number"
+    if len(different) <= FEW:
+        if np.isinf(values).any():
+            raise Ambiguous(
+                f"{table.cell(column, np.isinf(values).argmax())} is not a number: correct it, or add "
+                "regression=false if it is a class"
+            )
+        return "category"
+    if different[0] in (0, 1) and np.ptp(different) == len(different) - 1:
+        raise Ambiguous(
+            f"{subject} has {len(different):,} different whole numbers: add regression=true if they are amounts, or "
+            "regression=false if they are classes"
+        )
+    warn([f"{subject} counts as an amount: if its {len(different):,} numbers are classes, add regression=false"])
+    return "number"
+
+
+def _of_input(table: Table, column: str, roles: Roles) -> Kind:
+    if column in roles.numbers or column in roles.categories:
+        return "number" if column in roles.numbers else "category"
+    if not (sample := _sample(table, column)):
+        return "empty"
+    name, has_numbers = _words_of(column), _are_mostly_numbers(table, column)
+    if (not has_numbers or (_DATE.search(name) and len(sample[0]) == 8)) and _are_mostly_dates(sample):
+        if re.match(r"\d\d?\W\w+\W\d\d\b", sample[0]):
+            warn([f"{table.rows.file}: the years in '{column}' have two digits, so they count as 1969 to 2068"])
+        return "date"
+    if any(cell.lower() in TRUTHS for cell in sample) and not np.isinf(table.values(column, "boolean")).any():
+        truths = table.values(column, "boolean")
+        is_ticked = np.isnan(truths).any() and np.nanmin(truths) == np.nanmax(truths)  # the mean would tick all rows
+        return "category" if is_ticked else "boolean"
+    if has_numbers and _are_amounts(table, column, roles.are_chosen):
+        return "number"
+    different, rows = pc.count_distinct(table.cells(column)).as_py(), len(table.rows)
+    if different <= rows / 2 or different < 1000:  # otherwise it does not matter how many are missing
+        counts = table.names(column).counts()
+        different, rows = len(counts), counts.total()
+    is_varied = different > max(10, rows / 2) or different == rows > 4
+    is_id = _PERSON.search(name) or (_ID.search(name) and different > FEW)
+    if is_varied and roles.are_chosen:
+        raise UserError(f"{table.rows.file}, '{column}' has {different:,} different texts")
+    if is_varied or (is_id and not roles.are_chosen):
+        return "text" if 2 * sum(" " in cell for cell in sample) > len(sample) else "identifier"
+    if has_numbers:
+        warn([f"{table.rows.file}: the numbers in '{column}' count as categories; otherwise add numbers={column}"])
+    return "category"
+
+
+def _are_amounts(table: Table, column: str, is_chosen: bool) -> bool:
+    """Whether a column with mostly numbers measures something, and has neither codes nor identifiers."""
+    name, values = _words_of(column), table.values(column, "number")
+    known, wrong = values[np.isfinite(values)], np.isinf(values)
+    if not is_chosen and (_CODE.search(name) or ((_ID.search(name) or _PERSON.search(name)) and _are_whole(known))):
+        return False
+    if wrong.any():
+        words = pc.unique(cells.as_text(table.cells(column).filter(wrong)))[:SNIFFED].to_pylist()
+        are_levels = len(np.unique(known)) + len(words) <= 10 and _are_whole(known) and wrong.sum() > 1  # 1, 2, 3+
+        are_codes = sum(word[:1].isalpha() for word in words) > FEW  # 250.01, V45
+        return any(map(is_number, words)) or not (wrong.mean() >= 0.05 and (are_levels or are_codes))
+    if is_chosen or len(known) < 10:
+        return True
+    subject = f"{table.rows.file}: '{column}'"
+    if _are_whole(known) and len(np.unique(known[:5000])) == len(known[:5000]):
+        if _COUNTER.search(name):
+            return False
+        if (
+            (np.diff(known) > 0).all()
+            or (known.min() >= 1000 and len(known) ** 2 > 10 * np.ptp(known))
+            or known.min() >= 1e5
+        ):
+            warn([f"{subject} looks like an identifier, but the model learns from it: if it is one, add skip={column}"])
+    elif any(re.match(r"0\d", cell) for cell in _sample(table, column)) or _are_few_and_far(known):
+        warn([f"{subject} counts as an amount: if its numbers are codes, add categories={column}"])
+    if (least := known.min()) in (-9, -99, -999, -9999) and not ((known < 0) & (known != least)).any():
+        warn([f"{subject} has {least:g}: if that stands for a missing value, add na={least:g}"])
+    return True
+
+
+def _are_few_and_far(values: Numbers) -> bool:
+    """As the codes of diagnoses and towns are, but not grades, years or round doses."""
+    different = np.unique(values[:5000])
+    is_few = 2 < len(different) <= min(FEW, len(values) / 5)
+    return bool(is_few and different[0] >= 100 and np.ptp(different) > 0.1 * different[0] and (different % 5).any())
+
+
+def _sample(table: Table, column: str) -> list[str]:
+    """Cells from all over a column, without missing ones."""
+    own = table.cells(column)
+    spread = [own.slice(start, 10) for start in range(0, len(own), max(10, 10 * len(own) // SNIFFED))]
+    texts = [cell.strip() for part in spread for cell in cells.as_text(part).to_pylist()]
+    found = [cell for cell in texts if cell.lower() not in MISSING]
+    return found or [cell for cell in table.names(column).counts() if cell.lower() not in MISSING][:SNIFFED]
+
+
+def _are_mostly_numbers(table: Table, column: str) -> bool:
+    """Counted by rows, or by different cells: most rows of a measurement can be "not done"."""
+    sample = _sample(table, column)
+    numbers = [cell for cell in sample if is_number(re.sub(r"[%$€£¥₹]", "", cell))]
+    return 2 * len(numbers) > len(sample) or len(set(numbers)) > max(10, 0.75 * len(set(sample)))
+
+
+def _are_mostly_dates(sample: Sequence[str]) -> bool:
+    column = pa.chunked_array([sample])
+    return any(np.isfinite(cells.days(column, order)).mean() > 0.5 for order in cells.ORDERS)
+
+
+def _are_whole(values: Numbers) -> bool:
+    return bool((values == np.rint(values)).all())
+
+
+def _words_of(column: str) -> str:
+    """``patient_id`` for PatientID."""
+    return loose(re.sub(r"(?<=[a-z])(?=[A-Z])|\.", " ", column))
+
+
+def _warn_of_names(table: Table, column: str, classes: bool) -> None:
+    names = table.names(column)
+    for name, doubt in islice(doubts(names.counts(), classes=classes), 3 if classes else 1):
+        warn([f"{table.cell(column, (names.places == names.texts.index(name)).argmax())} {doubt}"])
+
+
+def summed_up(table: Table, column: str, kind: Kind, rows: Places, least: int) -> ColumnSummary:
+    """The summary of some rows of a column, without the values that fewer than ``least`` of them share."""
+    summary = ColumnSummary(name=column, kind=kind)
+    if kind in ("category", "boolean"):
+        counts = table.names(column).counts(rows)
+        summary["values"] = {name: counts[name] for name in sorted(counts) if counts[name] >= least}
+    if kind in ("number", "boolean", "date") and (sums := _sums(table.values(column, kind)[rows], least)):
+        summary["sums"] = sums
+    return summary
+
+
+def _sums(values: Numbers, least: int) -> Sums | None:
+    values = values[~np.isnan(values)]
+    if 1 < least <= len(values):
+        different, counts = np.unique(values, return_counts=True)
+        if len(values) - counts.max() < least:  # the sum of many zeros and one other value would be that value
+            values = values[values == different[counts.argmax()]]
+    if len(values) < least:
+        return None
+    return Sums(count=len(values), sum=float(values.sum()), squares=float(np.square(values - values.mean()).sum()))
