@@ -38,6 +38,7 @@ def understood(experiment: Experiment, site: int | None = None) -> UnderstoodRec
         "reduction": ("sum" if sums else "mean") if task.has_data else None,
         "optimizer": _optimizer(experiment),
         "scheduler": _scheduler(experiment),
+        "schema": task.schema.to_json() if task.schema else None,
     }
 
 

@@ -23,6 +23,7 @@ from manyhands.system import terminal
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
 from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, listed_labels
+from manyhands.tasks.tables.frames import Tables
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,7 @@ class DataPart:
     loader: "Loader | None" = None
     notes: tuple[str, ...] = ()
     """for `Task.notes`"""
+    tables: Tables = field(default_factory=Tables)
     batch_size: int | None = None
     """of its DataLoader; the smallest, if each client has one"""
 
@@ -69,6 +71,7 @@ class Conversion:
     """whether the user's own step takes the batches, so that nothing may be converted"""
     words: tuple[str, ...] = ()
     """the classes, if the targets of tables are words"""
+    tables: Tables = field(default_factory=Tables)
 
     def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, DataPart]:
         """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
@@ -81,13 +84,15 @@ class Conversion:
             for name in given
         }
         words = sorted({word for own in opened.values() for data in own.values() for word in _words(data)})
-        if classes and (unknown := sorted(set(words) - set(classes))):
+        tables = self.tables.fitted(opened["train"].values(), tuple(classes or words) if words else (), self.has_step)
+        if classes and not tables.classes and (unknown := sorted(set(words) - set(classes))):
             raise UserError(f"the target '{unknown[0]}' is not among the classes {', '.join(classes)}")
-        conversion = replace(self, words=tuple(classes or words) if words else ())
-        return {
+        conversion = replace(self, words=tuple(classes or words) if words else (), tables=tables)
+        parts = {
             name: conversion._joined(name, clients[name], own) if clients[name] else conversion._one(own[name], name)
             for name, own in opened.items()
         }
+        return parts | {"train": replace(parts["train"], tables=tables)}
 
     # ---- one dataset
 
@@ -152,6 +157,7 @@ class Conversion:
         elif isinstance(data, list) and len(data) == 2 and not self.collate and _are_columns(*data):
             data = tuple(data)
         if isinstance(data, tuple) and data:
+            data = self.tables.converted(data, f"{name}=")
             return _checked(Columns((*map(self._column, data[:-1]), self._column(data[-1], targets=True))), name)
         if isinstance(data, Mapping) and data:
             return _checked(Columns(self._column(data)), name)
@@ -169,7 +175,7 @@ class Conversion:
     def _of_table(self, table: Any, name: str) -> Any:
         if self.has_step:
             return {column: table[column] for column in table.columns}
-        if not (key := target_key(table.columns)):
+        if (key := self.tables.target_in(table)) is None:
             raise UserError(
                 f"the table of {name}= has no column called {', '.join(TARGETS)}: "
                 "write (table.drop(columns=NAME), table[NAME])"

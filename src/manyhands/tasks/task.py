@@ -24,6 +24,8 @@ from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.profile import Profile, Traits
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
+from manyhands.tasks.tables.frames import Tables
+from manyhands.tasks.tables.schema import Encoding, Schema
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Acting
@@ -143,6 +145,9 @@ class Task:
     """natural group of each training sample, whole numbers or names [n], for the partition `groups`"""
     test_groups: Any = None
     """the same for the test samples; the partition `groups` then tests each worker on its own groups"""
+    schema: Schema | None = None
+    """the names, types, categories and scaling of the columns of tables, or the path of a ``schema.json``; default:
+    what the training tables show"""
     acting: "Acting | None" = None
     """how the workers make their own data; the training samples are then empty, and the test samples are the seeds of
     episodes (`manyhands.acting_task`)"""
@@ -153,6 +158,7 @@ class Task:
     validation_groups: Any = field(default=None, repr=False)
     loader_batch_sizes: Mapping[str, int] = field(default_factory=dict, repr=False)
     """by the name of each part of the data that came with a DataLoader"""
+    encoding: Encoding | None = field(default=None, repr=False)
     loader: Loader | None = field(default=None, repr=False)
     """of the training data, if they came with one"""
     notes: tuple[str, ...] = field(default=(), repr=False)
@@ -169,7 +175,12 @@ class Task:
         self._take_values()
         classes = () if isinstance(self.classes, Guess) else self.classes
         given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
-        data = Conversion(self.collate, self.step is not None).all({"train": None, "test": None} | given, classes)
+        tables = Tables.of(self.schema, self.encoding, None if self.step else self.model)
+        classes = classes or tables.classes
+        data = Conversion(self.collate, self.step is not None, tables=tables).all(
+            {"train": None, "test": None} | given, classes
+        )
+        self._set(schema=data["train"].tables.schema, encoding=data["train"].tables.encoding)
         self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
         self._set(notes=(*self.notes, *(note for part in data.values() for note in part.notes)))
         self._take_groups(data)
