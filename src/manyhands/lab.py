@@ -1,5 +1,6 @@
 """Train a specification, and resume, replay, predict or evaluate a run, or join one as a site."""
 
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -24,16 +25,14 @@ from manyhands.clusters.sites.site import Site
 from manyhands.clusters.sites.transport import Connect, require_libraries
 from manyhands.config.json_files import read_json
 from manyhands.errors import UserError
+from manyhands.evaluating import evaluate as evaluate
 from manyhands.experiment.cluster import Processes, Simulated, Sites
-from manyhands.experiment.evaluator import part_size
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.members import as_happened
 from manyhands.experiment.recorder import Observer
 from manyhands.experiment.revisions import revised, revisions_of
-from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification, read_specification
-from manyhands.experiment.stored import as_begun
+from manyhands.experiment.stored import as_begun, task_as_begun
 from manyhands.nodes.faults import Crash
 from manyhands.preparation import outline as outline
 from manyhands.preparation import prepare as prepare
@@ -42,10 +41,9 @@ from manyhands.runs.folder import ORDER, SITES, RunFolder
 from manyhands.runs.format import OrderRow, SitesRecord
 from manyhands.runs.migrations import changed_messages
 from manyhands.system import terminal
-from manyhands.system.device import read_device, repeatable
+from manyhands.system.device import read_device
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
-from manyhands.training.evaluation import Evaluation
 
 if TYPE_CHECKING:
     from manyhands.clusters.processes.pool import ProcessPool
@@ -75,6 +73,8 @@ def train(
     Raises UserError before anything is written if the specification is impossible, or if ``out`` has anything else. If
     the run has to stop early, it raises RunError, and the folder says why.
     """
+    if out and os.path.exists(Path(out, "run.json")):
+        task = task_as_begun(RunFolder(Path(out)).read_run(), specification, task, data_dir)
     experiment = prepare(specification, task, data_dir)
     if pool and isinstance(specification.cluster, Processes):
         from manyhands.clusters.processes.backend import process_backend
@@ -107,7 +107,7 @@ def resume(
     if memory:
         cluster = replace(specification.cluster.require(Simulated, "--memory"), memory=memory)
         specification = replace(specification, cluster=cluster)
-    experiment = prepare(specification, task, data_dir)
+    experiment = prepare(specification, task_as_begun(run.read_run(), specification, task, data_dir), data_dir)
     check_source(run.path, experiment)
     return run_experiment(experiment, backend_of(experiment.specification.cluster), run.path, observer, quiet=quiet)
 
@@ -255,36 +255,3 @@ def dry_run(specification: Specification, *, task: Task | None = None, data_dir:
     """
     specification.cluster.require(Simulated, "a dry run")
     return dry_runs.dry_run(outline(specification, task, data_dir))
-
-
-def evaluate(
-    folder: Path | str,
-    *,
-    task: Task | None = None,
-    data_dir: Path | None = None,
-    progress: Callable[[float], None] = lambda share: None,
-    trust: bool = False,
-) -> Evaluation:
-    """Evaluate the final model of a run on the test set; ``progress`` is called with the share that is done, 0 to 1.
-
-    This does not need the strategy or the optimizer of the run. ``trust`` runs the Python file that defines its task,
-    if that is your own. Raises UserError if the model is missing or does not fit the task.
-    """
-    run = RunFolder(Path(folder))
-    specification = read_specification(run, trust=trust, trained=False)
-    evaluates = run.read_run().get("kernels", {}).get("chosen") == "winograd"  # most compute only gradients
-    specification = replace(as_chosen(run, specification), kernels="auto" if evaluates else "torch")
-    experiment = as_begun(run.read_run(), prepare_as(Experiment, specification, task, data_dir, trains=False))
-    runtime = Runtime(experiment, choose_hardware(experiment))
-    learner = runtime.make_learner()
-    try:
-        weights = learner.flatten(run.read_model())
-    except (RuntimeError, KeyError):
-        name = experiment.task.name
-        raise UserError(f"{run.path / 'model.safetensors'} does not fit {name}: it has different tensors") from None
-    parts, evaluations = runtime.task.test.parts(size := part_size(experiment.task)), []
-    with repeatable(runtime.device):
-        for number, part in enumerate(parts):
-            progress(number / len(parts))
-            evaluations.append(learner.evaluate(weights, part, first=number * size))
-    return Evaluation.merge(evaluations)

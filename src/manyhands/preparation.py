@@ -23,8 +23,10 @@ from manyhands.experiment import checks
 from manyhands.experiment.cluster import Sites
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification
+from manyhands.experiment.split import with_classes_of_data
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
+from manyhands.runs.client_models import has_own_models, only_shared
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.base import DividedModel
 from manyhands.system.capacity import check_processes
@@ -94,6 +96,7 @@ def prepare_as(
     task = examine(
         _adapted(adopted, specification), adopted, batch_size=specification.batch_size, predicts=kind is Outline
     )
+    task = with_classes_of_data(task, specification, adopted.task.classes)
     specification = _for_task(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
@@ -189,8 +192,9 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
 
 def _pretrained(adopted: Adopted, run: RunFolder) -> Task:
     """The task with a model that starts with the final weights of a run."""
-    run.read_run()  # raises UserError if there is none
-    task, state = adopted.task, run.read_model()
+    record, task, state = run.read_run(), adopted.task, run.read_model()
+    if has_own_models(record):
+        task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
 
     own = adopted.outline.state_dict(keep_vars=True)
     if own.keys() != state.keys() or any(

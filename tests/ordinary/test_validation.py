@@ -66,7 +66,6 @@ def test_clients_with_their_own_weights_are_validated_with_them(tmp_path):
         ({"keep": "best"}, Task(model=mlp, **DATA), "--keep best needs validation data"),
         ({"validation": 0.001}, Task(model=mlp, **DATA), "cannot be split off the 48 training samples"),
         ({"validation": 0.1}, MISLEADING, "has validation data already"),
-        ({"strategy": "fedper", "keep": "best"}, MISLEADING, "weights of their own"),
     ],
 )
 def test_what_cannot_work_is_refused(options, task, message):

@@ -60,6 +60,7 @@ def run(argv: Sequence[str]) -> int:
 
     import torch
 
+    from manyhands.runs.client_models import has_own_models, only_shared
     from manyhands.tasks.datasets.texts import encode
     from manyhands.tasks.models.text import continue_text
     from manyhands.tasks.registry import outline_task
@@ -69,6 +70,8 @@ def run(argv: Sequence[str]) -> int:
         module.load_state_dict(folder.read_model())
     except RuntimeError:
         raise UserError(f"{options.run / 'model.safetensors'} does not fit {name}: it has different tensors") from None
+    if has_own_models(folder.read_run()):
+        terminal.warn([only_shared(options.run)])
     start = torch.from_numpy(encode(options.prompt, card))
     context, characters = card.input_shape[0], len(card.classes)
     codes = continue_text(module, start, length, context, options.temperature, options.seed, characters)

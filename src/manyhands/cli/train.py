@@ -209,6 +209,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.report.clients import in_words
     from manyhands.report.numbers import measured, timed
     from manyhands.report.summary import guarantee
+    from manyhands.runs.client_models import CLIENT_MODELS, INDEX
     from manyhands.runs.reading import kept_row
 
     run = RunFolder(folder)
@@ -236,6 +237,8 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             print(f"validation {headline.name} {measured(headline, row[headline.validation_key])}{best}")
         if record["specification"]["cluster"]["name"] == Sites.name and (without := _untested(run, last)):
             print(f"the last evaluation lacks the test samples of {', '.join(without)}")
+        if (folder / INDEX).exists():
+            print(f"each client's own model is in {folder / CLIENT_MODELS}; model.safetensors has what they share")
         for change in record.get("changes", []):
             print(_told(change, clock))
         if "changes" not in record and any(fault.startswith("crash:") for fault in record["specification"]["faults"]):

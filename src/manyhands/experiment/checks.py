@@ -13,7 +13,7 @@ from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline_timeline import check_schedule
 from manyhands.system.tensors import statistics_of
 from manyhands.tasks.batches import leaves
-from manyhands.tasks.metrics import Metric
+from manyhands.tasks.metrics import require_direction
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Guess, Task
 from manyhands.training.inspection.examination import try_model
@@ -104,7 +104,11 @@ def check_server(experiment: Experiment) -> None:
     spec.strategy.check_task(task)
     if not experiment.layout.buffers or is_ordinary(experiment.architecture.meta_module):
         spec.strategy.check_model(experiment.layout)  # otherwise, only a trial shows which buffers are statistics
+    if spec.keep == "best" and spec.strategy.personal(experiment.layout) is not None:
+        raise UserError(f"with {spec.strategy.name}, sites keep only their newest own weights: remove --keep best")
     if not isinstance(task.metrics, Guess):
+        if spec.may_stop_early or spec.keep == "best":
+            require_direction(task.metrics[0])
         task.metrics[0].check_target(spec.until, "--until")
     if isinstance(spec.chosen_optimizer, FromTask) and not callable(task.optimizer):
         _check_own_optimizer(experiment)
@@ -139,16 +143,10 @@ def _check_validation(experiment: Experiment) -> None:
     needs = {"--patience": spec.patience, "--keep best": spec.keep == "best", "ReduceLROnPlateau": experiment.follows}
     if task.validation is None and (option := next((option for option, given in needs.items() if given), None)):
         raise UserError(f"{option} needs validation data: add --validation 0.1, or give the task validation=")
-    first, decides = task.metrics[0], spec.may_stop_early or spec.keep == "best" or experiment.follows == "max"
-    if decides and isinstance(first, Metric) and not first.has_direction:
-        raise UserError(
-            f"manyhands cannot tell whether a higher '{first.name}' is better: write Metric(name=…, of=…, "
-            "higher_is_better=…)"
-        )
-    if spec.keep == "best" and spec.strategy.personal(experiment.layout) is not None:
-        raise UserError(
-            f"the clients of {spec.strategy.name} have weights of their own, so --keep best cannot keep them"
-        )
+    if spec.may_stop_early or spec.keep == "best" or experiment.follows == "max":
+        require_direction(task.metrics[0])
+    if experiment.follows == "min" and task.traits and not task.traits.has_test_loss:
+        raise UserError("ReduceLROnPlateau with mode='min' follows the validation loss: let test_step return one")
 
 
 def _check_messages(experiment: Experiment) -> None:

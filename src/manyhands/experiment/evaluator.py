@@ -7,23 +7,26 @@ at each client. The clients' own weights are tested on their own samples.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import pairwise
+from math import ceil
 from threading import Lock
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.recorder import Clients, RunProgress
+from manyhands.experiment.recorder import Clients, Model, RunProgress
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.images import are_images, picture
-from manyhands.tasks.task import Metric, Task
+from manyhands.tasks.sources import Source
 from manyhands.training.evaluation import ByClient, Evaluation
 from manyhands.training.learner import Learner
+from manyhands.training.tally import Tallies, whole_metrics
 
 AT_ONCE = 100
 """samples in a part of the test set: few, to show progress with large models; a fixed number, so that any number of
@@ -32,11 +35,13 @@ CONFUSED = 10
 """pairs of classes of which the report shows mistakes"""
 EXAMPLES = 3
 """mistakes to show of each pair"""
+PERSONAL = "state/personal"
+"""among the saved tensors of a client: its own weights, once it has trained"""
 
-
-def part_size(task: Task) -> int:
-    """Samples in a part of the test set. A metric such as the AUC needs them all."""
-    return len(task.test) if any(isinstance(one, Metric) and one.whole for one in task.metrics) else AT_ONCE
+Job = Callable[[Learner], Any]
+Compute = Callable[[Sequence[Job]], Sequence[Any]]
+"""gives the result of each job, with any learners of the run"""
+Data = Literal["test", "validation"]
 
 
 class AtClient(NamedTuple):
@@ -46,17 +51,17 @@ class AtClient(NamedTuple):
     """mean over the samples it trained on since the last evaluation; None if it did not train"""
     own: Evaluation | None
     """of its weights after its local steps, on its test samples; None if it lacks one of them"""
-    given: Evaluation | None
-    """of the run's weights combined with its personal ones, on its test samples; None if it has no personal weights"""
+    given: Evaluation | None = None
+    """at sites: of the run's weights, combined with any personal ones, on its test samples"""
 
     def state(self) -> list[Any]:
         """Plain values for JSON."""
-        return [self.train_loss, *(found.state() if found else None for found in (self.own, self.given))]
+        return [self.train_loss, self.own.state() if self.own else None]
 
     @classmethod
     def from_state(cls, state: Sequence[Any]) -> "AtClient":
         """The inverse of ``state``."""
-        return cls(state[0], *(Evaluation.from_state(found) if found else None for found in state[1:]))
+        return cls(state[0], Evaluation.from_state(state[1]) if state[1] else None)
 
 
 @dataclass(eq=False)
@@ -99,40 +104,98 @@ class Evaluator:
         owners[np.concatenate(parts)] = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
         return owners
 
-    def on_test_set(self, weights: Tensor, place: int = 0, sharing: int = 1) -> list[Callable[[Learner], Evaluation]]:
-        """One evaluation of the run's weights for each part of the test set; none if clients have personal weights.
+    def _samples(self, data: Data) -> Source:
+        samples: Source = getattr(self.runtime.task, data)
+        return samples
 
-        If several processes share the work, only the parts of the process at this ``place`` among them.
+    def _parts(self, data: Data) -> list[range]:
+        """The positions of the samples that are evaluated together. With the user's batch size, the batches in them are
+        those of a DataLoader over all samples, or over those of each client."""
+        task, count = self.runtime.task, len(self._samples(data))
+        ends, size = [count], count if data == "validation" or whole_metrics(task) else AT_ONCE
+        if batch := task.batch_size_of(data):
+            size = batch * ceil(AT_ONCE / batch)
+            if task.clients and (groups := getattr(task, f"{data}_groups")) is not None:
+                ends = [*(np.flatnonzero(np.diff(groups)) + 1).tolist(), count]
+        return [range(at, min(at + size, end)) for start, end in pairwise([0, *ends]) for at in range(start, end, size)]
+
+    def _on_parts(
+        self, learner: Learner, weights: Tensor, data: Data, parts: Sequence[range], done: Callable[[range], None]
+    ) -> Evaluation:
+        task, found = self.runtime.task, []
+        tallies, clients = Tallies(task, learner.device), self.experiment.specification.size
+        for part in parts:
+            owners = self._owners[part.start : part.stop] if self.by_client and data == "test" else None
+            samples, batch = self._samples(data).between(part.start, part.stop), task.batch_size_of(data)
+            found.append(learner.evaluate(weights, samples, owners, clients, part.start, batch=batch, tallies=tallies))
+            done(part)
+        return Evaluation.merge(found).finished(tallies)
+
+    def on_all(
+        self, learner: Learner, weights: Tensor, data: Data, progress: Callable[[float], None] = lambda share: None
+    ) -> Evaluation:
+        """The evaluation of these weights on all samples; ``progress`` is called with the share that is done."""
+        parts = self._parts(data)
+        return self._on_parts(learner, weights, data, parts, lambda part: progress(part.stop / parts[-1].stop))
+
+    def on_test_set(self, weights: Tensor, place: int = 0, sharing: int = 1) -> list[Callable[[Learner], Evaluation]]:
+        """Jobs whose results merge into the evaluation of the run's weights; none if clients have personal weights.
+
+        If several processes share the work, only the jobs of the process at this ``place`` among them.
         """
         if self.personal is not None:
             return []
-        task = self.runtime.task
-        size = part_size(task)
-        parts = task.test.parts(size)
-        owners: list[np.ndarray | None] = [None] * len(parts)
-        if self.by_client:
-            owners = [*np.split(self._owners, range(size, len(self._owners), size))]
-        clients = self.experiment.specification.size if self.by_client else 0
-        samples, self._tested = len(self.experiment.task.test), (0, len(self.experiment.task.test))
+        task, parts = self.runtime.task, self._parts("test")
+        samples, self._tested = len(task.test), (0, len(task.test))
 
-        def evaluate(learner: Learner, part: int) -> Evaluation:
-            found = learner.evaluate(weights, parts[part], owners[part], clients, first=part * size)
-            if task.validation is not None and not part:
-                found = replace(found, validation=learner.evaluate(weights, task.validation))
+        def count(part: range) -> None:
             with self._counting:
-                self._tested = min(samples, self._tested[0] + sharing * len(parts[part])), samples
-            return found
+                self._tested = min(samples, self._tested[0] + sharing * len(part)), samples
 
-        return [partial(evaluate, part=part) for part in range(place, len(parts), sharing)]
+        def evaluate(learner: Learner, parts: Sequence[range]) -> Evaluation:
+            found = self._on_parts(learner, weights, "test", parts, count)
+            if task.validation is None or parts[0].start:
+                return found
+            return replace(found, validation=self.on_all(learner, weights, "validation"))
 
-    def kept(
-        self, learner: Learner, best: Tensor | None, last: Tensor, evaluation: Evaluation
-    ) -> tuple[Tensor, Evaluation]:
-        """The weights that the run saves, and their evaluation: the ``best`` ones if there are any, or the last."""
-        if best is None or best.equal(last.cpu()):
-            return last, evaluation
-        best = best.to(last.device)
-        return best, Evaluation.merge([job(learner) for job in self.on_test_set(best)])
+        jobs = [parts] if whole_metrics(task) else [[part] for part in parts]
+        return [partial(evaluate, parts=own) for own in jobs[place::sharing]]
+
+    def on_own_samples(
+        self, weights_of: Callable[[int], Tensor], ranks: Iterable[int], data: Data, compute: Compute
+    ) -> Evaluation:
+        """The evaluation of all samples of these clients, each with the weights of its client."""
+        task, places = self.runtime.task, getattr(self.experiment.split, data)
+        tallies, tested = Tallies(task, self.runtime.device), [rank for rank in ranks if len(places[rank])]
+
+        def evaluate(learner: Learner, rank: int) -> Evaluation:
+            samples = self._samples(data).select(places[rank])
+            return learner.evaluate(weights_of(rank), samples, batch=task.batch_size_of(data), tallies=tallies)
+
+        jobs = [partial(evaluate, rank=rank) for rank in tested]
+        # Tallies take one client after the other.
+        found = [compute([job])[0] for job in jobs] if whole_metrics(task) else compute(jobs)
+        by_client = ByClient.gather(dict(zip(tested, found, strict=True)), len(places))
+        return replace(Evaluation.merge(found).finished(tallies), by_client=by_client)
+
+    def of_model(self, model: Model, initial: Tensor, compute: Compute) -> Evaluation:
+        """Its evaluation on the test and validation data. ``initial``: the weights with which the run began."""
+        if self.personal is None:
+            return Evaluation.merge(compute(self.on_test_set(model.weights)))
+
+        def weights_of(rank: int) -> Tensor:
+            return self.with_own(model.weights, model.personal.get(rank), initial)
+
+        on = partial(self.on_own_samples, weights_of, range(self.experiment.specification.size), compute=compute)
+        return replace(on("test"), validation=None if self.runtime.task.validation is None else on("validation"))
+
+    def with_own(self, weights: Tensor, own: Tensor | None, initial: Tensor) -> Tensor:
+        """The run's weights combined with the personal ones of a client, or with the initial ones in their place."""
+        if (mask := self.personal) is None:
+            return weights
+        mixed = weights.clone()
+        mixed[mask] = initial[mask] if own is None else own.to(mixed.device)
+        return mixed
 
     def confused(self, evaluation: Evaluation) -> list[dict[str, Any]]:
         """The most frequent mistakes: ``{"true", "predicted", "count", "images"}``, with the classes as numbers.
@@ -171,28 +234,19 @@ class Evaluator:
             return acting.film(learner.module)
 
     def clients_to_evaluate(self, nodes: Iterable[Node]) -> list[Node]:
-        """The clients that trained since the last evaluation; all clients if they have personal weights."""
-        workers = [node for node in nodes if node.role == "worker"] if self.by_client else []
-        return [node for node in workers if self.personal is not None or node.account.loss_samples]
+        """The clients that trained since the last evaluation."""
+        return [node for node in nodes if node.role == "worker" and node.account.loss_samples] if self.by_client else []
 
-    def at_client(self, learner: Learner, node: Node, weights: Tensor | None) -> AtClient:
-        """Evaluate a client. ``weights``: the run's weights, needed only if clients have personal ones."""
-        own = given = None
-        if self.tests_at(node):
-            task = self.runtime.task
-            samples = task.test.select(self.experiment.split.test[node.rank])
-            if self._has_own(node):
-                own = learner.evaluate(node.weights, samples, measured=False)
-            if self.personal is not None:
-                assert weights is not None
-                given = learner.evaluate(mixed := self.given(node, weights, self.personal), samples)
-                if task.validation is not None and len(places := self.experiment.split.validation[node.rank]):
-                    given = replace(given, validation=learner.evaluate(mixed, task.validation.select(places)))
-        return AtClient(node.account.mean_loss, own, given)
+    def at_client(self, learner: Learner, node: Node) -> AtClient:
+        """Evaluate the weights that a client has after its local steps."""
+        if not self.tests_at(node):
+            return AtClient(node.account.mean_loss, None)
+        samples = self.runtime.task.test.select(self.experiment.split.test[node.rank])
+        return AtClient(node.account.mean_loss, learner.evaluate(node.weights, samples, measured=False))
 
     def tests_at(self, node: Node) -> bool:
         """Whether a client has a model to test, which takes time; many clients only have a training loss."""
-        return bool(len(self.experiment.split.test[node.rank])) and (self.personal is not None or self._has_own(node))
+        return bool(len(self.experiment.split.test[node.rank])) and self._has_own(node)
 
     def _has_own(self, node: Node) -> bool:
         """Whether a client has weights from its own local steps."""
@@ -212,20 +266,15 @@ class Evaluator:
     ) -> tuple[Evaluation, Clients | None]:
         """The run's evaluation and that of its clients, from the parts of the test set and the clients by rank."""
         metrics = self.experiment.task.metrics  # parts from other processes come without them
+        evaluation = Evaluation.merge(on_test_set).measuring(metrics)
         if not self.by_client:
-            return Evaluation.merge(on_test_set).measuring(metrics), None
-        if self.personal is None:
-            evaluation = Evaluation.merge(on_test_set).measuring(metrics)
-            given = evaluation.by_client
-        else:
-            found = {rank: client.given for rank, client in sorted(at_clients.items()) if client.given}
-            evaluation = Evaluation.merge(list(found.values())).measuring(metrics)
-            given = ByClient.gather(found, self.experiment.specification.size)
+            return evaluation, None
+        given = evaluation.by_client
         assert given is not None
         trained = {rank: client.train_loss for rank, client in at_clients.items() if client.train_loss is not None}
         own = {rank: client.own for rank, client in at_clients.items() if client.own}
         return evaluation, Clients(
-            loss_sums=given.loss_sums,
+            loss_sums=given.loss_of_samples,
             right=given.right,
             samples=given.samples,
             trained=trained,

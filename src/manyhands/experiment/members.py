@@ -9,6 +9,7 @@ for it, and continue from the last checkpoint.
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import pairwise
 from math import ceil, inf
 from typing import Any
 
@@ -60,6 +61,13 @@ class Members:
         """The workers that take part now."""
         everybody = range(self.specification.size)
         return tuple(rank for rank in everybody if rank not in self.away) if self.away else everybody
+
+    def phases(self, rounds: int) -> list[tuple[int, int]]:
+        """How many workers take part, and in how many of the first rounds, if nothing else changes."""
+        starts = [0, *(min(rounds, change["step"] // self.steps) for change in self.changes), rounds]
+        away = [0, *(len(change["away"]) for change in self.changes)]
+        spans = zip(away, pairwise(starts), strict=True)
+        return [(self.specification.size - gone, end - start) for gone, (start, end) in spans if end > start]
 
     @cached_property
     def crashes(self) -> list[Crash]:

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from math import inf, isfinite, nan
+from math import isfinite, nan
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
@@ -19,17 +19,27 @@ from manyhands.nodes.trace import Trace, encode
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
 from manyhands.runs.format import EarlyRow, OrderRow
 from manyhands.runs.statistics import spread, worst_decile
+from manyhands.system import terminal
+from manyhands.system.spill import rest
 from manyhands.training.evaluation import Evaluation
 
 DIGITS = 5
 """decimal places in ``clients.jsonl`` and ``workers.jsonl``, which can be large"""
 
-BEST = "best/weights"
-"""in a checkpoint: those that ``--keep best`` would save"""
+BEST, BEST_PERSONAL = "best/weights", "best/personal/"
+"""in a checkpoint: the weights that ``--keep best`` would save; those of a client end with its rank"""
 
 Row = dict[str, Any]
 Observer = Callable[[Row], None]
 """called with each new row of the history"""
+
+
+class Model(NamedTuple):
+    """What a run evaluates and saves."""
+
+    weights: Tensor
+    personal: Mapping[int, Tensor]
+    """by rank: the weights that clients keep for themselves, if they have trained any"""
 
 
 class RunProgress(NamedTuple):
@@ -138,10 +148,14 @@ class Recorder:
     observer: Observer | None = None
     repeated: int | None = None
     """if this run repeats another one: the epochs or rounds that the other one had, whatever the metrics say now"""
+    acts: bool = False
+    """whether the workers act in environments"""
     rows: int = 0
     """number of rows in the history"""
     best: Tensor | None = None
     """with ``--keep best``: the weights with the best validation so far"""
+    best_personal: Mapping[int, Tensor] = field(default_factory=dict)
+    """and `Model.personal` at that time"""
     _validated: list[Row] = field(default_factory=list)
     """the rows after the first epoch or round, if there are validation data"""
     _headline: Measure = ACCURACY
@@ -162,22 +176,26 @@ class Recorder:
         orders = self.folder.read_rows(ORDER, OrderRow)  # an epoch can have several, if workers have changed
         self.folder.cut_rows(ORDER, sum(row["completed"] <= checkpoint.completed for row in orders))
         self.rows, self.best = checkpoint.rows, checkpoint.tensors.get(BEST)
+        keys = [key for key in checkpoint.tensors if key.startswith(BEST_PERSONAL)]
+        self.best_personal = {int(key.removeprefix(BEST_PERSONAL)): checkpoint.tensors[key] for key in keys}
         self._validated = [row for row in self.folder.read_history() if row["completed"] and "validation_loss" in row]
         self._headline = headline_of(self.folder.read_run())
 
     def saved(self) -> dict[str, Tensor]:
         """What a checkpoint must have of the recorder."""
-        return {} if self.best is None else {BEST: self.best}
+        personal = {f"{BEST_PERSONAL}{rank}": own for rank, own in self.best_personal.items()}
+        return {} if self.best is None else {BEST: self.best} | personal
 
     def scores(self, mode: str) -> list[float]:
         """The result of each validation: with ``min`` the loss, with ``max`` the first metric; otherwise nothing."""
         key = {"min": LOSS, "max": self._headline}[mode].validation_key if mode else ""
-        return [nan if row[key] is None else row[key] for row in self._validated] if mode else []
+        return [nan if row.get(key) is None else row[key] for row in self._validated] if mode else []
 
     def _best_row(self) -> Row:
-        """The first of those with the best validation."""
+        """The first of those with the best validation. As long as the metric has had no value, the last one."""
         key, sign = self._headline.validation_key, 1 if self._headline.higher_is_better else -1
-        return max(self._validated, key=lambda row: -inf if row[key] is None else sign * row[key])
+        rows = [row for row in self._validated if row.get(key) is not None]
+        return max(rows, key=lambda row: sign * row[key], default=self._validated[-1])
 
     def record(
         self,
@@ -185,7 +203,7 @@ class Recorder:
         evaluation: Evaluation,
         nodes: Sequence[NodeAccount],
         *,
-        weights: Tensor | None = None,
+        model: Model | None = None,
         seconds: float,
         consensus: float,
         clients: Clients | None = None,
@@ -195,7 +213,7 @@ class Recorder:
 
         If the training has diverged, raise RunError and write nothing.
 
-        ``weights`` are those that were evaluated, ``nodes`` all nodes by rank, and ``position`` the steps so
+        ``model`` is what was evaluated, ``nodes`` all nodes by rank, and ``position`` the steps so
         far. ``clients`` adds a row to ``clients.jsonl``. Without it, the training losses of several
         workers go to ``workers.jsonl``. Also writes ``trace.json`` when it is due.
         """
@@ -218,7 +236,7 @@ class Recorder:
             "completed": completed,
             **(position or {}),
             "samples": samples,
-            **({"environment_steps": steps} if evaluation.loss is None and evaluation.samples else {}),
+            **({"environment_steps": steps} if self.acts else {}),
             "train_loss": _mean(sum(node.loss_sum for node in nodes), sum(node.loss_samples for node in nodes)),
             **_measured(evaluation),
             "consensus": consensus,
@@ -227,8 +245,9 @@ class Recorder:
         if validation := evaluation.validation:
             self._headline = validation.metrics[0]
             self._validated += [row] * bool(completed)
-            if completed and self.specification.keep == "best" and weights is not None and self._best_row() is row:
-                self.best = weights.to("cpu", copy=True)
+            if completed and self.specification.keep == "best" and model and self._best_row() is row:
+                self.best = model.weights.to("cpu", copy=True)
+                self.best_personal = {rank: _copied(own) for rank, own in model.personal.items()}
         if clients:
             row |= clients.figures()
             self.folder.append_row(CLIENTS, clients.row(completed))
@@ -248,6 +267,12 @@ class Recorder:
         if self.observer:
             self.observer(row)
         return over
+
+    def warn(self, warning: str) -> None:
+        """Say something about the results, and keep it in ``run.json``; only once."""
+        if warning not in (before := self.folder.read_run().get("warnings", [])):
+            self.folder.update_run(warnings=[*before, warning])
+            terminal.warn([warning], always=True)
 
     def record_early(self, row: Row, evaluation: Evaluation) -> None:
         """Append an evaluation within an epoch to ``early.jsonl``."""
@@ -289,7 +314,10 @@ class Recorder:
         """
         if self.specification.until is not None:
             self.folder.update_run(reached=self._reached(evaluation))
-        if self.best is not None:
+        selects = self.specification.patience or self.specification.keep == "best"
+        if selects and self._validated and self._best_row().get(self._headline.validation_key) is None:
+            self.warn(f"'{self._headline.name}' never had a value on the validation data, so it has selected nothing")
+        elif self.best is not None:
             self.folder.update_run(kept=self._best_row()["completed"])
         self.folder.write_json("evaluation.json", evaluation.to_json() | ({"confused": confused} if confused else {}))
         if episode:
@@ -297,6 +325,11 @@ class Recorder:
         save_model(self.folder)
         ledgers = {rank: node.ledger for rank, node in enumerate(nodes)}
         write_ledger(self.folder, ledgers, self.specification.cluster.clock, self.specification.size, seconds)
+
+
+def _copied(weights: Tensor) -> Tensor:
+    rest()  # the weights of all clients may not fit into memory
+    return weights.to("cpu", copy=True)
 
 
 def _measured(evaluation: Evaluation) -> Row:

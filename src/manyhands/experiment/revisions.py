@@ -17,6 +17,8 @@ import numpy as np
 
 from manyhands.errors import UserError
 from manyhands.experiment.specification import Specification
+from manyhands.measures import headline_of
+from manyhands.nodes.faults import Crash
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
 from manyhands.system.terminal import silenced
@@ -39,11 +41,13 @@ class Revision:
     """whether the results of a run may be different; the model can be on any device, also on "meta" """
     computed_by: tuple[str, ...] = ()
     """the kernels or executors that had the fault, if only some had it"""
+    was_right: Callable[[Mapping[str, Any]], bool] = lambda record: False
+    """whether the ``run.json`` of a run shows that it did not have the fault"""
 
     def excepts(self, record: Mapping[str, Any]) -> bool:
-        """Whether the run of this ``run.json`` was computed by others."""
+        """Whether the run of this ``run.json`` was right, or computed by others."""
         used = record.get("kernels", {}).get("chosen"), (record.get("executor") or {}).get("name")
-        return bool(self.computed_by) and {*used}.isdisjoint(self.computed_by)
+        return (bool(self.computed_by) and {*used}.isdisjoint(self.computed_by)) or self.was_right(record)
 
 
 _COMPRESS_ONLY_PARAMETERS = (
@@ -196,10 +200,48 @@ def _timed_evaluation_mode(specification: Specification, task: "Task", model: "n
     return (drops and may_be_gpu) or traits.evaluation_flops not in (None, task.profile.passes.few.end.flops)
 
 
+def _ignored_test_loader(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """With known layers and a loss of torch, the size of the batches changes only the rounding."""
+    has_collate = any(getattr(part, "keeps_collate", False) for part in (task.test, task.validation))
+    return has_collate or bool(task.batch_size_of("validation") and task.traits and not task.traits.known)
+
+
+def _tested_first_clients(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(specification.test_samples and task.clients) and task.test_groups is not None
+
+
+def _averaged_metrics(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Validations of personal models also skipped the clients without test samples."""
+    from manyhands.nodes.layout import Layout
+    from manyhands.training.tally import whole_metrics
+
+    if not task.has_data:  # the server of sites
+        return bool(whole_metrics(task))
+    differs = bool(whole_metrics(task)) or task.validation is not None
+    return differs and specification.strategy.personal(Layout.of(model)) is not None
+
+
+def _selects_by_an_error(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    first = task.metrics[0]
+    return (specification.may_stop_early or specification.keep == "best") and not first.higher_is_better
+
+
+def _knew_the_direction(record: Mapping[str, Any]) -> bool:
+    return not headline_of(dict(record)).higher_is_better
+
+
+def _planned_privacy(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    strategy, crashes = specification.strategy, any(isinstance(fault, Crash) for fault in specification.faults)
+    is_private = isinstance(strategy, Federated) and strategy.privacy.private
+    return is_private and task.has_data and (crashes or specification.may_stop_early)
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
 """and one that began before this keeps the scaling of its inputs, because its weights were trained on them"""
+TESTS_ALL_CLIENTS = 14
+"""and one that began before this keeps its test samples, so that its rows can be compared"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -214,6 +256,11 @@ REVISIONS: dict[int, Revision] = {
     10: Revision("sends only the buffers that a model is seen to change", _guessed_buffers),
     11: Revision("watches the state of torch's own layers like that of any other", _skipped_known_layers),
     12: Revision("simulates the time of what a model computes only in training mode", _timed_evaluation_mode),
+    13: Revision("evaluates with the batches of the test data's DataLoader", _ignored_test_loader),
+    TESTS_ALL_CLIENTS: Revision("takes --test-samples from every client", _tested_first_clients),
+    15: Revision("combines the metrics of clients that are not alike correctly", _averaged_metrics),
+    16: Revision("sees that a lower first metric is better", _selects_by_an_error, was_right=_knew_the_direction),
+    17: Revision("computes ε for the rounds and clients that a run had", _planned_privacy),
 }
 
 

@@ -60,6 +60,7 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     functions = [task.model, task.loss, *(getattr(metric, "of", None) for metric in task.metrics)]
     given: dict[str, Any] = {"step": task.step, "scheduler": task.scheduler, "optimizer": task.optimizer}
     given |= {"collate": getattr(task.train, "collate", None), "test batches": getattr(task.test, "collate", None)}
+    given |= {"test_step": task.test_step}
     functions += filter(callable, given.values())
     codes += [_code(function) for function in functions if function is not None]
     codes = [code for code in codes if code.__module__.partition(".")[0] not in _NOT_COUNTED]
@@ -73,18 +74,25 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     }
 
 
-def _data(task: "Task", train: str, test: str) -> str:
+def _data(task: "Task", train: str, test: str, *, with_classes: bool = True) -> str:
     """A digest of the data of a task, from those of its samples."""
     groups = "" if task.groups is None else str(list(task.groups))
     groups += "" if task.test_groups is None else str(task.test_groups.tolist())
-    about = repr((tuple(task.classes), task.mean, task.std, task.augmentation))
+    about = repr((tuple(task.classes) * with_classes, task.mean, task.std, task.augmentation))
     about += "" if task.validation is None else task.validation.digest
     return _digest(train, test, groups, about)
 
 
 def updated(before: Json | None, now: Json, task: "Task") -> Json | None:
-    """A stored source, with today's digest of the data if they are the same: version 0.1.0 read a Dataset whole."""
-    if before is None or "revisions" in before or before["data"] == now["data"]:
+    """A stored source, with today's digest of the data if they are the same.
+
+    Version 0.1.0 read a Dataset whole, and version 0.2.0 found no classes if the training batches mix them.
+    """
+    if before is None or before["data"] == now["data"]:
+        return before
+    if before["data"] == _data(task, task.train.digest, task.test.digest, with_classes=False):
+        return before | {"data": now["data"]}
+    if "revisions" in before:
         return before
     with suppress(UserError):
         if before["data"] == _data(task, task.train.in_memory.digest, task.test.in_memory.digest):
@@ -99,6 +107,7 @@ def _settings(task: "Task") -> dict[str, str]:
         "statistics": task.statistics,
     }
     settings |= {"reduction": task.reduction, "scale_inputs": task.scale_inputs is not None and str(task.scale_inputs)}
+    settings |= {"test_batch_size": task.test_batch_size}
     return {name: _digest(repr(value)) for name, value in settings.items() if value}
 
 

@@ -13,7 +13,7 @@ from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import LabelFlip, by_rank
 from manyhands.tasks.partition import Groups, Iid, share_test_set, skewed
 from manyhands.tasks.sources import Samples, Source
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Guess, Task
 from manyhands.training.mesh import Mesh
 
 
@@ -30,6 +30,14 @@ class DataSplit:
     def sizes(self) -> list[int]:
         """The number of training samples of each worker."""
         return [len(part) for part in self.train]
+
+    @cached_property
+    def names(self) -> list[list[str]]:
+        """For each worker, the task's clients whose datasets it has."""
+        task = self.task
+        if not task.clients or (len(self.train) > 1 and self.specification.partition.assigning != Groups()):
+            return [[] for _ in self.train]
+        return [[task.clients[group] for group in np.unique(task.groups[part])] for part in self.train]
 
     @cached_property
     def test(self) -> list[np.ndarray]:
@@ -79,6 +87,19 @@ class DataSplit:
         targets = samples.targets.clone()
         targets[places] = len(task.classes) - 1 - targets[places]
         return replace(task, train=replace(samples, targets=targets))
+
+
+def with_classes_of_data(task: Task, specification: Specification, listed: tuple[str, ...]) -> Task:
+    """The task with the classes of its samples, if the partition needs them and the model predicts none.
+
+    ``listed``: their names, if the data have any.
+    """
+    if task.classes or task.acting or not specification.partition.assigning.by_class:
+        return task
+    labels = task.train.labels(read=True)
+    if labels is None or labels.min() < 0 or labels.max() >= max(len(listed), len(labels)):
+        return task
+    return replace(task, classes=Guess(listed if labels.max() < len(listed) else map(str, range(labels.max() + 1))))
 
 
 def split_data(specification: Specification, task: Task, mesh: Mesh) -> DataSplit:

@@ -40,7 +40,7 @@ def curvature(learner: "Learner") -> float:
 
     samples, parameters, start = len(learner.task.train), learner.parameters, learner.initial_weights
     batch = Batch(np.linspace(0, samples - 1, min(SAMPLES, samples)).astype(np.int64), number=0)
-    norm = float(start[:parameters].norm())
+    norm = float(start[:parameters].norm()) or 1.0  # weights may start at zero
 
     def gradient(distance: float, direction: "Tensor") -> "Tensor":
         weights = start.clone()
@@ -50,6 +50,8 @@ def curvature(learner: "Learner") -> float:
     initial = learner.gradient(start.clone(), batch, rank=0)[0]
     change = initial
     for _ in range(STEPS):
+        if not change.any():  # the loss is flat or straight here
+            return 0.0
         direction = change
         change = gradient(NEAR, direction) - initial
     near, far = change.norm() / NEAR, (gradient(FAR, direction) - initial).norm() / FAR

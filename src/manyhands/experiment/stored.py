@@ -1,12 +1,41 @@
 """The experiment of a stored run, as it began."""
 
 from dataclasses import replace
+from pathlib import Path
 
 from manyhands.config.json_files import Json
+from manyhands.config.own_code import file_of
 from manyhands.experiment.beginning import Beginning
 from manyhands.experiment.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.revisions import IN_BLOCKS, OBSERVED_SCALING, REVISIONS
+from manyhands.experiment.revisions import IN_BLOCKS, OBSERVED_SCALING, REVISIONS, TESTS_ALL_CLIENTS
+from manyhands.experiment.specification import Specification
+from manyhands.measures import headline_of
+from manyhands.system import terminal
+from manyhands.tasks.registry import load_task
+from manyhands.tasks.task import Metric, Task
+
+
+def task_as_begun(record: Json, specification: Specification, task: Task | None, data_dir: Path | None) -> Task | None:
+    """The task with the test samples of a stored run, and with the direction that it has assumed for its metric."""
+    count, selects = specification.test_samples, specification.may_stop_early or specification.keep == "best"
+    if task is None and (count or selects) and file_of(specification.task):
+        task = load_task(specification.task, data_dir, augment=specification.augment)
+    if task is None:
+        return None
+    took_first = TESTS_ALL_CLIENTS not in (record.get("source") or {}).get("revisions", ())
+    if count and took_first and task.clients and task.test_groups is not None:
+        task = replace(task, test=task.test.first(count), test_groups=task.test_groups[:count])
+    (first, *others), stored = task.metrics, headline_of(record)
+    has_selected = any(
+        record["specification"].get(key) not in (None, 0, "last") for key in ("until", "patience", "keep")
+    )
+    if has_selected and isinstance(first, Metric) and not first.has_direction and first.name == stored.name:
+        better = "higher" if stored.higher_is_better else "lower"
+        terminal.warn([f"the run has assumed that a {better} '{first.name}' is better, which is not certain"])
+        first = replace(first, higher_is_better=stored.higher_is_better, has_direction=True)
+        task = replace(task, metrics=(first, *others))
+    return task
 
 
 def as_begun(record: Json, experiment: Experiment) -> Experiment:

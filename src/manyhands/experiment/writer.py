@@ -11,24 +11,22 @@ from torch import Tensor
 from manyhands.config.json_files import Json
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.early import EarlyRows, Snapshot, position
-from manyhands.experiment.evaluator import AtClient, Evaluator
+from manyhands.experiment.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
 from manyhands.experiment.kernel_choice import Kernels
-from manyhands.experiment.recorder import Observer, Recorder
+from manyhands.experiment.recorder import Model, Observer, Recorder
 from manyhands.experiment.records import for_the_report
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
+from manyhands.runs.client_models import write_client_models
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.saved_model import save_model
+from manyhands.strategies.federated import Federated
 from manyhands.system import terminal
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.fallback import Fallbacks
 from manyhands.training.learner import Learner
-
-Job = Callable[[Learner], Any]
-Compute = Callable[[Sequence[Job]], Sequence[Any]]
-"""gives the result of each job, with any learners of the run"""
 
 
 @dataclass(frozen=True)
@@ -106,12 +104,18 @@ class RunWriter:
         self._runtime, self._tester, self._strategy = runtime, tester, experiment.specification.strategy
         self.evaluator = Evaluator(runtime)
         self.recorder = Recorder(
-            run.folder, experiment.specification, experiment.task.epoch_length, run.observer, run.repeated
+            run.folder,
+            experiment.specification,
+            experiment.task.epoch_length,
+            run.observer,
+            run.repeated,
+            acts=bool(experiment.task.acting),
         )
         self.early = EarlyRows(experiment)
         self.write_own_results: Callable[[], None] = lambda: None
         """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
         self._noted = Fallbacks()
+        self._accounted = [(experiment.specification.size, experiment.specification.total)]
         self._note_hardware(run)
         if run.resume and trains:
             self._note_kernels(run)
@@ -179,17 +183,25 @@ class RunWriter:
     # ---- from reports
 
     def end_round(
-        self, completed: int, now: int, weights: Tensor, reports: Sequence[NodeReport], cluster: Json | None = None
+        self,
+        completed: int,
+        now: int,
+        weights: Tensor,
+        reports: Sequence[NodeReport],
+        cluster: Json | None = None,
+        compute: Compute | None = None,
     ) -> bool:
         """Write a row and a checkpoint, and after the last row the results. Returns whether the training is over.
 
-        ``weights``: those of the run. If no report has an evaluation of them, the tester makes it.
+        ``weights``: those of the run. If no report has an evaluation of them, the tester or ``compute`` makes it.
         """
         self._evaluate_held(reports)
         accounts, coordinators = [report.account for report in reports], self.experiment.coordinators
         parts = [report.evaluation for report in reports if report.evaluation]
+        personal = {rank: report.tensors[PERSONAL] for rank, report in enumerate(reports) if PERSONAL in report.tensors}
+        model = Model(weights, {} if self.evaluator.personal is None else personal)
         evaluation, clients = self.evaluator.sum_up(
-            parts or self._one_by_one(self.evaluator.on_test_set(weights)),
+            parts or [self._evaluate(model, compute)],
             {rank: report.client for rank, report in enumerate(reports) if report.client},
         )
         step = completed * self.experiment.plan.steps_per_epoch
@@ -197,15 +209,16 @@ class RunWriter:
             completed,
             evaluation,
             accounts,
-            weights=weights,
+            model=model,
             seconds=now / 1e9,
             consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
             clients=clients,
             position=position(self.experiment, step) if self._strategy.unit == "epoch" else None,
         )
         self.experiment.observe(self.scores)
+        self._note_privacy(completed if over else self.experiment.plan.total)
         if over:  # before the last checkpoint, after which nothing is left to resume
-            self._finish(completed, now, weights, evaluation, accounts)
+            self._finish(completed, now, model, evaluation, accounts)
         for report in reports:
             if report.numbers:
                 report.numbers |= {"over": over, "loss": [0.0, 0]}  # the row has these losses
@@ -213,22 +226,48 @@ class RunWriter:
         self.save(completed, now, reports, cluster)
         return over
 
+    def _evaluate(self, model: Model, compute: Compute | None = None) -> Evaluation:
+        return self.evaluator.of_model(model, self._tester.initial_weights, compute or self._one_by_one)
+
+    def _note_privacy(self, rounds: int) -> None:
+        """Correct the guarantee in ``run.json`` if clients have left, or if the run ends after fewer rounds."""
+        strategy, folder = self._strategy, self.recorder.folder
+        if not (isinstance(strategy, Federated) and strategy.privacy.private and self.experiment.task.has_data):
+            return  # a server of sites has its own account
+        if (phases := self.experiment.members.phases(rounds)) != self._accounted:
+            facts = strategy.privacy.spent([(strategy.selected(there) / there, count) for there, count in phases])
+            folder.update_run(facts=folder.read_run()["facts"] | facts)
+            self._accounted = phases
+
     def _finish(
-        self, completed: int, now: int, weights: Tensor, evaluation: Evaluation, accounts: Sequence[NodeAccount]
+        self, completed: int, now: int, model: Model, evaluation: Evaluation, accounts: Sequence[NodeAccount]
     ) -> None:
         if self._strategy.evaluates_while_training and completed < self.experiment.plan.total:
             for account in accounts:
                 account.ledger.fill(now)  # the node may have been in the middle of something
-        weights, evaluation = self.evaluator.kept(self._tester, self.recorder.best, weights, evaluation)
+        best = self.recorder.best
+        if best is not None and (model.personal or not best.equal(model.weights.cpu())):
+            model = Model(best.to(model.weights.device), self.recorder.best_personal)
+            evaluation = self._evaluate(model)
         self.recorder.finish(
             evaluation,
             accounts,
             seconds=now / 1e9,
-            save_model=partial(save_model, self._tester, weights),
+            save_model=partial(self._save_model, model),
             confused=for_the_report("pictures of mistakes", partial(self.evaluator.confused, evaluation)) or [],
-            episode=for_the_report("episode", partial(self.evaluator.episode, self._tester, weights)),
+            episode=for_the_report("episode", partial(self.evaluator.episode, self._tester, model.weights)),
         )
         self.write_own_results()
+
+    def _save_model(self, model: Model, folder: RunFolder) -> None:
+        tester, (weights, personal) = self._tester, model
+        if self.evaluator.personal is not None and self.experiment.task.has_data:  # sites save their own
+            names = self.experiment.split.names
+            owned = [*personal.items(), *[(None, None)] * (len(personal) < len(names))]
+            mixed = partial(self.evaluator.with_own, weights, initial=tester.initial_weights)
+            states = ((rank, tester.named_tensors(mixed(own))) for rank, own in owned)
+            write_client_models(folder, tester.state_dict(weights), states, names)
+        save_model(tester, weights, folder)
 
     def save(self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None) -> None:
         """Write a checkpoint, and what chance has decided until then."""
@@ -271,15 +310,15 @@ class RunWriter:
             if evaluator.tests_at(node):
                 tested.append(node)
             else:
-                reports[node.rank].client = evaluator.at_client(self._tester, node, weights)
-        at_clients = [partial(evaluator.at_client, node=node, weights=weights) for node in tested]
+                reports[node.rank].client = evaluator.at_client(self._tester, node)
+        at_clients = [partial(evaluator.at_client, node=node) for node in tested]
         results = (compute or self._one_by_one)([*parts, *at_clients])
         if parts:
             reports[coordinators[0].rank].evaluation = Evaluation.merge(results[: len(parts)])
         for node, client in zip(tested, results[len(parts) :], strict=True):
             reports[node.rank].client = client
 
-        over = self.end_round(coordinators[0].completed, now, weights, reports, cluster)
+        over = self.end_round(coordinators[0].completed, now, weights, reports, cluster, compute)
         for node in coordinators:
             node.over = over
         for node in nodes:

@@ -21,6 +21,7 @@ from mlflow.tracking import MlflowClient
 
 from manyhands.errors import UserError
 from manyhands.export import Content
+from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.reading import RunView
 from manyhands.system import shell
 
@@ -71,7 +72,7 @@ def _write(client: MlflowClient, run: RunView, place: str | None) -> None:
         client.log_batch(made, params=some_parameters)
     for some_metrics in _parts(list(_metrics(content)), AT_ONCE):
         client.log_batch(made, metrics=some_metrics)
-    for name in FILES:
+    for name in (*FILES, CLIENT_MODELS):
         if (run.folder / name).exists():
             client.log_artifact(made, str(run.folder / name))
     client.set_terminated(made, STATUS.get(run.status, "FINISHED"), ended)

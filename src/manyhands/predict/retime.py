@@ -21,6 +21,7 @@ from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.predict.configurations import task_to_time
 from manyhands.predict.networks import NetworkKind
+from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import EarlyRow, timestamp
@@ -101,6 +102,8 @@ def retime(
             for name in _COPIED:
                 if (original.path / name).exists():
                     shutil.copyfile(original.path / name, path / name)
+            if (original.path / CLIENT_MODELS).is_dir():
+                shutil.copytree(original.path / CLIENT_MODELS, path / CLIENT_MODELS)
         copy_pretrained(original.path, folder)
         for row in history:
             folder.append_row(HISTORY, row | {"seconds": seconds[row["completed"]]})

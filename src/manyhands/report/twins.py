@@ -2,12 +2,14 @@
 
 import json
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 
 from manyhands.report import numbers
 from manyhands.report.ranking import Groups
 from manyhands.report.tables import Row
+from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.reading import RunView
 
 SAME = 1e-4
@@ -59,13 +61,20 @@ def _specified(run: RunView) -> str:
     return json.dumps([kept, source.get("data"), source.get("model")], sort_keys=True)
 
 
+def _saved(folder: Path) -> dict[tuple[str, str], np.ndarray]:
+    """The tensors of a run's model and of its clients' own, by file and name."""
+    from safetensors.numpy import load_file
+
+    files = [folder / "model.safetensors", *sorted(folder.glob(f"{CLIENT_MODELS}/*.safetensors"))]
+    return {(file.name, name): tensor for file in files for name, tensor in load_file(file).items()}
+
+
 def relative_difference(run: RunView, other: RunView) -> float | None:
     """‖a − b‖ / ‖b‖ for the final weights a and b of two runs; None if one of them has no usable model."""
     from safetensors import SafetensorError
-    from safetensors.numpy import load_file
 
     try:
-        first, second = (load_file(one.folder / "model.safetensors") for one in (run, other))
+        first, second = (_saved(one.folder) for one in (run, other))
         flat = [np.concatenate([model[name].ravel().astype(np.float64) for name in first]) for model in (first, second)]
         norm = float(np.linalg.norm(flat[1]))
         return float(np.linalg.norm(flat[0] - flat[1])) / norm if norm else None

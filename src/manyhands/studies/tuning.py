@@ -18,6 +18,7 @@ from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.studies.grid import ScoredOn, StudyPlan, Tuning, differences, distinct, with_seeds
+from manyhands.tasks.metrics import require_direction
 
 SEED = 100
 """of the trials; if the study uses it too, the next free one"""
@@ -139,6 +140,7 @@ def _first_trial(method: Specification, task: str, target: float | None, prepare
             f"TUNING would choose the settings of {method.task} with another model, that of {task}: "
             "use the same model, or remove task= and give the runs validation=0.1"
         )
+    require_direction(experiment.task.metrics[0])
     chosen = experiment.specification
     if isinstance(chosen.optimizer, FromTask):
         return replace(trial, optimizer=chosen.optimizer, lr=chosen.lr)

@@ -61,6 +61,10 @@ class Traits:
     """whether the loss grows with the number of samples"""
     weighs: bool = False
     """whether the weight of a batch's loss may not follow from its size, as with padding or class weights"""
+    has_test_loss: bool = True
+    """whether evaluations give a loss: a test step may return only outputs and targets"""
+    test_sums: bool = False
+    """as `sums`, for the loss of the test step, if there is one"""
     touches_gradients: bool = False
     """whether the step itself calls ``zero_grad`` or ``backward``"""
     differentiates: bool = False

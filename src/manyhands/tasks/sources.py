@@ -79,6 +79,10 @@ class Source(ABC):
         """The samples in parts of ``size``, the last of which may be smaller."""
         return [self.select(np.arange(start, min(start + size, len(self)))) for start in range(0, len(self), size)]
 
+    def between(self, start: int, stop: int) -> "Source":
+        """The samples from one position to before another."""
+        return self.select(np.arange(start, stop))
+
     def to(self, device: torch.device) -> "Source":
         """The samples on a device, if they are in memory."""
         return self
@@ -185,6 +189,9 @@ class Samples(Source):
     @property
     def in_memory(self) -> "Samples":
         return self
+
+    def between(self, start: int, stop: int) -> "Samples":
+        return self.each(itemgetter(slice(start, stop)))
 
     def parts(self, size: int) -> list["Samples"]:
         """The samples in parts of ``size``, the last of which may be smaller, as views."""

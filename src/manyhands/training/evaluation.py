@@ -18,10 +18,12 @@ from manyhands.errors import RunError, UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.system.tensors import evaluation_mode, to_float64
 from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
-from manyhands.tasks.metrics import Metric, Tally, accumulates
+from manyhands.tasks.metrics import Metric
 from manyhands.tasks.sources import Samples, Source
+from manyhands.training.evaluation_step import EvaluationStep, has_loss, without_loss
 from manyhands.training.loss import CrossEntropy, OwnLoss, per_sample
-from manyhands.training.step import StepOutput, TaskStep, logits_of
+from manyhands.training.step import StepOutput, logits_of
+from manyhands.training.tally import Tallies
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -34,16 +36,21 @@ class ByClient:
 
     loss_sums: np.ndarray
     """float64"""
+    loss_weights: np.ndarray
+    """float64: what the loss is a mean over, such as tokens"""
     right: np.ndarray
     """int64: correctly classified samples"""
     samples: np.ndarray
     """int64: test samples"""
 
     @classmethod
-    def count(cls, owners: np.ndarray, losses: np.ndarray, right: np.ndarray, clients: int) -> Self:
+    def count(
+        cls, owners: np.ndarray, losses: np.ndarray, weights: np.ndarray, right: np.ndarray, clients: int
+    ) -> Self:
         """Add up samples: ``owners`` int64 [n] are their clients, ``right`` says if each is correctly classified."""
         return cls(
-            loss_sums=np.bincount(owners, weights=losses, minlength=clients),
+            loss_sums=np.bincount(owners, weights=losses * weights, minlength=clients),
+            loss_weights=np.bincount(owners, weights=weights, minlength=clients),
             right=np.bincount(owners[right], minlength=clients),
             samples=np.bincount(owners, minlength=clients),
         )
@@ -53,7 +60,8 @@ class ByClient:
         """Collect separate evaluations of clients, by the client's number; the others have no test samples."""
         places = np.array(list(found), dtype=np.int64)
         sums = {key: np.zeros(clients, dtype=kind) for key, kind in _SUMS.items()}
-        sums["loss_sums"][places] = [one.loss_of_samples for one in found.values()]
+        sums["loss_sums"][places] = [one.loss_sum or 0.0 for one in found.values()]
+        sums["loss_weights"][places] = [0.0 if one.loss_sum is None else one.weight for one in found.values()]
         sums["right"][places] = [one.right for one in found.values()]
         sums["samples"][places] = [one.samples for one in found.values()]
         return cls(**sums)
@@ -62,6 +70,11 @@ class ByClient:
     def merge(cls, parts: Sequence[Self]) -> Self:
         """The sums over the samples of all parts; needs at least one part."""
         return cls(**{key: np.sum([getattr(part, key) for part in parts], axis=0) for key in _SUMS})
+
+    @property
+    def loss_of_samples(self) -> np.ndarray:
+        """The loss of each client times its number of samples; NaN if it has no loss."""
+        return np.asarray(self.loss_sums * (self.samples / np.where(self.loss_weights, self.loss_weights, np.nan)))
 
     def state(self) -> dict[str, list[float]]:
         """The content as plain values, for ``from_state``."""
@@ -73,7 +86,12 @@ class ByClient:
         return cls(**{key: np.array(state[key], dtype=kind) for key, kind in _SUMS.items()})
 
 
-_SUMS: dict[str, type[np.generic]] = {"loss_sums": np.float64, "right": np.int64, "samples": np.int64}
+_SUMS: dict[str, type[np.generic]] = {
+    "loss_sums": np.float64,
+    "loss_weights": np.float64,
+    "right": np.int64,
+    "samples": np.int64,
+}
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -82,7 +100,7 @@ class Evaluation:
 
     samples: int
     loss_sum: float | None
-    """of the task's own loss, or else of the cross-entropy without label smoothing; None if episodes were played"""
+    """of the task's own loss, or else of the cross-entropy without label smoothing; None if the test gives no loss"""
     loss_weight: float | None = None
     """what the loss is a mean over, such as tokens; None: the samples"""
     metrics: tuple[Measure, ...] = ()
@@ -104,6 +122,7 @@ class Evaluation:
     def merge(cls, parts: Sequence[Self]) -> Self:
         """The evaluation of the samples of all parts; needs at least one part."""
         validations = [part.validation for part in parts if part.validation]
+        losses = [part.loss_sum for part in parts if part.loss_sum is not None]
         weighed = any(part.loss_weight is not None for part in parts)
         by_client = [part.by_client for part in parts if part.by_client]
         mistakes = [part.mistakes for part in parts if part.mistakes is not None]
@@ -111,8 +130,8 @@ class Evaluation:
             metrics=parts[0].metrics,
             samples=sum(part.samples for part in parts),
             classes=parts[0].classes,
-            loss_sum=None if parts[0].loss_sum is None else sum(part.loss_sum or 0.0 for part in parts),
-            loss_weight=sum(part._weight for part in parts) if weighed else None,
+            loss_sum=sum(losses) if losses else None,
+            loss_weight=sum(part.weight for part in parts) if weighed else None,
             validation=cls.merge(validations) if validations else None,
             sums={name: sum(part.sums[name] for part in parts) for name in parts[0].sums},
             confusion=np.sum([part.confusion for part in parts], axis=0),
@@ -123,16 +142,23 @@ class Evaluation:
     @property
     def loss(self) -> float | None:
         """The mean over the samples, or over their tokens."""
-        return None if self.loss_sum is None else self.loss_sum / self._weight if self._weight else math.nan
+        return None if self.loss_sum is None else self.loss_sum / self.weight if self.weight else math.nan
 
     @property
-    def _weight(self) -> float:
+    def weight(self) -> float:
+        """What the loss is a mean over."""
         return self.samples if self.loss_weight is None else self.loss_weight
 
     @property
     def loss_of_samples(self) -> float:
-        """The loss times the number of samples."""
-        return (self.loss_sum or 0.0) if self.loss_weight is None else (self.loss or 0.0) * self.samples
+        """The loss times the number of samples; NaN if there is no loss."""
+        if self.loss_sum is None or not self.weight:
+            return math.nan
+        return self.loss_sum * (self.samples / self.weight)
+
+    def finished(self, tallies: Tallies) -> Self:
+        """The same evaluation with the metrics that have seen all its samples. It should not be merged any more."""
+        return replace(self, sums={**self.sums, **{name: one * self.samples for name, one in tallies.values().items()}})
 
     def measuring(self, metrics: tuple[Measure, ...]) -> Self:
         """The same evaluation with the metrics of its task, which ``state`` does not have."""
@@ -264,21 +290,22 @@ def evaluate(
     clients: int = 0,
     first: int | None = None,
     measured: bool = True,
+    tallies: Tallies | None = None,
 ) -> Evaluation:
     """Evaluate the module on the samples, ``batch`` at a time, on its device and in evaluation mode.
 
     ``owners`` int64 [n], the client of each sample, and the number of ``clients`` add ``by_client`` to the result.
     ``first``, the position of the first sample in the test set, adds ``mistakes``. Without ``measured``, the task's own
-    metrics are skipped. Each submodule returns to its mode afterwards. Raises UserError if the outputs are not [b,
-    classes], or not what the task's own loss takes.
+    metrics are skipped. If the samples are a part of others, pass the ``tallies`` of all, and call
+    `Evaluation.finished` after the merge. Each submodule returns to its mode afterwards. Raises UserError if the
+    outputs are not [b, classes], or not what the task's own loss takes.
     """
     device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
-    step = TaskStep(task, OwnLoss(task.loss if task.loss is not None else _cross_entropy))
-    per_batch = bool(task.traits and not task.traits.per_sample)
-    known = bool(task.traits and task.traits.known)
-    sums = _Sums(task, device, measured)
-    batches = list(_batches(len(samples), batch, owners if per_batch else None))
-    with torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)), evaluation_mode(module):
+    step = EvaluationStep(task, OwnLoss(task.loss if task.loss is not None else _cross_entropy))
+    per_batch = bool(task.test_step or (task.traits and not task.traits.per_sample))
+    known = bool(task.traits and task.traits.known and not task.test_step)
+
+    def run(batches: list[np.ndarray], sums: _Sums) -> Evaluation:
         for number, places in enumerate(batches):
             if isinstance(samples, Samples) and samples.targets.device == device and not task.step:
                 inputs, *others = samples.read(places, 0)
@@ -287,11 +314,11 @@ def evaluate(
                 data = samples.read(places, seeds.entropy("test", first or 0, number) % 2**63)
                 data = task.unpack(on_device(data, device))
             if task.acting:
-                sums.add_metrics(StepOutput(torch.empty(0), task.acting.play(module, data[0]), data[-1]))
+                sums.add(without_loss(task.acting.play(module, data[0]), data[-1]), len(places))
                 continue
             if task.classes and task.loss is None and not per_batch and not isinstance(samples, Samples):
                 check_classes(targets_of(data), len(task.classes), "test or validation", (first or 0) + places)
-            if is_flat(data) and not task.step:
+            if is_flat(data) and not (task.step or task.test_step):
                 data = *map(precision.layout, data[:-1]), data[-1]
             with blaming(f"the evaluation of {task.name} fails", RunError):
                 with precision.autocast(device):
@@ -299,8 +326,19 @@ def evaluate(
                 if not known and any(one.requires_grad for one in tensors_in(outcome)):  # views of parameters do
                     outcome = map_tensors(Tensor.detach, outcome)
                 sums.add(outcome, len(places))
-    with blaming(f"a metric of {task.name} fails", RunError):
         return sums.evaluation(np.concatenate(batches), owners, clients, first)
+
+    # One loss for a whole batch is a client's only if all its samples are. But such batches are not the user's, and
+    # a loss may depend on which samples meet.
+    by_owner = owners if per_batch and (task.traits is None or task.traits.has_test_loss) else None
+    apart, in_order = (list(_batches(len(samples), batch, one)) for one in (by_owner, None))
+    twice = bool(task.batch_size_of("test")) and not known and not all(map(np.array_equal, apart, in_order))
+    own = (tallies or Tallies(task, device)) if measured else None
+    with torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)), evaluation_mode(module):
+        found = run(in_order if twice else apart, _Sums(task, device, own))
+        if twice:
+            found = replace(found, by_client=run(apart, _Sums(task, device, None)).by_client)
+    return found.finished(own) if own and not tallies else found
 
 
 def _batches(samples: int, size: int, owners: np.ndarray | None) -> Iterator[np.ndarray]:
@@ -317,31 +355,40 @@ def _cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(logits.float(), targets, reduction="none")
 
 
-def given_to(metric: Metric, outputs: Any) -> Any:
-    """What a metric gets of the outputs of a model."""
-    if accumulates(metric.of) or (metric.whole and hasattr(outputs, "logits")):
-        outputs = logits_of(outputs)
-    return (
-        map_tensors(lambda one: one.float() if one.is_floating_point() else one, outputs) if metric.whole else outputs
-    )
-
-
 class _Sums:
     """Adds up the loss and the metrics of a task, batch by batch. A GPU is read only at the end."""
 
-    def __init__(self, task: Task, device: torch.device, measured: bool) -> None:
+    def __init__(self, task: Task, device: torch.device, tallies: Tallies | None) -> None:
+        """Without ``tallies``, the task's own metrics are skipped."""
         self._task, zero = task, to_float64(torch.zeros((), device=device))
-        own = [metric for metric in task.metrics if isinstance(metric, Metric) and measured]
+        own = [metric for metric in task.metrics if isinstance(metric, Metric) and tallies]
         self._means = {metric: zero for metric in own if not metric.whole}
-        self._tallies = {metric: Tally(metric, device) for metric in own if metric.whole}
+        self._tallies = tallies
         self._classifies = bool(task.classes) and (task.traits is None or task.traits.classifies)
         self._loss, self._weight = zero, 0.0
         self._losses: list[Tensor] = []
         """of each sample, or the mean of its batch"""
+        self._weights: list[float] = []
+        """of each sample: an equal share of the weight of its batch"""
         self._classes: list[Tensor] = []
         """[2, b] each: the true classes and the predicted ones"""
 
     def add(self, outcome: StepOutput, count: int) -> None:
+        if has_loss(outcome):
+            self._add_loss(outcome, count)
+        if self._classifies:
+            logits, classes = logits_of(outcome.outputs), len(self._task.classes)
+            if logits.shape != (count, classes):
+                raise UserError(f"the model must return [b, {classes}], one number per class, not {list(logits.shape)}")
+            self._classes.append(torch.stack([outcome.targets.long(), logits.argmax(1)]))
+        for metric, total in self._means.items():
+            self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
+        if self._tallies:
+            self._tallies.add(outcome.outputs, outcome.targets)
+
+    def _add_loss(self, outcome: StepOutput, count: int) -> None:
+        if outcome.each is not None and len(outcome.each) != count:  # collate has made several samples of an item
+            outcome = outcome._replace(each=None, weight=len(outcome.each))
         weight = count if outcome.weight is None else outcome.weight
         mean = outcome.loss.float() / count if outcome.summed else outcome.loss.float()
         if outcome.each is not None:
@@ -351,33 +398,22 @@ class _Sums:
         elif weight:  # a mean over no tokens is NaN
             self._loss = self._loss + to_float64(mean) * weight
         self._weight += weight
+        self._weights += [weight / count] * count
         self._losses.append(
-            (mean if weight else mean.nan_to_num()).expand(count) if outcome.each is None else outcome.each
+            (mean if weight else torch.zeros_like(mean)).expand(count) if outcome.each is None else outcome.each
         )
-        if self._classifies:
-            logits, classes = logits_of(outcome.outputs), len(self._task.classes)
-            if logits.shape != (count, classes):
-                raise UserError(f"the model must return [b, {classes}], one number per class, not {list(logits.shape)}")
-            self._classes.append(torch.stack([outcome.targets.long(), logits.argmax(1)]))
-        self.add_metrics(outcome)
-
-    def add_metrics(self, outcome: StepOutput) -> None:
-        for metric, total in self._means.items():
-            self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
-        for metric, tally in self._tallies.items():
-            tally.add(given_to(metric, outcome.outputs), outcome.targets)
 
     def evaluation(self, places: np.ndarray, owners: np.ndarray | None, clients: int, first: int | None) -> Evaluation:
         """The result; ``places``: the positions of the samples, in the order in which they were added."""
         count, classes = len(places), self._task.classes if self._classifies else ()
         sums = {metric.name: float(total) for metric, total in self._means.items()}
-        sums |= {metric.name: tally.value() * count for metric, tally in self._tallies.items()}
         true, guesses = torch.cat(self._classes, 1).cpu().numpy() if classes else np.full((2, count), -1)
         known = (true >= 0) & (true < len(classes))  # a loss may ignore the others
         by_client = None
         if owners is not None:
             losses = torch.cat(self._losses).cpu().numpy() if self._losses else np.zeros(count)
-            by_client = ByClient.count(owners[places], losses, known & (true == guesses), clients)
+            weights = np.array(self._weights) if self._losses else np.zeros(count)
+            by_client = ByClient.count(owners[places], losses, weights, known & (true == guesses), clients)
         wrong = known & (true != guesses)
         pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
         return Evaluation(

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -20,21 +21,32 @@ class EvaluationStep(TaskStep):
         with LossCalls() as calls, outputs_of(model, look=True) as outputs:
             returned = self.task.test_step(model, batch)
         told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}
+        told = {key: torch.tensor(one) if _is_array(one) else one for key, one in told.items()}
         if isinstance(loss := told.get("loss"), float):  # test loops often call item()
             loss = torch.tensor(loss)
         if loss is None and told.get("outputs") is not None and told.get("targets") is not None:
             return without_loss(told["outputs"], told["targets"])
         if not isinstance(loss, Tensor) or loss.numel() != 1:
-            found = f"a dict of {list(told)}" if told is returned else type(returned).__name__
+            found = f"a dict of {list(told)}" if isinstance(returned, Mapping) else type(returned).__name__
             raise UserError(
                 'test_step must return the loss of the batch, one number, or {"outputs": …, "targets": …}, not '
                 + (f"a loss of shape {list(loss.shape)}" if isinstance(loss, Tensor) else found)
             )
         return self._of_step({**told, "loss": loss}, calls, outputs)
 
+    def _weighed(self, outcome: StepOutput, calls: LossCalls | None) -> StepOutput:
+        if self.task.test_step is None or calls is None:
+            return super()._weighed(outcome, calls)
+        weight, summed = (None, True) if self.task.traits and self.task.traits.test_sums else calls.weight(outcome.loss)
+        return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
+
     def example(self, samples: int) -> Any:
         """A batch that it takes, with at most so many samples."""
         return self.task.test_example(samples) if self.task.test_step else self.task.example(samples)
+
+
+def _is_array(value: Any) -> bool:
+    return isinstance(value, np.ndarray) and value.dtype.kind in "biuf"
 
 
 def without_loss(outputs: Any, targets: Any) -> StepOutput:

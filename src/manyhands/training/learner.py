@@ -29,6 +29,7 @@ from manyhands.training.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.training.precision import Precision
 from manyhands.training.state import Constants, ModelState, counts_batches
 from manyhands.training.step import Stepping, TaskStep, naming_faults
+from manyhands.training.tally import Tallies
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
@@ -343,6 +344,9 @@ class Learner:
         clients: int = 0,
         first: int | None = None,
         measured: bool = True,
+        *,
+        batch: int | None = None,
+        tallies: Tallies | None = None,
     ) -> Evaluation:
         """Evaluate the model with these weights on the samples, as `training.evaluation.evaluate` does."""
         self.state.bind(weights, protect=not self.traits.known and self.buffers > 0)
@@ -356,11 +360,12 @@ class Learner:
                 self.task,
                 samples,
                 self.precision,
-                batch=self.traits.evaluation_batch,
+                batch=batch or self.task.batch_size_of("test") or self.traits.evaluation_batch,
                 owners=owners,
                 clients=clients,
                 first=first,
                 measured=measured,
+                tallies=tallies,
             )
 
     def named_tensors(self, weights: Tensor) -> dict[str, Tensor]:

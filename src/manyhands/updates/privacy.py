@@ -52,6 +52,10 @@ class Privacy(Value):
         """The guarantee, if each client takes part in a round with probability ``rate``."""
         return {}
 
+    def spent(self, phases: Sequence[tuple[float, int]]) -> dict[str, float | str]:
+        """The same for a run in which the rate has changed: each phase has its rate and its rounds."""
+        return self.facts(max(rate for rate, _ in phases), sum(rounds for _, rounds in phases))
+
 
 PRIVACIES: Family[Privacy] = Family("privacy", Privacy)
 
@@ -124,18 +128,27 @@ class DifferentialPrivacy(Privacy):
     def facts(self, rate: float, rounds: int) -> dict[str, float | str]:
         return {"epsilon": epsilon(self.noise, rate, rounds, self.delta), "delta": self.delta, "sampling_rate": rate}
 
+    def spent(self, phases: Sequence[tuple[float, int]]) -> dict[str, float | str]:
+        rate = max(rate for rate, _ in phases)
+        return {"epsilon": _composed(self.noise, phases, self.delta), "delta": self.delta, "sampling_rate": rate}
+
 
 def epsilon(noise: float, rate: float, rounds: int, delta: float) -> float:
     """The ε after ``rounds`` rounds of the Gaussian mechanism with this noise multiplier and Poisson sampling rate."""
+    return _composed(noise, [(rate, rounds)], delta)
+
+
+def _composed(noise: float, phases: Sequence[tuple[float, int]], delta: float) -> float:
     import dp_accounting
     from dp_accounting.rdp import RdpAccountant
 
-    one = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(noise))
     accountant = RdpAccountant()
     logger = logging.getLogger("absl")
     before, logger.disabled = logger.disabled, True  # it warns of Rényi orders that it skips; ε is valid without them
     try:
-        accountant.compose(dp_accounting.SelfComposedDpEvent(one, rounds))
+        for rate, rounds in phases:
+            one = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(noise))
+            accountant.compose(dp_accounting.SelfComposedDpEvent(one, rounds))
         return float(accountant.get_epsilon(delta))
     finally:
         logger.disabled = before

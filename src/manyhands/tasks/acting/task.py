@@ -34,8 +34,8 @@ def steps_taken(played: Tensor, _: Tensor) -> Tensor:
     return played[:, 1]
 
 
-RETURN = Metric(name="return", of=total_reward)
-LENGTH = Metric(name="episode length", of=steps_taken)
+RETURN = Metric(name="return", of=total_reward, higher_is_better=True)
+LENGTH = Metric(name="episode length", of=steps_taken, higher_is_better=True)
 
 
 def acting_task(

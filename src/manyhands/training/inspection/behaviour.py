@@ -1,6 +1,6 @@
 """Trains a model for a few steps as a plain loop would, to observe its state and how it behaves."""
 
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
@@ -24,6 +24,7 @@ from manyhands.training.inspection.activations import storage_of
 from manyhands.training.inspection.flops import Count, counting_flops, uncompiled
 from manyhands.training.inspection.measurement import graph_of
 from manyhands.training.inspection.models import device_of
+from manyhands.training.inspection.testing import is_sum
 from manyhands.training.inspection.watch import Watch, global_generators, variables
 from manyhands.training.known_layers import hooks_of, is_known, is_ordinary
 from manyhands.training.loss import loss_of
@@ -276,16 +277,18 @@ def _in_evaluation(step: EvaluationStep, module: nn.Module) -> tuple[bool, bool]
 
 
 def _sums(step: TaskStep, module: nn.Module) -> bool:
-    """Whether the loss of four copies of some samples is four times theirs. A contrastive loss grows less than that."""
+    """Whether the training loss is a sum over the samples."""
     task = step.task
     assert task.traits
     if task.traits.per_sample or task.acting:
         return False
     samples = EXAMPLES if task.traits.evaluation_batch >= 4 * EXAMPLES else 1
-    places, losses = np.arange(samples) % len(task.train), []
-    for copies in (1, 4):
-        batch = task.unpack(task.train.read(np.tile(places, copies), 0))
-        with seeds.seeded(0), evaluation_mode(module), suppress(Exception):  # it may need samples that differ
-            losses.append(float(step(module, batch, look=False).loss.detach()))
+    places = np.arange(samples) % len(task.train)
+
+    def loss_of_copies(copies: int) -> Tensor:
+        with seeds.seeded(0), evaluation_mode(module):
+            return step(module, task.unpack(task.train.read(np.tile(places, copies), 0)), look=False).loss
+
+    sums = is_sum(loss_of_copies)
     module.zero_grad()
-    return len(losses) == 2 and losses[0] != 0 and 3.2 < losses[1] / losses[0] < 5
+    return sums

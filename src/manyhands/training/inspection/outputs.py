@@ -17,16 +17,18 @@ from manyhands.errors import UserError
 from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
-from manyhands.tasks.metrics import Metric, Tally
+from manyhands.tasks.metrics import Metric
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Guess, Task
-from manyhands.training.evaluation import given_to
+from manyhands.training.evaluation_step import EvaluationStep, has_loss
 from manyhands.training.inspection.adoption import taking
 from manyhands.training.inspection.models import device_of
+from manyhands.training.inspection.testing import Tested, try_evaluation
 from manyhands.training.known_layers import is_ordinary
 from manyhands.training.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
-from manyhands.training.step import StepOutput, TaskStep, is_of_torch, logits_of
+from manyhands.training.step import TaskStep, is_of_torch, logits_of
+from manyhands.training.tally import Tally, is_listed
 
 EVALUATED_BYTES = 2**28
 """the largest tensor in the evaluation of a batch; the whole takes a few times as much"""
@@ -48,7 +50,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
     step = TaskStep(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
     example = task.example(samples)  # a step may change its own batch
     with taking(task, example), _largest_output(module) as sizes:
-        outcome = step(module.train(), on_device(task.example(samples), device_of(module)))
+        outcome = step(module, on_device(task.example(samples), device_of(module)))
     if not outcome.loss.requires_grad and any(parameter.requires_grad for parameter in module.parameters()):
         raise UserError(
             f"the loss of {task.name} has no gradient: compute it with torch from the outputs of the model, without "
@@ -59,11 +61,12 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
             f"the model of {task.name} returns {outcome.outputs.shape[-1]} numbers for an observation, but it must "
             f"return {needed}: one for each action, then the value of the state"
         )
-    trained = outcome
-    if not is_ordinary(module) or task.step:  # metrics see what it does in evaluation mode
-        with taking(task, example), evaluation_mode(module):
-            outcome = step(module, on_device(task.example(samples), device_of(module)))
-    classes, classifies = _classes(task, outcome, samples)
+    trained, tested = outcome, Tested(outcome, samples)
+    are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
+    if not (are_alike and is_ordinary(module)) or task.step or task.test_step:
+        tested = try_evaluation(EvaluationStep(step.task, step.loss), module, samples)
+    outcome = trained if task.test_step else tested.outcome
+    classes, classifies = _classes(task, tested)
     direct = (
         is_flat(example)
         and not outcome.own
@@ -82,12 +85,14 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         classifies=classifies,
         per_sample=outcome.each is not None,
         sums=outcome.summed,
+        has_test_loss=has_loss(tested.outcome),
+        test_sums=tested.sums,
         evaluation_batch=max(1, min(traits.evaluation_batch, EVALUATED_BYTES * samples // max(sizes))),
     )
-    notes = task.notes
+    notes = task.notes + tuple(note for note in tested.notes if note not in task.notes)
     if dropped := step.dropped(module, example):
         notes += (f"the model does not get {', '.join(map(repr, dropped))}, because its forward has no such argument",)
-    return replace(task, classes=classes, metrics=_metrics(task, outcome, classifies), traits=traits, notes=notes)
+    return replace(task, classes=classes, metrics=_metrics(task, tested, classifies), traits=traits, notes=notes)
 
 
 @contextmanager
@@ -152,11 +157,12 @@ def _check_targets(task: Task, targets: Tensor, classes: int) -> None:
         )
 
 
-def _classes(task: Task, outcome: StepOutput, samples: int) -> tuple[tuple[str, ...], bool]:
+def _classes(task: Task, tested: Tested) -> tuple[tuple[str, ...], bool]:
     """The names of the classes, and whether the outputs show which one the model predicts."""
+    outcome, samples = tested.outcome, tested.samples
     logits, chosen = logits_of(outcome.outputs), not isinstance(task.classes, Guess)
     fits = isinstance(logits, Tensor) and logits.dim() == 2 and len(logits) == samples and are_classes(outcome.targets)
-    if not fits or len(outcome.targets) != samples or task.acting:
+    if not fits or len(outcome.targets) != samples or task.acting or tested.compares_samples:
         return task.classes if chosen and are_classes(targets_of(task.example(2))) else Guess(), False
     count = logits.shape[1]
     if chosen and len(task.classes) != count:
@@ -167,15 +173,22 @@ def _classes(task: Task, outcome: StepOutput, samples: int) -> tuple[tuple[str, 
     return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
 
 
-def _metrics(task: Task, outcome: StepOutput, classifies: bool) -> tuple[Measure, ...]:
+def _metrics(task: Task, tested: Tested, classifies: bool) -> tuple[Measure, ...]:
     """The metrics of a task, each checked, and with `Metric.whole` as it turns out."""
+    outcome = tested.outcome
     over_classes = task.loss is None or isinstance(task.loss, nn.CrossEntropyLoss | nn.NLLLoss)
     dense = over_classes and not outcome.own and isinstance(outcome.targets, Tensor) and outcome.targets.dim() > 1
     dense = dense and not outcome.targets.is_floating_point() and outcome.each is None
     accuracy = Metric(
         name="accuracy", share=True, whole=True, of=_DenseAccuracy(getattr(task.loss, "ignore_index", -100))
     )
-    if isinstance(task.metrics, Guess):
+    dense = dense or bool(task.test_step and _are_predictions(outcome.outputs, outcome.targets))
+    is_default = isinstance(task.metrics, Guess)
+    if not has_loss(outcome) and (not (classifies or dense) if is_default else LOSS in task.metrics):
+        raise UserError(
+            f"the test_step of {task.name} returns no loss: add one, or give the task metrics= of outputs and targets"
+        )
+    if is_default:
         return Guess([ACCURACY if classifies else accuracy if dense else LOSS])
     if ACCURACY in task.metrics and not (classifies or dense):
         raise UserError(
@@ -184,11 +197,17 @@ def _metrics(task: Task, outcome: StepOutput, classifies: bool) -> tuple[Measure
     metrics = [accuracy if metric == ACCURACY and dense else metric for metric in task.metrics]
     if task.acting:  # they need played episodes
         return tuple(metrics)
-    return tuple(_checked_metric(task, one, outcome) if isinstance(one, Metric) else one for one in metrics)
+    return tuple(_checked_metric(task, one, tested) if isinstance(one, Metric) else one for one in metrics)
+
+
+def _are_predictions(outputs: Any, targets: Any) -> bool:
+    """Whether the outputs are classes already."""
+    whole = all(isinstance(one, Tensor) and not one.is_floating_point() for one in (outputs, targets))
+    return whole and outputs.shape == targets.shape
 
 
 class _DenseAccuracy:
-    """The share of pixels or tokens whose class is right, among those that the loss does not ignore."""
+    """The share of samples, pixels or tokens whose class is right, among those that the loss does not ignore."""
 
     def __init__(self, ignored: int) -> None:
         self.ignored = ignored
@@ -199,29 +218,31 @@ class _DenseAccuracy:
 
     def update(self, logits: Tensor, targets: Tensor) -> None:
         second = logits.shape[:1] + logits.shape[2:] == targets.shape
-        self.right += int((logits.argmax(1 if second else -1) == targets).sum())
+        predicted = logits if logits.shape == targets.shape else logits.argmax(1 if second else -1)
+        self.right += int(((predicted == targets) & (targets != self.ignored)).sum())
         self.counted += int((targets != self.ignored).sum())
 
     def compute(self) -> float:
         return self.right / max(1, self.counted)
 
 
-def _checked_metric(task: Task, metric: Metric, outcome: StepOutput) -> Metric:
+def _checked_metric(task: Task, metric: Metric, tested: Tested) -> Metric:
+    outcome, step = tested.outcome, "test_step" if task.test_step else "step"
     if outcome.outputs is None or outcome.targets is None:
         raise UserError(
-            f"the metric '{metric.name}' needs outputs and targets: let the step of {task.name} return "
+            f"the metric '{metric.name}' needs outputs and targets: let the {step} of {task.name} return "
             '{"loss": …, "outputs": …, "targets": …}'
         )
     what = f"metric '{metric.name}'"
     with torch.no_grad():
-        outputs = given_to(metric, outcome.outputs)
-        if outcome.loss.is_meta:
+        outputs, tensors = outcome.outputs, tensors_in([outcome.outputs, outcome.loss])
+        if tensors[0].is_meta:
             return metric
-        if metric.whole:
-            tally = Tally(metric, outcome.loss.device)
+        if metric.whole or is_listed(task, outputs) or is_listed(task, outcome.targets):
+            tally = Tally(metric := replace(metric, whole=True), task, tensors[0].device)
             with _failing(task, what, outputs, outcome.targets), warnings.catch_warnings(action="ignore"):
                 tally.add(outputs, outcome.targets)
-                with suppress(ValueError):  # two samples may have a single class, and then an AUC has no value
+                with suppress(ValueError, ZeroDivisionError):  # an AUC of two samples may have no value
                     tally.value()
             return metric
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # `_values` says what is wrong
@@ -234,7 +255,7 @@ def _checked_metric(task: Task, metric: Metric, outcome: StepOutput) -> Metric:
         raise UserError(f"finish of the metric '{metric.name}' must return a number: {in_one_line(error)}") from error
     if metric.share and not (isnan(value) or 0 <= value <= 1):
         raise UserError(f"the metric '{metric.name}' is a share, so it must be from 0 to 1, not {value:g}")
-    return metric
+    return metric if len(values) == tested.samples else replace(metric, whole=True)  # a number for each token
 
 
 def _failing(task: Task, what: str, outputs: Any, targets: Any) -> AbstractContextManager[None]:
@@ -285,10 +306,9 @@ def check_numbers(task: Task, module: nn.Module) -> None:
         if not isinstance(samples, Samples) or (place := _not_finite(samples)) is None:
             continue
         with torch.no_grad(), evaluation_mode(module):
-            loss = TaskStep(task, loss_of(task))(
-                module, task.unpack(samples.select(np.array([place]))), look=False
-            ).loss
-        if not loss.isfinite():
+            batch = task.unpack(samples.select(np.array([place])))
+            loss = EvaluationStep(task, loss_of(task))(module, batch, look=False).loss
+        if not loss.isfinite().all():
             raise UserError(f"{where} sample {place} of {task.name} has a value that is NaN or infinite: remove it")
 
 

@@ -17,6 +17,7 @@ from manyhands.system.tensors import CALLED, MARKS, evaluation_mode
 from manyhands.tasks.batches import leaves, tensors_in
 from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Task
+from manyhands.training.evaluation_step import EvaluationStep
 from manyhands.training.inspection.watch import GENERATORS
 from manyhands.training.state import ModelState, checksum, mark, marks_of, untrained
 from manyhands.training.step import TaskStep, logits_of
@@ -58,7 +59,7 @@ class SavingCheck:
         # Merged adapters round differently.
         tolerance = 1e-3 if all(one.dtype == torch.float32 for one in trained.parameters()) else 0.1
         with evaluation_mode(trained), evaluation_mode(loaded):
-            if not _agree(step, trained, loaded, tolerance):
+            if not _agree(EvaluationStep(step.task, step.loss), trained, loaded, tolerance):
                 raise UserError(
                     f"a new model of {name} gives other outputs after it has loaded what a run saves: "
                     f"{_culprit(trained, loaded)}"
@@ -85,7 +86,7 @@ def _agree(step: TaskStep, one: nn.Module, other: nn.Module, tolerance: float) -
     """Whether two models give the same outputs and loss."""
     found = []
     for module in (one, other):
-        batch = step.task.example(FEW)
+        batch = step.example(FEW) if isinstance(step, EvaluationStep) else step.task.example(FEW)
         try:
             with seeds.seeded(0):
                 outcome = step(module, batch)

@@ -1,0 +1,82 @@
+"""Tries the step of evaluations on the first test samples."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import Tensor, nn
+
+from manyhands import seeds
+from manyhands.config.own_code import blaming
+from manyhands.system.tensors import evaluation_mode
+from manyhands.tasks.batches import are_classes, describe, on_device
+from manyhands.training.evaluation_step import EvaluationStep, has_loss
+from manyhands.training.inspection.models import device_of
+from manyhands.training.inspection.watch import global_generators
+from manyhands.training.step import StepOutput, logits_of
+
+
+class Tested(NamedTuple):
+    """What the step has shown."""
+
+    outcome: StepOutput
+    samples: int
+    """in its batch"""
+    compares_samples: bool = False
+    """whether its logits are for the other samples of the batch, and not for classes"""
+    sums: bool = False
+    """see `Traits.test_sums`"""
+    notes: tuple[str, ...] = ()
+
+
+def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> Tested:
+    """With at most so many samples. Raises UserError if the step fails."""
+    task = step.task
+    samples = min(most, task.batch_size_of("test") or most)
+    example = task.example if task.acting else task.test_example  # its test samples are only seeds
+    who = "test_step" if task.test_step else "step" if task.step else "model"
+    batch, advice = example(samples), "; for another step in evaluations, give the task test_step=" * (who == "step")
+    problem = f"in evaluation mode, the {who} of {task.name} does not take a test batch of {describe(batch)}"
+    with evaluation_mode(module), blaming(problem, advice=advice):
+        before = global_generators()
+        outcome = step(module, on_device(batch, device_of(module)))
+        is_random = not task.test_step and not outcome.loss.is_meta and global_generators() != before
+        if is_random and not task.step:  # LayerDrop draws numbers that it does not use
+            is_random = not outcome.loss.equal(step(module, on_device(example(samples), device_of(module))).loss)
+        compares = _compares_samples(step, module, outcome, samples)
+        has_own_loss = bool(task.test_step) and has_loss(outcome)
+        sums = has_own_loss and is_sum(lambda copies: _repeated(step, module, samples, copies).loss)
+    notes = []
+    if is_random:
+        notes.append(
+            f"the {who} draws random numbers in evaluations too: if it augments the batch or adds noise, the reported "
+            "scores include that; give the task test_step= to say how it is tested"
+        )
+    if compares and not task.batch_size_of("test"):
+        notes.append("the loss compares the samples of a batch, so give the task test_batch_size= to fix their number")
+    return Tested(outcome, samples, compares, sums, tuple(notes))
+
+
+def _repeated(step: EvaluationStep, module: nn.Module, samples: int, copies: int) -> StepOutput:
+    """The outcome for a batch with several copies of the first samples."""
+    test = step.task.test
+    batch: Any = step.task.unpack(test.read(np.tile(np.arange(samples) % len(test), copies), 0))
+    with seeds.seeded(0):
+        return step(module, on_device(batch, device_of(module)))
+
+
+def _compares_samples(step: EvaluationStep, module: nn.Module, outcome: StepOutput, samples: int) -> bool:
+    logits = logits_of(outcome.outputs)
+    if outcome.own and isinstance(logits, Tensor) and logits.dim() == 2 and are_classes(outcome.targets):
+        with suppress(Exception):  # the step need not take a larger batch
+            return bool(logits_of(_repeated(step, module, samples, 2).outputs).shape[1] != logits.shape[1])
+    return False
+
+
+def is_sum(loss_of_copies: Callable[[int], Tensor]) -> bool:
+    """Whether a loss is in proportion to the copies of some samples. A contrastive one grows with their logarithm."""
+    with suppress(Exception):  # it may need samples that differ
+        four, one = (float(loss_of_copies(copies).detach()) for copies in (4, 1))
+        return 3.2 < four / one < 5 and four / float(loss_of_copies(2).detach()) > 1.7
+    return False
