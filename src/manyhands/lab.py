@@ -1,7 +1,6 @@
 """Train a specification, and resume, replay, predict or evaluate a run, or join one as a site."""
 
 import os
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -12,16 +11,11 @@ from manyhands.clusters.backend import Backend, backend_of
 from manyhands.clusters.run import as_chosen, check_same, check_source, command_for, run_experiment
 from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
-from manyhands.clusters.sites.experiments import (
-    SitesExperiment,
-    in_order_of,
-    of_client,
-    with_names,
-    with_stand_ins,
-)
+from manyhands.clusters.sites.experiments import in_order_of, with_stand_ins
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.privacy import is_private
 from manyhands.clusters.sites.site import Site
+from manyhands.clusters.sites.site_task import SiteTask
 from manyhands.clusters.sites.transport import Connect, require_libraries
 from manyhands.config.json_files import read_json
 from manyhands.errors import UserError
@@ -29,6 +23,7 @@ from manyhands.evaluating import evaluate as evaluate
 from manyhands.experiment.cluster import Processes, Simulated, Sites
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.members import as_happened
+from manyhands.experiment.record_privacy import record_privacy
 from manyhands.experiment.recorder import Observer
 from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
@@ -134,7 +129,9 @@ def replay(
     original = RunFolder(Path(folder))
     saved = original.read_run()
     specification = as_chosen(original, read_specification(original, trust=trust, task=task.name if task else ""))
-    if isinstance(specification.cluster, Sites) and is_private(specification.strategy):
+    if isinstance(specification.cluster, Sites) and (
+        is_private(specification.strategy) or record_privacy(specification)
+    ):
         raise UserError(f"{folder} cannot be replayed, because its cohorts and noise were secret, and are not stored")
     rows, changes = original.read_rows(ORDER, OrderRow), saved.get("changes", [])
     if not (rows or changes):
@@ -228,23 +225,12 @@ def take_part(
     name: str, connect: Connect, task: Task | str, options: SiteOptions, data_dir: Path | None = None
 ) -> Path | None:
     """As `join`, over any transport."""
-    loaded = load_task(task, data_dir) if isinstance(task, str) else task
-    if loaded.acting or not loaded.has_data:
-        raise UserError(f"a site needs data, but {loaded.name} has none: give it train= and test=")
     if options.device != "auto":
         read_device(options.device)
-    own = loaded if options.part else of_client(loaded, name)
-
-    def prepare_site(specification: Specification, rank: int) -> Experiment:
-        used = own
-        if specification.augment and isinstance(task, str):
-            used = replace(own, augmentation=load_task(task, data_dir, augment=True).augmentation)
-        kind: Callable[..., Experiment] = Experiment if options.part else partial(SitesExperiment, rank=rank)
-        experiment = prepare_as(kind, specification, used, data_dir, trains=False)
-        named = with_names(experiment.task, own)
-        return experiment if named is experiment.task else replace(experiment, task=named)  # a copy builds models again
-
-    return Site(name, prepare_site, options.state or Path(f"{name}.site"), options).run(connect)
+    own = SiteTask(
+        name, task, partial(prepare_as, data_dir=data_dir, trains=False), part=options.part, data_dir=data_dir
+    )
+    return Site(name, own, options.state or Path(f"{name}.site"), options).run(connect)
 
 
 def dry_run(specification: Specification, *, task: Task | None = None, data_dir: Path | None = None) -> dry_runs.DryRun:

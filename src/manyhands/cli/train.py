@@ -253,6 +253,6 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             compression, workers = specification["strategy"]["compression"], specification["workers"]
             print(f"{compression} saves no bytes with {workers} workers, so they sent the decompressed updates")
         if "epsilon" in (facts := record["facts"]):
-            print(f"client-level differential privacy with {guarantee(facts)}")
+            print(f"{facts.get('privacy_unit', 'client')}-level differential privacy with {guarantee(facts)}")
         show_viewers(viewers)
     print(folder)

@@ -5,6 +5,7 @@ from torch import Tensor, nn
 from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.kernel_choice import kernels_for
+from manyhands.experiment.record_privacy import check_record_privacy
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import LabelFlip
 from manyhands.nodes.layout import NORMS
@@ -85,6 +86,7 @@ def check_strategy(experiment: Experiment) -> None:
         spec.partition.check_inputs(task.train.first(1).in_memory.inputs)
     strategy, optimizer = spec.strategy, spec.chosen_optimizer
     strategy.check_model(experiment.layout)
+    check_record_privacy(experiment)
     _check_own_optimizer(experiment)
     _check_validation(experiment)
     _check_messages(experiment)
@@ -102,6 +104,7 @@ def check_server(experiment: Experiment) -> None:
     """Those of these checks that need no samples, for the server of sites."""
     spec, task = experiment.specification, experiment.task
     spec.strategy.check_task(task)
+    check_record_privacy(experiment)
     if not experiment.layout.buffers or is_ordinary(experiment.architecture.meta_module):
         spec.strategy.check_model(experiment.layout)  # otherwise, only a trial shows which buffers are statistics
     if spec.keep == "best" and spec.strategy.personal(experiment.layout) is not None:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from manyhands.experiment.record_privacy import record_privacy
 from manyhands.optim.optimizers import SGD, largest_step
 
 if TYPE_CHECKING:
@@ -74,7 +75,8 @@ def warnings(runtime: "Runtime") -> list[str]:
     ]
     lr, delay = specification.chosen_lr, strategy.delay(workers)
     rate = plan.lr if delay else plan.lr_at(0)
-    if isinstance(optimizer, SGD) and not optimizer.clip_norm and (delay or rate > lr) and experiment.task.has_data:
+    is_clipped = optimizer.clip_norm or record_privacy(specification)
+    if isinstance(optimizer, SGD) and not is_clipped and (delay or rate > lr) and experiment.task.has_data:
         times = rate * curvature(runtime.make_learner()) / largest_step(delay, optimizer.momentum)  # of the limit
         if times > LR_MARGIN:
             old = f" for gradients that are {delay:g} updates old" if delay else ""
