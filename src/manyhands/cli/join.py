@@ -16,7 +16,8 @@ from manyhands.errors import UserError
 DESCRIPTION = """Take part in a server's run as a site, with data that stay here.
 
 The site connects outwards, shows what the server asks for and what it will send, and runs only code that is installed
-here. You can stop it at any time, and return with the same command. At the end, it prints the folder with the model."""
+here. It takes only one job. You can stop it at any time, and return with the same command. At the end, it prints the
+folder with the model."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,6 +28,8 @@ class NVFlare:
     """new folder for the job, which gets its name"""
     quorum: Whole = 0
     """sites without which the job neither starts nor goes on; 0: all"""
+    keep_quorum: bool = False
+    """every round needs the replies of --quorum sites; with fewer, the server waits"""
     timeout: Positive = Sites.timeout
     """seconds that a site has for each reply"""
     trust: bool = False
@@ -59,6 +61,7 @@ def run(argv: Sequence[str]) -> int:
         sites=list(options.sites),
         options=job_of(specification),
         quorum=options.quorum,
+        keep_quorum=options.keep_quorum,
         timeout=options.timeout,
     )
     job.write(options.out)

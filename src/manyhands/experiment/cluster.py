@@ -214,6 +214,8 @@ class Sites(Cluster):
     quorum: Whole = 0
     """sites that must have joined before the run starts; the others can join later. With more --workers than invited
     sites, you can also invite sites later. 0: all"""
+    keep_quorum: bool = False
+    """every round needs the replies of --cluster.quorum sites; with fewer, the server waits for the others to return"""
     timeout: Annotated[float, Bounds(above=0, most=7 * 86_400)] = 600.0
     """seconds that a site has for each reply"""
     grace: Annotated[float, Bounds(least=0, most=7 * 86_400)] = 60.0

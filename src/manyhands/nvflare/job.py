@@ -8,9 +8,9 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Self
 
-from manyhands.bounds import Bounds, Positive, Whole
+from manyhands.bounds import Bounds, Count, Positive, Whole
 from manyhands.clusters.sites import checks
-from manyhands.clusters.sites.options import Shared, SiteOptions
+from manyhands.clusters.sites.options import Delta, Shared, SiteOptions
 from manyhands.config.json_files import Json, make, read_json
 from manyhands.config.own_code import file_of, load_class
 from manyhands.config.values import Value, family_of
@@ -27,6 +27,8 @@ JOB = "manyhands-job.json"
 """in the job's folder ``config``"""
 SETTINGS = "manyhands.json"
 """in a participant's folder ``local``, which no job can change"""
+ACCOUNT = "_privacy"
+"""the folder of a site's account, beside those of its jobs. No job can have this name"""
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,62}", re.ASCII)
 
 
@@ -41,6 +43,7 @@ class Job:
     options: dict[str, Any]
     """see `checks.job_of`"""
     quorum: Whole = 0
+    keep_quorum: bool = False
     timeout: Positive = Sites.timeout
 
     def __post_init__(self) -> None:
@@ -62,7 +65,9 @@ class Job:
         specification = checks.read_job(self.options)
         if specification.size != len(self.sites):
             raise UserError(f"the run has {specification.size} workers, so name as many sites, not {len(self.sites)}")
-        return replace(specification, cluster=Sites(quorum=self.quorum, timeout=self.timeout))
+        return replace(
+            specification, cluster=Sites(quorum=self.quorum, keep_quorum=self.keep_quorum, timeout=self.timeout)
+        )
 
     @classmethod
     def read(cls, folder: Path) -> Self:
@@ -72,7 +77,7 @@ class Job:
 
     def write(self, folder: Path) -> None:
         """Write the job into a new folder, as ``nvflare job submit`` takes it."""
-        self.specification()
+        checks.fewest_sites(self.specification())
         controller = {"id": TASK, "path": "manyhands.nvflare.server.SitesController"}
         executor = {"tasks": [TASK], "executor": {"path": "manyhands.nvflare.site.SiteExecutor"}}
         meta = {"name": self.name, "min_clients": self.least_sites, "deploy_map": {"app": [SERVER, *self.sites]}}
@@ -95,12 +100,17 @@ class Settings:
     """classes of its own that the run may use, each as FILE.py:NAME"""
     metrics: Shared = SiteOptions.metrics
     part: bool = SiteOptions.part
+    job: str = SiteOptions.job
+    min_sites: Count = SiteOptions.min_sites
+    max_epsilon: Positive | None = SiteOptions.max_epsilon
+    delta: Delta = SiteOptions.delta
     device: str = SiteOptions.device
     threads: Annotated[int, Bounds(least=1, most=1024)] = SiteOptions.threads
 
     def options(self, state: Path) -> SiteOptions:
         """Those of a site that keeps its files in this folder."""
-        return SiteOptions(metrics=self.metrics, part=self.part, device=self.device, threads=self.threads, state=state)
+        chosen = {name: value for name, value in vars(self).items() if name not in ("task", "code")}
+        return SiteOptions(**chosen, state=state, account=state.with_name(ACCOUNT))
 
     @classmethod
     def load(cls, folder: Path, participant: str) -> Self:

@@ -42,6 +42,7 @@ from manyhands.strategies.sparse_loco import SparseLoCo
 from manyhands.strategies.streaming_diloco import StreamingDiLoCo
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
+from manyhands.updates import dp_sgd  # noqa: F401  (registers a kind of privacy)
 
 __all__ = [
     "DDPPO",

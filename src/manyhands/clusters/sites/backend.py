@@ -9,10 +9,10 @@ from pathlib import Path
 
 from manyhands import seeds
 from manyhands.clusters.backend import Backend
-from manyhands.clusters.sites import checks, comparison
+from manyhands.clusters.sites import checks, comparison, delivery
 from manyhands.clusters.sites.experiments import SitesExperiment, as_tried
 from manyhands.clusters.sites.hub import Hub, Member, new_record
-from manyhands.clusters.sites.messages import BadMessageError, Job, Ready
+from manyhands.clusters.sites.messages import DELIVERED, BadMessageError, Job, Ready
 from manyhands.clusters.sites.privacy import check_privacy
 from manyhands.clusters.sites.server import Server
 from manyhands.clusters.sites.transport import Transport, require_libraries
@@ -58,6 +58,7 @@ class SitesBackend(Backend):
             raise UserError(f"--cluster.quorum {quorum} is more than the {specification.size} sites")
         if quorum < specification.size and (why := checks.why_all_must_start(specification.strategy, experiment.task)):
             raise UserError(f"no site can join late, because {why}: remove --cluster.quorum")
+        checks.fewest_sites(specification)
 
     @contextmanager
     def opened(self, experiment: Experiment, folder: RunFolder) -> Iterator[Experiment]:
@@ -71,17 +72,7 @@ class SitesBackend(Backend):
             return
         transport = self._transport or transport_of(options)
         record = self._new_record(transport) if is_new else self._stored_record()
-        self._run, self._model = record["run"], record["model"]
-        job = self._job()
-        self._hub = hub = Hub(
-            transport,
-            options,
-            record["sites"],
-            job_for=lambda rank: {**job, "rank": rank},
-            welcome=self._welcome,
-            needs_all=not checks.are_independent(specification.strategy),
-        )
-        hub.events.extend(record["events"])
+        hub = self._make_hub(transport, record)
         with hub.listening() as address:
             quorum, names = options.quorum or specification.size, ", ".join(one.name for one in hub.members)
             some = f"{quorum} of " if is_new and quorum < specification.size else ""
@@ -91,6 +82,41 @@ class SitesBackend(Backend):
             else:
                 hub.await_all()
             yield self._completed(self._record())
+
+    def dismiss(self, experiment: Experiment) -> None:
+        """Offer the final model to the sites that were away at the end. The run stays finished, whatever happens."""
+        options = experiment.specification.cluster.require(Sites)
+        record: SitesRecord = read_json(self._folder.path / SITES, SitesRecord)
+        if not (away := [site["name"] for site in record["sites"] if delivery.lacks_model(site)]):
+            return
+        try:
+            transport, seconds = self._transport or transport_of(options), max(options.grace, delivery.PATIENCE)
+            if all(map(transport.objection, away)):
+                raise UserError(f"{options.keys} has no valid invitation for them")
+            hub = self._make_hub(transport, self._stored_record())
+            hub.changed = self._write_record
+            with hub.listening() as address:
+                terminal.tell(
+                    terminal.one_line(f"offering the model to {', '.join(away)} for {seconds:g} s on {address}")
+                )
+                delivery.deliver_later(hub, self._folder, experiment, seconds)
+        except UserError as error:
+            terminal.warn([f"cannot offer the final model to {', '.join(away)}: {error}"])
+
+    def _make_hub(self, transport: Transport, record: SitesRecord) -> Hub:
+        specification = self._experiment.specification
+        self._run, self._model = record["run"], record["model"]
+        job = self._job()
+        self._hub = Hub(
+            transport,
+            specification.cluster.require(Sites),
+            record["sites"],
+            job_for=lambda rank: {**job, "rank": rank},
+            welcome=self._welcome,
+            needs_all=not checks.are_independent(specification.strategy),
+        )
+        self._hub.events.extend(record["events"])
+        return self._hub
 
     def _new_record(self, transport: Transport) -> SitesRecord:
         names, workers = list(transport.names()), self._experiment.specification.size
@@ -130,12 +156,15 @@ class SitesBackend(Backend):
             "run": self._run,
             "rank": 0,
             "specification": checks.job_of(specification),
+            "fewest_sites": checks.fewest_sites(specification),
             "task": comparison.describe(self._experiment, module),
         }
 
     def _welcome(self, member: Member, ready: Ready) -> None:
         """Raise BadMessageError unless the site fits the others, and what it has said before."""
         model, record = ready["model"], member.record
+        if not delivery.lacks_model(record) and self._folder.is_finished():
+            raise BadMessageError(DELIVERED if member.has_joined else "the run has finished without it")
         if self._model is None:
             self._check_first(model)
             self._model = model

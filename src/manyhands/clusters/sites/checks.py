@@ -15,8 +15,9 @@ from manyhands.experiment.specification import Specification, read_strategy
 from manyhands.nodes.calls import CALLS
 from manyhands.nodes.layout import Layout
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.strategies.cohort import Weighted
+from manyhands.strategies.cohort import Poisson, Weighted
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.parameter_server import ParameterServer
 from manyhands.tasks.partition import Partition
 from manyhands.tasks.task import Task
 from manyhands.updates.aggregation import UniformMean
@@ -83,6 +84,30 @@ def why_all_must_start(strategy: Strategy, task: Task) -> str:
     if keeps_mean or isinstance(strategy.cohort, Weighted):
         return f"{strategy} needs the numbers of samples of all sites"
     return "the task's scheduler needs the numbers of samples of all sites" if task.scheduler else ""
+
+
+def fewest_sites(specification: Specification) -> int:
+    """Whose updates the server combines in each round. Raises UserError if it is asked for more than it can promise."""
+    strategy, options, size = specification.strategy, specification.cluster.require(Sites), specification.size
+    quorum = options.quorum or size
+    if not strategy.servers or (type(strategy) is ParameterServer and not strategy.evaluates_while_training):
+        return size
+    if not options.keep_quorum:
+        return 1
+    if not (
+        isinstance(strategy, Federated) and are_independent(strategy) and type(strategy).server is Federated.server
+    ):
+        raise UserError(
+            f"--cluster.keep-quorum needs rounds like those of fedavg, which {strategy.name} lacks: remove it"
+        )
+    cohort = strategy.cohort_size(size)
+    if cohort < size and (strategy.privacy.private or isinstance(strategy.cohort, Poisson)):
+        raise UserError("--cluster.keep-quorum needs cohorts of a fixed size: remove --strategy.fraction")
+    if cohort < quorum:
+        raise UserError(
+            f"a round has only {cohort} sites: use --cluster.quorum {cohort}, or a larger --strategy.fraction"
+        )
+    return quorum
 
 
 def largest_message(layout: Layout) -> int:

@@ -49,6 +49,8 @@ class Request:
     """called instead if none comes"""
     optional: bool = False
     """whether it can be missed even if the run needs this site"""
+    is_needed: Callable[[], bool] = lambda: False
+    """whether it cannot be missed now, even if the run can do without some sites"""
     number: int = field(default_factory=lambda: 1 + secrets.randbelow(10**15))
     """random, so that it is new after a restart too"""
     answers_before: int = 0
@@ -64,6 +66,8 @@ class _Link:
         """the order whose answer is due; any other message ends the connection"""
         self.largest = 0
         self.begun = False
+        self.greets: Member | None = None
+        """the site, while it prepares its job"""
         self.has_ended = False
         """whether the run has taken note of its end"""
         self._outbox: SimpleQueue[Packet | None] = SimpleQueue()
@@ -260,6 +264,7 @@ class Hub:
             connection.close(why)
             return
         link = _Link(connection)
+        link.greets = member
         self._links.add(link)
         try:
             if self._is_closed:
@@ -315,6 +320,7 @@ class Hub:
     # ---- in the thread of the run
 
     def _arrive(self, member: Member, link: _Link, ready: Ready) -> None:
+        link.greets = None
         verb = "is back" if member.has_joined else f"has joined with {ready['samples']:,} samples"
         try:
             self._welcome(member, ready)
@@ -360,7 +366,7 @@ class Hub:
         if link is member.link:
             self._part(member, state, why, f"{name} {verb}: {why}")
         elif not link.has_ended and state == "refused":  # it has not come as far as joining
-            if not member.link:
+            if not member.link and member.record["state"] != "finished":
                 member.record.update({"state": state, "why": why, "since": timestamp()})
             self.note(name, f"{name} {verb}: {why}", always=True)
         link.has_ended = True
@@ -402,12 +408,15 @@ class Hub:
                 why = f"it has not answered within {self._options.timeout:g} s (--cluster.timeout)"
                 self._part(member, "away", why, f"{member.name} is late: {why}")
                 member.awaited_until = -inf
-                if not self._needs_all:
+                if not self._needs(member):
                     member.requests.popleft().miss()
         for member in self.members:
             while member.requests and not member.link and self._goes_on_without(member, now):
                 member.requests.popleft().miss()
         self._report_standstill()
+
+    def _needs(self, member: Member) -> bool:
+        return self._needs_all or any(request.is_needed() for request in member.requests)
 
     def _goes_on_without(self, member: Member, now: float) -> bool:
         """Whether the first order of a site that is not there is missed."""
@@ -415,8 +424,8 @@ class Hub:
         if now < member.awaited_until:
             return False
         if request.optional:
-            return True
-        if self._needs_all or not connected:
+            return not any(link.greets is member for link in list(self._links))
+        if self._needs(member) or not connected:
             return False
         # It takes as long as the others do. Otherwise, an asynchronous server would spend all its orders on it.
         are_working = any(other.requests for other in connected)
@@ -428,7 +437,8 @@ class Hub:
             return
         joined = [member for member in self.members if member.has_joined]
         diverged = [member.name for member in joined if member.record["why"] == DIVERGED]
-        if diverged and (self._needs_all or len(diverged) == len(joined)):
+        is_stuck = all(self._needs(member) and member.name in diverged for member in absent)
+        if diverged and (self._needs_all or is_stuck or len(diverged) == len(joined)):
             raise RunError(
                 f"the training diverged at {', '.join(diverged)}: a smaller --lr or --optimizer.clip-norm may help"
             )

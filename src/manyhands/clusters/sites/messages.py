@@ -29,10 +29,12 @@ from manyhands.nodes.message import Tensors
 from manyhands.runs.format import SitesModelRecord, TaskPart
 from manyhands.runs.tensor_file import TYPES, content_of
 
-VERSION = f"{__version__} (protocol 1)"
+VERSION = f"{__version__} (protocol 2)"
 """must be the same on both sides"""
 DIVERGED = "its loss or its update is not finite"
 """the reason with which a site leaves if its training has diverged"""
+DELIVERED = "the run has finished, and it has got the model"
+"""the reason with which the server sends away a site that comes once more"""
 MOST_DIMENSIONS = 8
 MOST_TENSORS = 10_000
 
@@ -54,11 +56,18 @@ class Hello(TypedDict):
     version: str
 
 
-class Job(TypedDict):
+class Terms(TypedDict):
+    """What a site consents to."""
+
     run: str
     """tells this run from all others"""
     rank: Whole
     specification: dict[str, Any]
+    fewest_sites: Whole
+    """in a round, as the server promises"""
+
+
+class Job(Terms):
     task: Description
 
 
@@ -130,6 +139,8 @@ class Evaluate(Order):
     """Its tensor is the run's weights."""
 
     completed: Number
+    connected: Whole
+    """how many sites are there"""
     own: bool
     """whether to test the weights after the site's local steps, too"""
 

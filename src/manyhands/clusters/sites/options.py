@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAlias
 
-from manyhands.bounds import Bounds, NotNegative
+from manyhands.bounds import Bounds, Count, NotNegative, Positive, check_bounds
 
 Shared = Literal["none", "summary", "confusion"]
+Delta: TypeAlias = Annotated[float, Bounds(above=0, below=1)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,10 +23,25 @@ class SiteOptions:
     """folder for the site's state, the record of what it has sent, and the final model; default: NAME.site beside the
     invitation"""
     show: bool = False
-    """only show what the server asks for, and leave"""
+    """only show what the server asks for and all that this site would send, and leave"""
+    job: str = ""
+    """accept only the options for which --show has printed this code; default: those of the first job"""
+    any_job: bool = False
+    """if the server stops this job and starts another, take that too, provided that it meets this site's demands"""
+    min_sites: Count = 1
+    """refuse a job unless the server promises that each round combines the updates of this many sites"""
+    max_epsilon: Positive | None = None
+    """refuse a job unless it uses DP-SGD, and keeps the ε of all such jobs in this site's account within this value"""
+    delta: Delta = 1e-5
+    """the δ of --max-epsilon"""
+    account: Path | None = None
+    """folder for the account of the privacy that this site has spent; default: privacy in the folder of its state"""
     wait: NotNegative = 3600.0
     """seconds without a connection after which the site gives up"""
     device: str = "auto"
     """cpu, cuda or mps; auto measures whether cpu or cuda is faster"""
     threads: Annotated[int, Bounds(least=1, most=1024)] = 1
     """threads for the computations; more are faster for large models, but round differently from a simulation"""
+
+    def __post_init__(self) -> None:
+        check_bounds(self, "--")

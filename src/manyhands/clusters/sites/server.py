@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.clusters.sites import checks, replies
+from manyhands.clusters.sites.delivery import deliver
 from manyhands.clusters.sites.hub import Hub, Member, Request
 from manyhands.clusters.sites.messages import (
     START,
@@ -18,8 +19,6 @@ from manyhands.clusters.sites.messages import (
     Begin,
     Done,
     Evaluate,
-    Finish,
-    Finished,
     Packet,
     Position,
     Tested,
@@ -30,6 +29,7 @@ from manyhands.clusters.sites.scores import NOTHING_TESTED, check_tested, evalua
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError
 from manyhands.experiment.checkpoint import Checkpoint
+from manyhands.experiment.cluster import Sites
 from manyhands.experiment.evaluator import AtClient, Evaluator
 from manyhands.experiment.recorder import RunProgress
 from manyhands.experiment.runtime import Runtime
@@ -78,9 +78,9 @@ class ServerNode(Node):
     async def broadcast(self, to: Iterable[int], *tensors: Tensor, tag: int = 0) -> None:
         copies = tuple([tensor.to("cpu", copy=True) for tensor in tensors])  # one for all sites
         _require_finite(copies)
-        for rank in to:
+        for rank in (ranks := list(to)):
             self.account.ledger.note_sent(_size(copies), rank)
-            self.host.post(rank, copies, tag)
+        self.host.post(ranks, copies, tag)
 
     async def _next_message(self, source: int | None, until: float | None = None) -> Message | None:
         def first() -> Message | None:
@@ -127,6 +127,8 @@ class Server:
         self._specification = runtime.experiment.specification
         self._strategy = enforcing(self._specification, run.folder)
         self._independent = checks.are_independent(self._strategy)
+        keeps_quorum = self._independent and self._specification.cluster.require(Sites).keep_quorum
+        self._quorum = checks.fewest_sites(self._specification) if keeps_quorum else 0
         self._learner = runtime.make_learner()
         self._learner.state.release()  # it only saves the model, with the weights that it is given then
         self._start = digest_of(self._learner.initial_weights)
@@ -212,13 +214,32 @@ class Server:
             return
         raise RunError(f"{self._strategy.name} awaits something that is not a call of its node")
 
-    def post(self, rank: int, tensors: Tensors, tag: int) -> None:
-        """Send a message of the strategy's server to a site."""
-        worker = self._workers[rank]
-        if self._independent and not tensors:  # `Federated.reject`: this way, it also works if the site is away
-            worker.position = {**worker.position, "order": 0, "file": worker.file_before}
-        else:
-            self._work(worker, "message", tensors, tag, save=self._independent)
+    def post(self, ranks: Sequence[int], tensors: Tensors, tag: int) -> None:
+        """Send a message of the strategy's server to sites."""
+        workers = [self._workers[rank] for rank in ranks]
+        for worker in workers:
+            if self._independent and not tensors:  # `Federated.reject`: this way, it also works if the site is away
+                worker.position = {**worker.position, "order": 0, "file": worker.file_before}
+            else:
+                self._work(worker, "message", tensors, tag, save=self._independent)
+        if tensors and self._quorum:
+            self._keep_quorum(workers)
+
+    def _keep_quorum(self, cohort: Sequence[_Worker]) -> None:
+        """Wait for the answers of a round. If too many of them are empty, all sites count as absent."""
+        assert self.node
+        before = [worker.position for worker in cohort]
+        self.wait(lambda: self._hub.is_idle)
+        if (updates := sum(bool(message.tensors) for message in self.node.inbox)) < self._quorum:
+            self.node.inbox = deque(replace(message, tensors=()) for message in self.node.inbox)
+            for worker, position in zip(cohort, before, strict=True):
+                worker.position, worker.order[-1] = {**position, "order": 0}, ABSENT
+            self._hub.note(
+                "", f"round {self.node.completed + 1} does not count: it has {updates} of {self._quorum} updates"
+            )
+
+    def _lacks_quorum(self) -> bool:
+        return self.node is not None and len(self.node.inbox) < self._quorum
 
     def _relay(self) -> None:
         """Do the collective operations of workers that have no server."""
@@ -284,7 +305,8 @@ class Server:
         def make(number: int) -> Packet:
             return Packet(Work, self._order(worker, number) | head, tensors)
 
-        self._hub.ask(worker.rank, Request(make=make, answer=Done, take=take, miss=partial(self._miss, worker, tag)))
+        miss = partial(self._miss, worker, tag)
+        self._hub.ask(worker.rank, Request(make=make, answer=Done, take=take, miss=miss, is_needed=self._lacks_quorum))
 
     def _take(self, worker: _Worker, done: Packet, tag: int | None, save: bool) -> None:
         """Check an answer, and pass it on. ``tag``: that of the message which it answers, if any."""
@@ -415,6 +437,7 @@ class Server:
 
         def make(worker: _Worker, number: int) -> Packet:
             head = {"completed": completed, "own": has_own and bool(worker.account.loss_samples)}
+            head["connected"] = len(self._hub.connected)
             tests = bool(self._hub.members[worker.rank].record["test_samples"])
             return Packet(Evaluate, self._order(worker, number) | head, tensors if tests else ())
 
@@ -443,20 +466,7 @@ class Server:
     def _finish(self) -> None:
         best = self._writer.recorder.best
         weights = self._final if best is None else best
-
-        def make(worker: _Worker, number: int) -> Packet:
-            return Packet(Finish, self._order(worker, number), (weights,))
-
-        def take(member: Member, finished: Packet) -> None:
-            self._hub.dismiss(member)
-
-        for worker, member in zip(self._workers, self._hub.members, strict=True):
-            if member.record["state"] != "finished":
-                request = Request(
-                    make=partial(make, worker), answer=Finished, take=partial(take, member), optional=True
-                )
-                self._hub.ask(worker.rank, request)
-        self._hub.wait(lambda: self._hub.is_idle)
+        deliver(self._hub, self._run.folder, weights, lambda rank, number: self._order(self._workers[rank], number))
 
 
 def _require_finite(tensors: Tensors) -> None:

@@ -2,12 +2,16 @@
 
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from manyhands.clusters.sites import checks, comparison, messages
+from manyhands.clusters.sites import checks, comparison, disclosure, messages
+from manyhands.clusters.sites.account import Account
+from manyhands.clusters.sites.consent import Consent, Objection, specification_of
 from manyhands.clusters.sites.experiments import SitesExperiment, found_by_trial
 from manyhands.clusters.sites.messages import (
+    DELIVERED,
     DIVERGED,
     VERSION,
     BadMessageError,
@@ -26,23 +30,20 @@ from manyhands.clusters.sites.site_folder import SENT, SiteFolder
 from manyhands.clusters.sites.site_node import DivergedError
 from manyhands.clusters.sites.site_worker import SiteWorker
 from manyhands.clusters.sites.transport import Connect, Connection, LostError, RefusedError
-from manyhands.config.json_files import flatten
 from manyhands.config.units import format_size
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.checks import check_batches
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
+from manyhands.experiment.record_privacy import planned_steps, record_privacy
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.experiment.understood import understood
-from manyhands.measures import ACCURACY, LOSS
 from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import TaskPart
-from manyhands.strategies.federated import Federated
 from manyhands.system import terminal
 from manyhands.system.device import repeatable
-from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.sources import digest_of
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.learner import Learner
@@ -51,10 +52,6 @@ PAUSES = 0.05, 5.0
 """the first and the longest pause between two attempts to connect, in seconds"""
 Prepare = Callable[[Specification, int], Experiment]
 """makes the experiment of a rank with the site's own task"""
-
-
-class _Objection(UserError):
-    """Why the site refuses a job. Unlike other errors, it says nothing about the data, so the server may read it."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -66,6 +63,8 @@ class _Accepted:
     learner: Learner
     folder: SiteFolder
     differences: list[TaskPart]
+    account: Account | None
+    """if it uses DP-SGD"""
     sizes: list[int] | None = None
     worker: SiteWorker | None = None
     last: Packet | None = None
@@ -78,6 +77,7 @@ class Site:
     def __init__(self, name: str, prepare: Prepare, folder: Path, options: SiteOptions) -> None:
         self._name, self._prepare, self._folder, self._options = name, prepare, folder, options
         self._accepted: _Accepted | None = None
+        self._consent, self._account_lock = Consent(options), ExitStack()
         self._pause, self._bytes_sent = PAUSES[0], 0
 
     def run(self, connect: Connect) -> Path | None:
@@ -85,13 +85,15 @@ class Site:
 
         Raises UserError if the site refuses the job, and RunError if it is refused, or cannot go on.
         """
-        with RunFolder(self._folder).locked():
+        with RunFolder(self._folder).locked(), self._account_lock:
             seen, told = time.monotonic(), ""
             while True:
                 connection = None
                 try:
                     return self._attend(connection := connect())
                 except RefusedError as error:
+                    if str(error) == DELIVERED and self._accepted and self._accepted.folder.has_model:
+                        return self._accepted.folder.path
                     raise RunError(f"{self._name} cannot take part: {error}") from None
                 except LostError as error:
                     seen = time.monotonic() if connection else seen
@@ -110,7 +112,7 @@ class Site:
         except BadMessageError as error:
             why, refused = f"it refuses a message of the server: {error}", True
             raise RunError(f"{self._name} refuses a message of the server: {error}") from None
-        except _Objection as error:
+        except Objection as error:
             why, refused = str(error), True
             raise UserError(f"{self._name} refuses the job: {error}") from None
         except DivergedError:
@@ -158,81 +160,45 @@ class Site:
 
     def _accept(self, job: Job) -> _Accepted | None:
         """Check the job, and show it; None if that is all that the site should do."""
-        try:
-            specification = checks.read_job(job["specification"])
-        except UserError as error:
-            raise _Objection(str(error)) from None
-        if job["rank"] >= specification.size:
-            raise BadMessageError(f"a run with {specification.size} sites has no rank {job['rank']}")
-        self._show_job(specification)
-        self._check_division(specification)
+        specification = specification_of(job)
+        _tell(*disclosure.what_is_asked(self._name, job, specification))
+        self._consent.check(job, specification)
         experiment = self._prepare(replace(specification, device=self._options.device), job["rank"])
         runtime = Runtime(experiment, choose_hardware(experiment, threads=self._options.threads))
         learner = runtime.make_learner()
         differences = self._compare(job, experiment, learner)
         terminal.warn(experiment.task.notes)
         Briefing().tell({"understood": understood(experiment, job["rank"]), **runtime.hardware.to_json()})
-        self._show_what_leaves(experiment, learner, job["rank"])
+        _tell(
+            disclosure.what_leaves(experiment, job["rank"], self._options.metrics, classifies=learner.traits.classifies)
+        )
+        account = self._open_account(job, experiment) if record_privacy(specification) else None
         if self._options.show:
             return None
         folder = SiteFolder(self._folder, job["run"])
         _tell(f"{folder.path / SENT} lists every message")
-        return _Accepted(job=job, runtime=runtime, learner=learner, folder=folder, differences=differences)
+        return _Accepted(
+            job=job, runtime=runtime, learner=learner, folder=folder, differences=differences, account=account
+        )
 
     def _compare(self, job: Job, experiment: Experiment, learner: Learner) -> list[TaskPart]:
         """Refuse another model, and warn of what else is not as at the server."""
         own = comparison.describe(experiment, learner.module)
         if why := comparison.objection(own, job["task"], learner.module):
-            raise _Objection(why)
+            raise Objection(why)
         if differences := comparison.differences(own, job["task"], learner.module):
             warning = f"{self._name} {comparison.in_words(differences)}, so a simulation may give other results"
             terminal.warn([warning], always=True)
         return differences
 
-    def _check_division(self, specification: Specification) -> None:
-        """Options that cut one dataset would mean something else at each site than in a simulation."""
-        given = {
-            "--partition": specification.partition not in (Iid(), Groups()),
-            "--samples": specification.samples,
-            "--test-samples": specification.test_samples,
-            "--validation": specification.validation,
-        }
-        if not self._options.part and (option := next((option for option in given if given[option]), None)):
-            raise _Objection(
-                f"{option} cuts the data of all sites together: remove it at the server, or join with --part"
-            )
-
-    def _show_job(self, specification: Specification) -> None:
-        strategy, usual = specification.strategy, flatten(checks.job_of(Specification().resolved()))
-        shown = ("strategy", "workers", "rounds", "epochs", "evaluate_untrained")
-        options = [
-            f"{name.replace('_', '-')} {','.join(value) if isinstance(value, list) else value}"
-            for name, value in flatten(checks.job_of(specification)).items()
-            if name.partition(".")[0] not in shown and (usual.get(name) != value or name in ("batch_size", "lr"))
-        ]
-        length = f"{specification.total:,} {strategy.unit}{'s' * (specification.total > 1)}"
-        _tell(f"the server asks {self._name} for {length} of {strategy} with {specification.size} sites")
-        _tell(f"options: {', '.join(options)}")
-
-    def _show_what_leaves(self, experiment: Experiment, learner: Learner, rank: int) -> None:
-        task, layout, split, shared = experiment.task, experiment.layout, experiment.split, self._options.metrics
-        strategy, classifies = experiment.specification.strategy, learner.traits.classifies
-        statistics = strategy.shared_statistics(layout) if isinstance(strategy, Federated) else layout.buffers
-        parts = [
-            f"updates of a model with {layout.parameters:,} parameters",
-            *[f"{statistics:,} statistics that it collects from the data, as batch norm does"] * bool(statistics),
-            f"the number of samples ({len(split.train[rank]):,})",
-            *["the names of the classes"] * classifies,
-            "computing times",
-        ]
-        if shared != "none":
-            metrics = [LOSS, *[ACCURACY] * classifies, *task.metrics]
-            validated = 0 if task.validation is None else len(split.validation[rank])
-            samples = f"{len(split.test[rank]):,} test{f' and {validated:,} validation' * bool(validated)} samples"
-            parts += ["the training loss and logged values"]
-            parts += [f"{' and '.join(dict.fromkeys(metric.name for metric in metrics))} on {samples}"]
-            parts += ["the confusion matrix"] * (shared == "confusion" and classifies)
-        _tell(f"what leaves this site: {'; '.join(parts)}")
+    def _open_account(self, job: Job, experiment: Experiment) -> Account:
+        folder = self._options.account or self._folder / "privacy"
+        self._account_lock.close()
+        self._account_lock.enter_context(RunFolder(folder).locked())  # two jobs at once could both spend what is left
+        account = Account(folder, job["run"], planned_steps(experiment, job["rank"]), experiment.specification.total)
+        _tell(*disclosure.what_is_spent(account, self._options.delta))
+        self._consent.check_account(account)
+        return account
 
     def _ready(self, accepted: _Accepted) -> Packet:
         split, rank = accepted.runtime.experiment.split, accepted.job["rank"]
@@ -263,7 +229,9 @@ class Site:
         accepted.learner.initial_weights = initial
         check_batches(accepted.runtime.experiment)
         accepted.sizes, accepted.last = sizes, None
-        accepted.worker = SiteWorker(accepted.runtime, accepted.learner, rank, accepted.folder, self._options.metrics)
+        accepted.worker = SiteWorker(
+            accepted.runtime, accepted.learner, rank, accepted.folder, self._options.metrics, accepted.account
+        )
 
     # ---- orders
 
@@ -271,12 +239,17 @@ class Site:
         assert accepted.worker
         check_finite(order.tensors)
         if order.kind is Work:
-            return accepted.worker.work(order)
+            done = accepted.worker.work(order)
+            if done.head["samples"]:
+                self._consent.note_training(accepted.job["run"])
+            return done
         if order.kind is Finish:
             return accepted.worker.finish(order)
         answer, evaluation = accepted.worker.evaluate(order)
-        unit = accepted.runtime.experiment.specification.strategy.unit
-        _tell(f"{unit} {order.head['completed']}: {format_size(self._bytes_sent)} sent{_in_words(evaluation)}")
+        specification, connected = accepted.runtime.experiment.specification, order.head["connected"]
+        news = f"{format_size(self._bytes_sent)} sent{_in_words(evaluation)}"
+        news += f"; {connected} of {specification.size} sites connected" * (connected < specification.size)
+        _tell(f"{specification.strategy.unit} {order.head['completed']}: {news}")
         return answer
 
 
@@ -288,5 +261,6 @@ def _in_words(evaluation: Evaluation | None) -> str:
     return f"; test {first.name} here {f'{100 * value:.2f} %' if first.share else f'{value:.4g}'}"
 
 
-def _tell(line: str) -> None:
-    terminal.tell(terminal.one_line(line))
+def _tell(*lines: str) -> None:
+    for line in lines:
+        terminal.tell(terminal.one_line(line))

@@ -33,6 +33,10 @@ class SiteFolder:
     def path(self) -> Path:
         return self.folder.path
 
+    @property
+    def has_model(self) -> bool:
+        return (self.path / "model.safetensors").exists()
+
     def note_sent(self, packet: Packet) -> None:
         """Record a message before it leaves, with all but the values of its tensors."""
         self.folder.append_row(SENT, {"time": timestamp(), **packet.envelope()})

@@ -38,6 +38,11 @@ class SiteNode(Node):
     outbox: list[Message] = field(default_factory=list)
     result: Tensors = ()
     """of the collective operation for which it has waited"""
+    sits_out: bool = False
+    """whether it has no privacy left for the next round"""
+
+    def drops_out(self, number: int) -> bool:
+        return self.sits_out or super().drops_out(number)
 
     async def _gradient(self, batch: Batch) -> Tensor:
         gradient, loss = self.learner.gradient(self.weights, batch, self.rank)

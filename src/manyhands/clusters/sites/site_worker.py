@@ -1,7 +1,8 @@
 """Carries out the orders of one run at a site."""
 
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from math import isfinite
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands.clusters.sites.account import Account
 from manyhands.clusters.sites.messages import BadMessageError, Done, Finished, Numbers, Packet, Position, Tested
 from manyhands.clusters.sites.options import Shared
 from manyhands.clusters.sites.replies import are_finite, check_vector
@@ -21,14 +23,19 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.message import Message, Tensors
 from manyhands.runs.saved_model import save_model
+from manyhands.system import terminal
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.learner import Learner
+from manyhands.training.private_learner import PrivateLearner
 
 
 class SiteWorker:
     """The worker of a rank. Each order says from which state it must go on, so a restart changes nothing."""
 
-    def __init__(self, runtime: Runtime, learner: Learner, rank: int, folder: SiteFolder, shared: Shared) -> None:
+    def __init__(
+        self, runtime: Runtime, learner: Learner, rank: int, folder: SiteFolder, shared: Shared, account: Account | None
+    ) -> None:
+        self._account = account
         self._runtime, self._learner, self._rank, self._folder, self._shared = runtime, learner, rank, folder, shared
         self._strategy = runtime.experiment.specification.strategy
         self._make_node = runtime.make_nodes(learner, partial(SiteNode, learner=learner))
@@ -74,7 +81,8 @@ class SiteWorker:
             node.inbox.append(Message(node.everybody, tensors, head["tag"]))
         node.result = tensors if head["brings"] == "result" else ()
         self._running = self._running or self._run(node)
-        waits, brought = self._running.send(None)
+        with self._accounted():
+            waits, brought = self._running.send(None)
         node.read_losses()
         sent, node.outbox = node.outbox, []
         if not are_finite([*brought, *(tensor for message in sent for tensor in message)]):
@@ -83,6 +91,22 @@ class SiteWorker:
         self._folder.keep_only([*head["keep"], position["file"]])
         self._last_order = head["order"]
         return self._done(order, waits, sent, brought, position, began)
+
+    @contextmanager
+    def _accounted(self) -> Iterator[None]:
+        """With DP-SGD, allow only the steps that the account covers, and enter them there."""
+        account, learner = self._account, self._learner
+        if not account:
+            yield
+            return
+        assert isinstance(learner, PrivateLearner)
+        self._node.sits_out, before = not account.covers_a_round, learner.steps
+        if self._node.sits_out:
+            terminal.warn(["this site skips a round, because repeated rounds have used up the ε of the job"])
+        try:
+            yield
+        finally:
+            account.spend(learner.steps - before)
 
     async def _run(self, node: SiteNode) -> None:
         await self._strategy.worker(node)
@@ -109,7 +133,7 @@ class SiteWorker:
         self, order: Packet, waits: str, sent: list[Message], brought: Tensors, position: Position, began: float
     ) -> Packet:
         account, self._node.account = self._node.account, NodeAccount()
-        shares = self._shared != "none"
+        shares = self._shared != "none" and not self._account  # no noise hides the training loss
         head = {
             "order": order.head["order"],
             "waits": waits,

@@ -1,0 +1,71 @@
+"""What a site tells its user about a job before it takes part, in lines of text."""
+
+from collections.abc import Iterator
+
+from manyhands.clusters.sites import checks
+from manyhands.clusters.sites.account import Account
+from manyhands.clusters.sites.consent import code_of
+from manyhands.clusters.sites.messages import Terms
+from manyhands.clusters.sites.options import Shared
+from manyhands.config.json_files import flatten
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.record_privacy import record_privacy
+from manyhands.experiment.specification import Specification
+from manyhands.measures import ACCURACY, LOSS
+from manyhands.strategies.federated import Federated
+
+
+def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iterator[str]:
+    strategy, usual = specification.strategy, flatten(checks.job_of(Specification().resolved()))
+    shown = ("strategy", "workers", "rounds", "epochs", "evaluate_untrained")
+    options = [
+        f"{name.replace('_', '-')} {','.join(value) if isinstance(value, list) else value}"
+        for name, value in flatten(checks.job_of(specification)).items()
+        if name.partition(".")[0] not in shown and (usual.get(name) != value or name in ("batch_size", "lr"))
+    ]
+    length = f"{specification.total:,} {strategy.unit}{'s' * (specification.total > 1)}"
+    sites = f"{specification.size} sites, at least {terms['fewest_sites']} in each {strategy.unit}"
+    yield f"the server asks {site} for {length} of {strategy} with {sites}"
+    yield f"options: {', '.join(options)}"
+    if privacy := record_privacy(specification):
+        yield (
+            f"privacy: this site's updates have ε = {privacy.epsilon:g} at δ = {privacy.delta:g} for each training "
+            "record; all else that leaves it has no noise"
+        )
+    yield f"to accept only these options, join with --job {code_of(terms)}"
+
+
+def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies: bool) -> str:
+    task, layout, split, specification = experiment.task, experiment.layout, experiment.split, experiment.specification
+    strategy = specification.strategy
+    statistics = strategy.shared_statistics(layout) if isinstance(strategy, Federated) else layout.buffers
+    metrics = dict.fromkeys(metric.name for metric in [LOSS, *[ACCURACY] * classifies, *task.metrics])
+    validated = 0 if task.validation is None else len(split.validation[rank])
+    samples = f"{len(split.test[rank]):,} test{f' and {validated:,} validation' * bool(validated)} samples"
+    parts = [
+        f"updates of a model with {layout.parameters:,} parameters",
+        *[f"{statistics:,} statistics that it collects from the data, as batch norm does"] * bool(statistics),
+        f"the number of samples ({len(split.train[rank]):,})",
+        *["the names of the classes"] * classifies,
+        *_results(specification, shared, f"{' and '.join(metrics)} on {samples}", classifies),
+    ]
+    return f"what leaves this site: {'; '.join(parts)}"
+
+
+def _results(specification: Specification, shared: Shared, tested: str, classifies: bool) -> Iterator[str]:
+    yield "computing times"
+    if shared != "none":
+        if not record_privacy(specification):
+            yield "the training loss and logged values"
+        yield tested
+    if shared == "confusion" and classifies:
+        yield "the confusion matrix"
+
+
+def what_is_spent(account: Account, delta: float) -> Iterator[str]:
+    noise, rate, steps = account.planned
+    yield f"DP-SGD: at most {steps:,} steps, with a sampling rate of {rate:.3g} and a noise multiplier of {noise:.3g}"
+    yield (
+        f"{account.file}: all jobs have spent ε = {account.spent(delta):.3g} at δ = {delta:g}; after this one, at most "
+        f"{account.at_the_end(delta):.3g}"
+    )
