@@ -261,6 +261,12 @@ class Evaluator:
         mixed[mask] = node.initial_weights[mask] if kept is None else kept
         return mixed
 
+    def at_site(self, learner: Learner, weights: Tensor, data: Data, rank: int) -> Evaluation:
+        """The evaluation of a site's samples, whose outputs may not leave it. What they do not define is NaN."""
+        task, samples = self.runtime.task, self._samples(data).select(getattr(self.experiment.split, data)[rank])
+        tallies = Tallies(task, learner.device, of_site=True)
+        return learner.evaluate(weights, samples, batch=task.batch_size_of(data), tallies=tallies).finished(tallies)
+
     def sum_up(
         self, on_test_set: Sequence[Evaluation], at_clients: Mapping[int, AtClient]
     ) -> tuple[Evaluation, Clients | None]:
