@@ -51,7 +51,10 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
     example = task.example(samples)  # a step may change its own batch
     with taking(task, example), _largest_output(module) as sizes:
         outcome = step(module, on_device(task.example(samples), device_of(module)))
-    if not outcome.loss.requires_grad and any(parameter.requires_grad for parameter in module.parameters()):
+    updates = getattr(task, "update", None)
+    if not (outcome.loss.requires_grad or updates) and any(
+        parameter.requires_grad for parameter in module.parameters()
+    ):
         raise UserError(
             f"the loss of {task.name} has no gradient: compute it with torch from the outputs of the model, without "
             "detach, comparisons or rounding"
@@ -63,13 +66,13 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         )
     trained, tested = outcome, Tested(outcome, samples)
     are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
-    if not (are_alike and is_ordinary(module)) or task.step or task.test_step:
+    if not (are_alike and is_ordinary(module)) or task.step or task.test_step or updates:
         tested = try_evaluation(EvaluationStep(step.task, step.loss), module, samples)
     outcome = trained if task.test_step else tested.outcome
     classes, classifies = _classes(task, tested)
     direct = (
         is_flat(example)
-        and not outcome.own
+        and not (outcome.own or updates)
         and traits.input_type == torch.float32
         and (isinstance(trained.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
     )
