@@ -39,6 +39,10 @@ class Backend(ABC):
             if call not in self.offers:
                 raise UserError(f"--cluster {cluster.name} cannot {CALLS[call]}, which {who} needs: choose another")
 
+    def as_stored(self, experiment: Experiment, folder: RunFolder) -> Experiment:
+        """The experiment with what the cluster has added to its task when the run in this folder began."""
+        return experiment
+
     def follow(self, experiment: Experiment) -> bool:
         """For clusters on which several programs run the same command, of which only one has the folder.
 
