@@ -14,8 +14,8 @@ from manyhands.errors import UserError
 from manyhands.limits import FILE_SIZE
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.cohort import AvailabilityTrace
-from manyhands.tasks.datasets.rows import read_rows
 from manyhands.tasks.partition.features import read_groups
+from manyhands.tasks.tables.readers import read_rows
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])

@@ -8,6 +8,7 @@ from manyhands.config.json_files import Json
 from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.system import terminal
 from manyhands.tasks.registry import recipe_of
+from manyhands.tasks.tables.schema import Schema
 
 INDENT = 11
 """columns of a line's topic"""
@@ -60,7 +61,12 @@ def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Itera
     yield Line("data", _at_sites(record) if is_server else _data(understood))
     if workers and understood["division"]:
         yield Line("workers", _workers(understood, record["specification"]["workers"]))
-    if scaling := understood["scaling"]:
+    if stored := understood.get("schema"):
+        schema = Schema.from_json(stored)
+        yield from (Line(topic, text) for topic, text in schema.topics().items())
+    if stored and schema.normalise:
+        yield Line("inputs", f"{_count(schema.width, 'number')} for each row, scaled as the schema says")
+    elif scaling := understood["scaling"]:
         yield Line("inputs", _inputs(scaling))
     yield Line("metric", _metric(understood))
     yield Line("optimizer", f"{_optimizer(understood['optimizer'], rates)}; {_scheduler(understood['scheduler'])}")

@@ -17,9 +17,11 @@ from torch import Tensor
 
 from manyhands import seeds
 from manyhands.runs.folder import RunFolder, disk_errors
+from manyhands.runs.model_description import DESCRIPTION, save_description
 from manyhands.runs.tensor_file import pieces
 from manyhands.system.files import when_closed
 from manyhands.tasks.models.pretrained import library, name_classes, quietly
+from manyhands.tasks.tables.schema import SCHEMA
 from manyhands.tasks.task import Task
 from manyhands.training.learner import Learner
 
@@ -36,6 +38,7 @@ def save_model(learner: Learner, weights: Tensor, folder: RunFolder) -> None:
     The files that make ``from_pretrained`` accept the folder come last, so it never loads half a model.
     """
     task, module, state = learner.task, learner.module, learner.named_tensors(weights)
+    save_description(task, folder)
     if not hasattr(type(module), "save_pretrained") or not hasattr(getattr(module, "config", None), "model_type"):
         folder.write_bytes("model.safetensors", pieces(state))
         return
@@ -51,7 +54,7 @@ def save_model(learner: Learner, weights: Tensor, folder: RunFolder) -> None:
 def copy_pretrained(run: Path, folder: RunFolder) -> None:
     """Copy the files that `save_model` has written beside ``model.safetensors``, if there are any."""
     patterns = (*CONFIGS, *PREPARING, "generation_config.json", "*/*config.json", "**/adapter_model.*", f"{BASE}/*")
-    if files := {file for pattern in patterns for file in run.glob(pattern) if file.is_file()}:
+    if files := {file for pattern in (*patterns, SCHEMA, DESCRIPTION) for file in run.glob(pattern) if file.is_file()}:
         with _staged(folder) as scratch:
             for file in files:
                 (target := scratch / file.relative_to(run)).parent.mkdir(exist_ok=True)

@@ -17,7 +17,7 @@ from manyhands.config.json_files import read_json
 from manyhands.config.text_files import read_text
 from manyhands.config.values import Family, Value
 from manyhands.errors import RunError, UserError
-from manyhands.tasks.datasets.rows import SUFFIXES, read_rows
+from manyhands.tasks.tables.files import SUFFIXES
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -274,6 +274,8 @@ def _is_json(file: Path) -> bool:
 
 def _read_table(file: Path) -> tuple[list[_Interval], set[int]]:
     """The intervals, and all clients; a client without a start and an end is never available."""
+    from manyhands.tasks.tables.readers import read_rows
+
     rows = read_rows(file)
     for name in ("client", "start", "end"):
         if not rows.find([name]):
@@ -284,11 +286,11 @@ def _read_table(file: Path) -> tuple[list[_Interval], set[int]]:
     client, start, end = (rows.column(name, [name]) for name in ("client", "start", "end"))
     clients = rows.numbers([client], "point", "clients are numbers from 0")[:, 0].tolist()
     advice = "write it without separators of thousands, and not with exactly three decimals"
-    times = rows.numbers([start, end], None, "write the time in seconds", advice).tolist()
+    times = rows.numbers([start, end], rows.decimal([start, end], advice), "write the time in seconds").tolist()
     intervals = []
     for row, (number, both) in enumerate(zip(clients, times, strict=True)):
         if not number.is_integer() or not 0 <= number < 2**53:
-            raise UserError(f"{rows.where(row)}: clients are numbers from 0, not {rows.columns[client][row]!r:.30}")
+            raise UserError(f"{rows.where(row)}: clients are numbers from 0, not {rows.text(client, row)!r:.30}")
         if missing := [name for name, time in zip((start, end), both, strict=True) if isnan(time)]:
             if len(missing) == 1:
                 raise UserError(f"{rows.where(row)}: '{missing[0]}' is missing: fill it in, or remove the row")

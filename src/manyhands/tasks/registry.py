@@ -11,7 +11,8 @@
   and ``test`` its parts.
 - ``hf:NAME/hf:MODEL[:OPTIONS]`` fine-tunes a transformers model, from the hub or from a folder. The data can also be
   a CSV or JSON Lines file or a folder of images, and these need no prefix: ``reviews.csv/hf:distilbert/distilgpt2``.
-- ``FILE.csv/MODEL[:OPTIONS]`` is a table of numbers, e.g. ``patients.csv/mlp:targets=diagnosis,groups=hospital``.
+- ``FILE.csv/MODEL[:OPTIONS]`` is a table, e.g. ``patients.csv/mlp:targets=diagnosis,groups=hospital``. In place of
+  the file, a folder can have one table for each site.
 - ``FILE.py:NAME`` is your own task: the file defines NAME as a `Task` or as a function that returns one.
 
 Listing and parsing names does not import torch.
@@ -30,8 +31,10 @@ from manyhands.config.own_code import DRIVE, errors_name_the_line, file_of, run_
 from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
-from manyhands.tasks.models import MODEL_NAMES, TEXT, text_option
+from manyhands.tasks.datasets.folders import files_in
+from manyhands.tasks.models import FOR_TABLES, MODEL_NAMES, TEXT, text_option
 from manyhands.tasks.recipes import RECIPES, Recipe
+from manyhands.tasks.tables.files import COMPRESSIONS, SUFFIXES, files_of, has_suffix, split_name, tables_in
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -39,8 +42,12 @@ if TYPE_CHECKING:
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in ones; ``gym:NAME`` is one of Gymnasium"""
 GYM, HUB = "gym:", "hf:"
-OWN_DATA = re.compile(rf"{DRIVE}[^:]+(/hf:.*|\.(csv|tsv|jsonl|ndjson)/[\w-]+(:.*)?)", re.IGNORECASE | re.DOTALL)
+NO_TABLE = "table"
+"""in place of a file, for a server of sites that has no data: ``table/logistic``"""
+_TABLE = rf"(?:{'|'.join(map(re.escape, (*SUFFIXES, '.json', '.txt', '.dat', *COMPRESSIONS)))})"
+OWN_DATA = re.compile(rf"{DRIVE}[^:]+(/hf:.*|{_TABLE}/[\w-]+(:.*)?)", re.IGNORECASE | re.DOTALL)
 """names of tasks that mean the same with and without ``hf:`` in front"""
+_OF_COLUMNS = ("targets", "inputs", "groups", "skip", "categories", "numbers")
 _BEFORE_OPTIONS = re.compile(rf"^({DRIVE}[^:]*):?(.*)", re.DOTALL)
 _PRETRAINED = re.compile(rf"({DRIVE}[^:]*)/(hf:{DRIVE}[^:]+):?(.*)", re.DOTALL)
 """the data, the model and the options"""
@@ -164,7 +171,7 @@ def outline_task(name: str) -> Task:
 
 def _own_task(name: str, data_dir: Path | None = None) -> Task | None:
     """The task ``FILE.py:NAME``, or one with data from the hub or your files; None if the name has another form."""
-    if name.startswith(HUB) or OWN_DATA.fullmatch(name):
+    if names_data(name):
         return _data_task(name, data_dir)
     path, wanted = file_of(name), name.rpartition(":")[2]
     if not path:
@@ -181,32 +188,71 @@ def _own_task(name: str, data_dir: Path | None = None) -> Task | None:
     return replace(task, name=name)
 
 
-def _data_task(name: str, data_dir: Path | None) -> Task:
-    from manyhands.tasks.datasets.rows import files_of
+def names_data(name: str) -> bool:
+    """Whether a task has data of the hub or of your files. A built-in data set comes before a folder of its name."""
+    if name.startswith(HUB) or OWN_DATA.fullmatch(name):
+        return True
+    dataset, _, model = _BEFORE_OPTIONS.findall(name)[0][0].rpartition("/")
+    if acts(name) or dataset in (*CARDS, *TEXTS) or model not in (*MODEL_NAMES, *TEXT):
+        return False
+    return dataset == NO_TABLE or os.path.exists(os.path.expanduser(dataset))
 
+
+def is_table(name: str) -> bool:
+    """Whether a task has a built-in model and a table, a folder of tables, or `NO_TABLE`."""
+    if not names_data(name):
+        return False
+    dataset, model, options = parse_name(name)
+    path = Path(os.path.expanduser(dataset := dataset.removeprefix(HUB)))
+    if model.startswith(HUB) or not dataset:
+        return False
+    if not os.path.isdir(path):
+        is_local = os.path.exists(path) or not name.startswith(HUB)
+        return has_suffix(path) or (is_local and model in FOR_TABLES)
+    if model not in TEXT and files_of(dataset, options.get("test")):
+        return True
+    if model not in FOR_TABLES or not (tables := tables_in(path)):
+        return False
+    from manyhands.tasks.datasets.image_folder import SUFFIXES as IMAGES
+    from manyhands.tasks.tables.readers import has_only_cells
+
+    has_images = any(file.suffix.lower() in IMAGES and len(file.parts) > 1 for file in files_in(path))
+    return not has_images and all(split_name(file)[0].lower() != "metadata" and has_only_cells(file) for file in tables)
+
+
+def _data_task(name: str, data_dir: Path | None) -> Task:
     dataset, model, options = parse_name(name)
     dataset = dataset.removeprefix(HUB)
     if not dataset:
         raise UserError(f"task '{name}': write hf:NAME/MODEL, such as hf:ylecun/mnist/lenet5")
-    if not name.startswith(HUB) and not os.path.exists(os.path.expanduser(dataset)):
-        raise UserError(f"there is no file or folder {dataset}: check the path, or write hf:NAME for data of the hub")
+    if dataset != NO_TABLE or not is_table(name):
+        _check_path(dataset, may_be_on_hub=name.startswith(HUB))
     if model.startswith(HUB):
         from manyhands.tasks.datasets.fine_tuning import fine_tuning_task
 
         return fine_tuning_task(name, dataset, model.removeprefix(HUB), options, data_dir)
-    if files := files_of(dataset, options.get("test")):
-        from manyhands.tasks.datasets.table import table_task
+    if is_table(name):
+        from manyhands.tasks.tables.task import table_task
 
-        if model not in TEXT or not Path(dataset).is_dir():
-            return table_task(name, dataset, files, model, options)
+        return table_task(name)
     from manyhands.tasks.datasets.hub import hub_task
 
     return hub_task(name, dataset, model, options, data_dir)
 
 
+def _check_path(dataset: str, may_be_on_hub: bool) -> None:
+    """Raise UserError if data must be on this machine, and are not. The name of a file is never sent to the hub."""
+    if os.path.exists(os.path.expanduser(dataset)):
+        return
+    if re.search(rf"{_TABLE}$", dataset, re.IGNORECASE):
+        raise UserError(f"there is no file or folder {dataset}: check the path")
+    if not may_be_on_hub:
+        raise UserError(f"there is no file or folder {dataset}: check the path, or write hf:NAME for data of the hub")
+
+
 def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
     """Dataset, model and options of a built-in task; raises UserError with the known names if one is unknown."""
-    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * bool(OWN_DATA.fullmatch(name)))
+    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * names_data(name))
     left, rest = _BEFORE_OPTIONS.findall(name.removeprefix(prefix))[0]
     dataset, _, model = left.rpartition("/") if prefix else left.partition("/")
     if pretrained := prefix == HUB and _PRETRAINED.fullmatch(name.removeprefix(HUB)):
@@ -220,13 +266,21 @@ def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
             "for a data set of the Hugging Face hub write hf:NAME/MODEL; for a model of the hub, DATA/hf:MODEL; "
             "for a table, FILE.csv/mlp; for your own task write FILE.py:NAME"
         )
+    return prefix + dataset, model, parse_options(rest, f"task '{name}'")
+
+
+def parse_options(text: str, owner: str) -> dict[str, str]:
+    """The options in ``a=1,b=2``. The name of a column can have commas: ``targets=weight, kg``."""
     options: dict[str, str] = {}
-    for part in filter(None, rest.split(",")):
+    for part in filter(None, text.split(",")):
+        if "=" not in part and (last := next(reversed(options), "")) in _OF_COLUMNS:
+            options[last] += f",{part}"
+            continue
         option, equals, value = part.partition("=")
         if not equals or option in options:
-            raise UserError(f"task '{name}': write each option once, as OPTION=VALUE, not '{part}'")
+            raise UserError(f"{owner}: write each option once, as OPTION=VALUE, not '{part}'")
         options[option] = value
-    return prefix + dataset, model, options
+    return options
 
 
 def acts(name: str) -> bool:

@@ -21,8 +21,11 @@ from manyhands.system.terminal import bar, tell, warn
 from manyhands.tasks.datasets import hub
 from manyhands.tasks.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
 from manyhands.tasks.datasets.parts import TARGETS, check_options, tell_classes
-from manyhands.tasks.datasets.rows import Rows, files_of, is_number, names_in, read_rows
 from manyhands.tasks.models import pretrained, whole
+from manyhands.tasks.tables.files import files_of
+from manyhands.tasks.tables.readers import read_rows
+from manyhands.tasks.tables.rows import Rows, names_in
+from manyhands.tasks.tables.words import is_number
 from manyhands.tasks.task import Task
 
 OPTIONS = dict.fromkeys(("inputs", "targets", "groups", "config", "train", "test"), ()) | {
@@ -117,8 +120,7 @@ def fine_tuning_task(name: str, dataset: str, source: str, options: Mapping[str,
             mode = "L" if getattr(config, "num_channels", 3) == 1 else "RGB"
             collate = ImageBatch(pretrained.processor_of(source), mode, _white(name, parts, inputs))
         else:
-            tokenizer = pretrained.tokenizer_of(source, config)
-            collate = TextBatch(tokenizer, _context(source, options, pretrained.longest(tokenizer, config), 512))
+            collate = text_batch(source, config, options)
         samples, groups, classes = _classified(name, parts, inputs, groups, chosen, config)
         tell_classes(dataset, classes, samples[0].targets, samples[1].targets)
         model = pretrained.classifier(source, config, classes, dtype)
@@ -146,6 +148,12 @@ def fine_tuning_task(name: str, dataset: str, source: str, options: Mapping[str,
         groups=groups[0] if "groups" in chosen else None,
         test_groups=groups[1] if "groups" in chosen else None,
     )
+
+
+def text_batch(source: str, config: Any, options: Mapping[str, str]) -> TextBatch:
+    """What tokenizes the texts for a classifier."""
+    tokenizer = pretrained.tokenizer_of(source, config)
+    return TextBatch(tokenizer, _context(source, options, pretrained.longest(tokenizer, config), 512))
 
 
 def _white(name: str, parts: Sequence[Any], inputs: Sequence[str]) -> int:

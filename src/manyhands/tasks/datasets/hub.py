@@ -227,12 +227,15 @@ def _load(dataset: str, config: str | None, data_dir: Path | None, part: str | N
     """A `Load` from the hub, or from a folder in the same format."""
     datasets = library()
     cache_dir = str(data_dir / "huggingface") if data_dir else None
+    path = os.path.abspath(os.path.expanduser(dataset))  # the library cannot take this for a name on the hub
+    if (is_here := os.path.exists(path)) and not os.path.isdir(path):
+        raise UserError(f"this model cannot read {dataset}: name a table, a .txt file or a folder that suits it")
     try:
-        return datasets.load_dataset(dataset, config, split=part, cache_dir=cache_dir)
+        return datasets.load_dataset(path if is_here else dataset, config, split=part, cache_dir=cache_dir)
     except Exception as error:  # the library raises its own errors, and those of the network and of file formats
         reason = " ".join(str(error).split())[:200]
         what = f"{part} of {dataset}" if part else dataset
-        origin = "" if os.path.exists(dataset) else " from the Hugging Face hub"
+        origin = "" if is_here else " from the Hugging Face hub"
         raise UserError(f"cannot load {what}{origin}: {reason}") from None
 
 

@@ -114,6 +114,13 @@ def eight_bits(file: str, image: Any, white: int) -> Any:
     return image.convert(mode)
 
 
+def fitted(image: Any, channels: int, height: int, width: int) -> Pixels:
+    """An image with 8 bits, cropped and resized: uint8 [channels, height, width]."""
+    from PIL import ImageOps
+
+    return _pixels(ImageOps.fit(image, (width, height)).convert("L" if channels == 1 else "RGB"), None)
+
+
 def _allocate(name: str, count: int, like: Pixels) -> Pixels:
     """Room for this many images; raises UserError if the machine has too little memory."""
     advice = "size or part, such as size=32 or train=train[:10%]"

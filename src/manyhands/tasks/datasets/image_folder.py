@@ -7,7 +7,7 @@ from pathlib import Path
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
 from manyhands.tasks.datasets.folders import Columns, files_in, in_order, part_named
-from manyhands.tasks.datasets.rows import loose, respelled, tidy
+from manyhands.tasks.tables.words import loose, respelled, tidy
 
 SUFFIXES = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".apng", ".bmp", ".dib", ".gif", ".webp", ".avif", ".tif", ".tiff"),
@@ -28,7 +28,7 @@ def image_parts(folder: Path, files: Sequence[Path], options: Mapping[str, str],
     The option ``test`` can name another folder. ``as_hub`` follows the library ``datasets`` in the order of the images,
     and in taking the inner folders for the classes if in doubt. Raises UserError if a class or a part is unclear.
     """
-    if not (images := _images(folder, files)):
+    if not (images := images_among(folder, files)):
         return {}
     parts = _split(folder, images)
     test = options.get("test", "")
@@ -36,7 +36,7 @@ def image_parts(folder: Path, files: Sequence[Path], options: Mapping[str, str],
         place for place in (folder / test, Path(test).expanduser()) if test not in ("", *parts) and place.is_dir()
     ]
     for place in places[:1]:
-        tested = {place / file: file.parts[:-1] for file in _images(place, files_in(place))}
+        tested = {place / file: file.parts[:-1] for file in images_among(place, files_in(place))}
         if not tested:
             raise UserError(f"there are no images in {place}: choose another folder with test=FOLDER")
         if (inside := place.resolve()).is_relative_to(folder.resolve()) and inside != folder.resolve():
@@ -63,7 +63,7 @@ def image_parts(folder: Path, files: Sequence[Path], options: Mapping[str, str],
     }
 
 
-def _images(folder: Path, files: Sequence[Path]) -> list[Path]:
+def images_among(folder: Path, files: Sequence[Path]) -> list[Path]:
     unreadable = [folder / file for file in files if file.suffix.lower() in UNREADABLE]
     images = [file for file in files if file.suffix.lower() in SUFFIXES]
     if unreadable and not images:

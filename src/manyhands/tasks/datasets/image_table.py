@@ -9,7 +9,10 @@ from manyhands.errors import UserError
 from manyhands.system.terminal import warn
 from manyhands.tasks.datasets.folders import Columns, in_order, part_named
 from manyhands.tasks.datasets.parts import TARGETS
-from manyhands.tasks.datasets.rows import SUFFIXES, Rows, is_number, names_in, read_rows, tidy, where
+from manyhands.tasks.tables.files import PLAIN
+from manyhands.tasks.tables.readers import read_rows
+from manyhands.tasks.tables.rows import Rows, names_in, where
+from manyhands.tasks.tables.words import is_number, tidy
 
 FILES = ("file_name", "filename", "image_file_name", "img_file_name", "file", "path", "image", "image_path")
 """the usual names of the column with the paths"""
@@ -22,7 +25,7 @@ def described_parts(folder: Path, files: Sequence[Path], options: Mapping[str, s
 
     Raises UserError, with the line, if an image or a group is missing.
     """
-    listed = [file for file in files if file.stem.lower() == "metadata" and file.suffix.lower() in SUFFIXES]
+    listed = [file for file in files if file.stem.lower() == "metadata" and file.suffix.lower() in PLAIN]
     if not listed:
         return {}
     for file in listed:
@@ -37,7 +40,7 @@ def described_parts(folder: Path, files: Sequence[Path], options: Mapping[str, s
     if not is_usable and _is_beside_classes(listed, files):
         warn([f"{tables[0].file} is skipped, and the folders are the classes: it needs columns file_name and label"])
         return {}
-    paths = [_paths(rows, rows.column("inputs", names)) for rows in tables]
+    paths = [paths_in(rows, rows.column("inputs", names)) for rows in tables]
     images = [os.path.abspath(rows.file.parent / path) for rows, own in zip(tables, paths, strict=True) for path in own]
     trained = max(1, sum(_part_of(file) == "train" for file in listed))
     columns: Columns = {inputs: images, targets: _names(tables, "targets", usual, trained)}
@@ -118,7 +121,7 @@ def _is_beside_classes(listed: Sequence[Path], files: Sequence[Path]) -> bool:
     return len(folders) > 1 and not any(map(_part_of, listed))
 
 
-def _paths(rows: Rows, column: str) -> list[Path]:
+def paths_in(rows: Rows, column: str) -> list[Path]:
     """The paths of the images from the folder of the table, which they may not leave."""
     folder, paths = Path(os.path.abspath(rows.file.parent)), []
     for row, cell in enumerate(rows.texts(column)):

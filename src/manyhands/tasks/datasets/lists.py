@@ -3,12 +3,14 @@
 from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import islice
 from pathlib import Path
 
 from manyhands.config.text_files import read_text
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
-from manyhands.tasks.datasets.rows import Record, Rows, is_number, loose, names_in, read_records
+from manyhands.tasks.tables.layout import Record, read_records
+from manyhands.tasks.tables.words import doubts, is_number, loose, names_of
 
 TITLES = ("group", "client", "writer", "user", "speaker", "author", "subject", "patient", "site", "hospital", "worker")
 """the usual names of the column, which can also end in s or _id"""
@@ -34,7 +36,9 @@ def _names(file: Path, samples: int, content: int) -> Sequence[int | str]:
         gaps = set(range(lines[0] if len(body) < len(records) else 1, lines[-1])) - set(lines)
         raise UserError(f"{file}, line {min(gaps)} is empty: give each of the {samples:,} samples a group")
     cells, order = _column(file, body, title, whole_lines)
-    names = names_in([Rows(file, {"group": cells}, lines)], "groups", "group")
+    names = names_of(cells)
+    for odd, doubt in islice(doubts(Counter(name for name in names if isinstance(name, str)), classes=False), 3):
+        warn([f"{file}, line {lines[names.index(odd)]}: {odd!r:.40} {doubt}"])
     if None in names:
         raise UserError(f"{file}, line {lines[names.index(None)]} has no group: give each sample one")
     if len(set(names)) == samples > 10:

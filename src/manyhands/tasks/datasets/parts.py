@@ -16,13 +16,17 @@ SHOWN = 20
 """classes that are listed with their numbers of samples"""
 
 
-def check_options(name: str, options: Mapping[str, str], known: Mapping[str, Sequence[str]]) -> None:
+def check_options(
+    name: str, options: Mapping[str, str], known: Mapping[str, Sequence[str]], kind: str = "task"
+) -> None:
     """Raise UserError unless all options are known, and have one of their values if these are listed."""
     for option, value in options.items():
         if option not in known:
-            raise UserError(f"task '{name}' has no option '{option}'; it takes {', '.join(known)}")
+            raise UserError(f"{kind} '{name}' has no option '{option}'; it takes {', '.join(known)}")
         if not value or (known[option] and value not in known[option]):
-            raise UserError(f"task '{name}': {option} must be {' or '.join(known[option]) or 'a name'}, not '{value}'")
+            raise UserError(
+                f"{kind} '{name}': {option} must be {' or '.join(known[option]) or 'a name'}, not '{value}'"
+            )
 
 
 def one_in_ten(size: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:

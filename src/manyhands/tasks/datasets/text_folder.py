@@ -7,7 +7,8 @@ from pathlib import Path
 from manyhands.config.text_files import read_text
 from manyhands.system.terminal import warn
 from manyhands.tasks.datasets.folders import Columns, in_order, part_named
-from manyhands.tasks.datasets.rows import JSON_LINES, SUFFIXES, read_rows
+from manyhands.tasks.tables.files import JSON_LINES, PLAIN
+from manyhands.tasks.tables.readers import read_rows
 
 TEXT = ".txt"
 _OTHER_DATA = (".json", ".xml", ".gz", ".bz2", ".xz", ".zst", ".zip", ".tar")
@@ -19,9 +20,9 @@ def text_parts(folder: Path, files: Sequence[Path], options: Mapping[str, str], 
 
     Only files of the most common format count. Nothing is found unless that is text or, with ``tables``, a table.
     """
-    formats = Counter(file.suffix.lower() for file in files if file.suffix.lower() in (TEXT, *SUFFIXES, *_OTHER_DATA))
+    formats = Counter(file.suffix.lower() for file in files if file.suffix.lower() in (TEXT, *PLAIN, *_OTHER_DATA))
     suffix = max(formats, key=lambda suffix: (formats[suffix], suffix != TEXT), default="")
-    if suffix not in (TEXT, *SUFFIXES * tables):
+    if suffix not in (TEXT, *PLAIN * tables):
         return {}
     column = options.get("inputs", "text")
     return {

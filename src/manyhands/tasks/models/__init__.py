@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 SIMPLE = ("logistic", "mlp", "cnn", "lenet5", "niid-cnn", "pfl-cnn")
+FOR_TABLES = ("logistic", "mlp")
 RESNETS: dict[str, tuple[str, tuple[int, ...]]] = {  # block and depths: He et al. 2016, table 1
     "resnet18": ("basic", (2, 2, 2, 2)),
     "resnet20": ("basic", (3, 3, 3)),  # their section 4.2, but with projections as shortcuts (option B)

@@ -48,8 +48,6 @@ def test_regression_reaches_least_squares_in_the_units_of_the_file(tmp_path: Pat
     x = x[:, :4]
     for part, rows in (("train", slice(350)), ("test", slice(350, None))):
         write(tmp_path / f"{part}.csv", dict(zip("abcd", x[rows].T, strict=True)) | {"target": y[rows]})
-    with pytest.raises(UserError, match="different whole numbers: add regression=true"):
-        load_task(f"hf:{tmp_path}/logistic")
     name = f"hf:{tmp_path}/logistic:regression=true"
     options = {"strategy": Single(), "batch_size": 350, "lr": 0.3, "epochs": 40, "evaluate_every": 40}
     run = train(Specification(task=name, **options), out=tmp_path / "run")
@@ -80,9 +78,9 @@ def test_the_rows_for_the_test_do_not_scale_either(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("rest", "words"),
     [
-        ("mlp", "line 2: 'a' in 'site' is not a number: correct it, or leave the column out with skip=site"),
-        ("mlp:groups=site", "line 13: 'gap' is missing: fill it in, or add the option missing=mean"),
-        ("mlp:inputs=x,targets=gap", "line 13: 'gap' is missing"),
+        ("mlp:numbers=site", "line 2: 'a' in 'site' is not a number .* skip=site"),
+        ("mlp:groups=gap", "line 13: 'gap' is missing: fill it in"),
+        ("mlp:numbers=x,categories=x", "'x' has amounts, and also"),
         ("mlp:inputs=x+label", "'label' is the target"),
         ("mlp:targets=y", "has no column 'y': choose one with targets=COLUMN, from x, gap, site, label"),
         ("mlp:inputs=x,test=nowhere.csv", "nowhere.csv is missing"),

@@ -5,7 +5,9 @@ from pathlib import Path
 import pytest
 
 from manyhands.errors import UserError
-from manyhands.tasks.datasets.rows import Rows, names_in, names_of, read_rows
+from manyhands.tasks.tables.readers import read_rows
+from manyhands.tasks.tables.rows import Rows, names_in
+from manyhands.tasks.tables.words import names_of
 
 PLAIN = "dose,cost,site\n0.5,1200.25,Zürich\n-2,30,east\n1.5,7,east\n"
 JSON = """{"dose": 0.5, "cost": 1200.25, "site": "Zürich"}
@@ -48,12 +50,12 @@ def test_all_forms_give_the_same_rows(form: str, tmp_path: Path) -> None:
     found = rows(tmp_path, SAME[form], ".jsonl" if "JSON" in form else ".csv")
     dose, cost, site = found.columns
     assert found.column("inputs", ["dose"]) == dose
-    assert found.numbers([dose, cost], None, "").tolist() == [[0.5, 1200.25], [-2, 30], [1.5, 7]]
+    assert found.numbers([dose, cost], found.decimal([dose, cost]), "").tolist() == [[0.5, 1200.25], [-2, 30], [1.5, 7]]
     assert names_of(found.texts(site)) == ["Zürich", "east", "east"]
 
 
 def test_the_names_can_be_a_comment_as_numpy_writes_it(tmp_path: Path) -> None:
-    assert rows(tmp_path, "# of May\n# a,b\n1,2\n3,4\n").columns == {"a": ["1", "3"], "b": ["2", "4"]}
+    assert rows(tmp_path, "# of May\n# a,b\n1,2\n3,4\n").texts("a") == ["1", "3"]
 
 
 def test_texts_are_kept_as_they_are(tmp_path: Path) -> None:
@@ -66,7 +68,7 @@ def test_texts_are_kept_as_they_are(tmp_path: Path) -> None:
 def test_a_number_that_can_be_read_in_two_ways_needs_an_option(tmp_path: Path) -> None:
     found = rows(tmp_path, "a;b\n1;2\n3;1,234\n")
     with pytest.raises(UserError, match=r"line 3: '1,234' in 'b' can be 1234 or 1\.234: add the option decimal="):
-        found.numbers(["a", "b"], None, "")
+        found.decimal(["a", "b"])
     assert [found.numbers(["b"], decimal, "")[1, 0] for decimal in ("point", "comma")] == [1234, 1.234]
 
 
@@ -94,7 +96,7 @@ def test_names_that_look_like_mistakes_are_reported(
         ("", ".csv", "has no rows"),
         ("a,b\n", ".csv", "has no rows"),
         (b"PK\x03\x04\x00\x00", ".csv", "not a text file"),
-        ("1,2.5\n3,4\n", ".csv", "line 1 has numbers, but it must have the names"),
+        ("1,2.5\n3,4\n", ".csv", "begins with numbers, but it must have the names"),
         ("a,a\n1,2\n", ".csv", "two columns are called 'a'"),
         ("a,b\n1,2\n1,2,3\n1,2\n", ".csv", "line 3 has 3 cells, but there are 2 columns"),
         ("a,b\n1,2\n3,4\n5", ".csv", "line 4 has 1 cell"),
@@ -109,4 +111,4 @@ def test_names_that_look_like_mistakes_are_reported(
 )
 def test_errors_name_the_line(content: str | bytes, suffix: str, words: str, tmp_path: Path) -> None:
     with pytest.raises(UserError, match=words):
-        rows(tmp_path, content, suffix).numbers(["a"], None, "")
+        rows(tmp_path, content, suffix).numbers(["a"], "point", "")

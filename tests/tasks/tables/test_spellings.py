@@ -10,8 +10,9 @@ import pytest
 from manyhands.errors import UserError
 from manyhands.experiment.heterogeneity import FactorsFromFile
 from manyhands.strategies.cohort import AvailabilityTrace
-from manyhands.tasks.datasets.rows import names_of, read_rows
 from manyhands.tasks.partition.features import read_groups
+from manyhands.tasks.tables.readers import read_rows
+from manyhands.tasks.tables.words import names_of
 
 SEEDS = range(100)
 NAMES = ["Anna", "Zoë", "None", "NA", "van Dyk", "O'Neil", "train"]
@@ -49,7 +50,7 @@ def test_tables(tmp_path: Path) -> None:
         rows[0][2] = "Anna"
         found = read_rows(saved(random, tmp_path / "a.csv", table(random, ["daily dose", "age", "site"], rows)))
         dose, age, site = (found.column("inputs", [name]) for name in ("daily_dose", "age", "site"))
-        assert found.numbers([dose, age], None, "").tolist() == [row[:2] for row in rows], seed
+        assert found.numbers([dose, age], found.decimal([dose, age]), "").tolist() == [row[:2] for row in rows], seed
         assert names_of(found.texts(site)) == [row[2] for row in rows], seed
 
 

@@ -1,0 +1,68 @@
+"""The files beside ``model.safetensors`` with which a model can be used without its training data."""
+
+from pathlib import Path
+from typing import NotRequired, TypedDict
+
+import torch
+
+from manyhands.bounds import Count, Finite, Positive
+from manyhands.config.json_files import read_json
+from manyhands.runs.folder import RunFolder
+from manyhands.tasks.registry import names_data
+from manyhands.tasks.tables.schema import SCHEMA
+from manyhands.tasks.task import Samples, Task
+
+DESCRIPTION = "model.json"
+
+
+class ImagesRecord(TypedDict):
+    shape: list[Count]
+    """channels, height and width"""
+    mean: list[Finite] | None
+    std: list[Positive] | None
+
+
+class TableRecord(TypedDict):
+    scaled: bool
+    whole: bool
+    """these two are as in `Encoding`"""
+    target_shape: list[Count]
+    """of one sample"""
+
+
+class Description(TypedDict):
+    """The content of ``model.json``."""
+
+    task: str
+    named: bool
+    """whether that name has the model and its options, and not Python code"""
+    classes: list[str]
+    images: NotRequired[ImagesRecord]
+    table: NotRequired[TableRecord]
+
+
+def describe(task: Task) -> Description:
+    found = Description(task=task.name, named=names_data(task.name), classes=list(task.classes))
+    samples = task.train if isinstance(task.train, Samples) else None
+    if task.encoding:
+        shape = list(samples.targets.shape[1:]) if samples else [1] * (not task.classes)
+        found["table"] = TableRecord(scaled=task.encoding.scaled, whole=task.encoding.whole, target_shape=shape)
+    elif samples and samples.inputs.dtype == torch.uint8 and samples.inputs.dim() == 4:
+        mean, std = (None if values is None else list(map(float, values)) for values in (task.mean, task.std))
+        found["images"] = ImagesRecord(shape=list(task.input_shape), mean=mean, std=std)
+    return found
+
+
+def save_description(task: Task, folder: RunFolder) -> None:
+    """Write the schema and the description, if the model depends on what is in the user's data."""
+    if task.schema:
+        folder.write_bytes(SCHEMA, task.schema.to_text().encode())
+    if task.schema or names_data(task.name):
+        folder.write_json(DESCRIPTION, describe(task))
+
+
+def read_description(folder: Path) -> Description | None:
+    """None if the folder has none; raises UserError if it is damaged."""
+    file = folder / DESCRIPTION
+    found: Description | None = read_json(file, Description) if file.exists() else None
+    return found
