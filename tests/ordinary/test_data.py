@@ -238,14 +238,14 @@ def test_dicts_can_be_cut_and_sent(tmp_path):
 
 
 def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, capsys):
-    loader = loading.DataLoader(Rows(range(48)), 16, sampler=loading.WeightedRandomSampler([1] * 48, 48))
+    loader = loading.DataLoader(Rows(range(48)), 16, sampler=loading.DistributedSampler(range(48), 1, 0))
     task = Task(model=mlp, train=loader, test=Streamed(range(10**12)))
     run = train(specify(test_samples=20), task=task, out=tmp_path / "run")
     stream, replaced = RunView.read(run).record["warnings"]
     assert "test= was read once: its 20 samples" in stream
     assert "batches of 8 samples (--batch-size), not 16" in replaced
-    assert "WeightedRandomSampler" in replaced
-    assert "WeightedRandomSampler" in capsys.readouterr().err
+    assert "DistributedSampler" in replaced
+    assert "DistributedSampler" in capsys.readouterr().err
 
 
 SITES = {"south": range(16), "north": range(16, 48)}
