@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
     from manyhands.nodes.node import Node as Node
+    from manyhands.own_loop.run import DistributedRun as DistributedRun
+    from manyhands.own_loop.run import distribute as distribute
     from manyhands.report.page import write_report as write_report
     from manyhands.report.paper import write_figure as write_figure
     from manyhands.runs.reading import RunView as RunView
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
 _HOMES = {
     "Backend": "manyhands.clusters.backend",
     "Cluster": "manyhands.experiment.cluster",
+    "DistributedRun": "manyhands.own_loop.run",
     "Environment": "manyhands.tasks.acting.environments",
     "Metric": "manyhands.tasks.task",
     "Node": "manyhands.nodes.node",
@@ -49,6 +52,7 @@ _HOMES = {
     "Task": "manyhands.tasks.task",
     "acting_task": "manyhands.tasks.acting.task",
     "compare": "manyhands.comparison",
+    "distribute": "manyhands.own_loop.run",
     "join": "manyhands.lab",
     "load_task": "manyhands.tasks.registry",
     "register": "manyhands.strategies.base",

@@ -26,7 +26,7 @@ from manyhands.experiment.understood import understood
 from manyhands.experiment.writer import Run
 from manyhands.runs.briefing import Briefing
 from manyhands.runs.environment import hardware, revision, versions
-from manyhands.runs.folder import RunFolder, Stage, new_run_path
+from manyhands.runs.folder import RunFolder, Stage, new_run_path, require_task
 from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.system import terminal
@@ -225,6 +225,7 @@ def _outcome(folder: RunFolder, resume: bool, begun: bool, observer: Observer | 
 
 def check_same(folder: Path, experiment: Experiment) -> None:
     """Raise UserError if the folder has another run."""
+    require_task(RunFolder(folder).read_run(), folder)
     wanted = experiment.specification.to_json()
     saved = with_defaults(stored_options(RunFolder(folder).read_run(), wanted))
     before, now = (flatten(json.loads(json.dumps(each))) for each in (saved, wanted))

@@ -72,7 +72,8 @@ class RunView:
         folder = Path(folder)
         record = read_record(folder / "run.json", "run", RunRecord)
         problems: list[str] = []
-        evaluation = read_part(folder / "evaluation.json", check_evaluation, problems)
+        of_task = [] if "script" in record else problems  # a script keeps its data and its evaluation to itself
+        evaluation = read_part(folder / "evaluation.json", check_evaluation, of_task)
         return cls(
             folder=folder,
             record=record,
@@ -81,7 +82,7 @@ class RunView:
             worker_losses=read_optional_rows(folder / WORKERS, workers_row, problems),
             early=read_optional_rows(folder / EARLY, history_row, problems),
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
-            partition=read_part(folder / "partition.json", check_partition, problems, "partition"),
+            partition=read_part(folder / "partition.json", check_partition, of_task, "partition"),
             evaluation=evaluation if evaluation and "classes" in evaluation else None,
             sites=read_part(folder / SITES, check_sites, problems) if (folder / SITES).exists() else None,
             problems=tuple(problems),

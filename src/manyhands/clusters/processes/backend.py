@@ -115,7 +115,7 @@ class TorchrunBackend(ProcessBackend):
             os.environ["GLOO_SOCKET_IFNAME"] = options.interface
         with (
             meet(self._place, options.timeout) as meeting,
-            Peers(meeting, options.timeout, partial(_give_up, run)) as peers,
+            Peers(meeting, options.timeout, partial(give_up, run)) as peers,
         ):
             try:
                 set_threads(options, meeting.place)
@@ -154,7 +154,7 @@ def _raise(ending: Ending) -> NoReturn:
     raise RunError(ending.text) from None
 
 
-def _give_up(run: Run | None, ending: Ending) -> NoReturn:
+def give_up(run: Run | None, ending: Ending) -> NoReturn:
     """End this process from another thread, as the exception would that its node cannot raise."""
     try:
         status, error = ("stopped", "interrupted") if ending.interrupted else ("failed", ending.text)

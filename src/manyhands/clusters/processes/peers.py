@@ -30,7 +30,7 @@ class Ending(NamedTuple):
 
 
 class Peers:
-    """A context manager with a thread that watches the other processes, for the node of the thread that enters it.
+    """A context manager with a thread that watches the other processes, for the node of the thread that makes it.
 
     If the run cannot go on, most nodes notice it in their next wait. But Gloo does not notice a host that has vanished,
     and nothing can end its wait. So the thread calls ``give_up`` a little later, which must end the process.
@@ -45,6 +45,8 @@ class Peers:
         """the beginning of each peer's next line"""
         self._endings: list[Ending] = []
         self._ended, self._over = threading.Event(), threading.Event()
+        self.node = threading.get_ident()
+        """the thread in which the node runs"""
         self.position: Sequence[int] = ()
         """how far this process is, if the others need to know; it travels with the beats"""
         self.positions: dict[int, Sequence[int]] = {}
@@ -57,7 +59,7 @@ class Peers:
         self._selector = selectors.DefaultSelector()
         for rank, connection in self._meeting.connections.items():
             self._selector.register(connection, selectors.EVENT_READ, rank)
-        self._thread = threading.Thread(target=self._watch, args=(threading.get_ident(),), daemon=True)
+        self._thread = threading.Thread(target=self._watch, daemon=True)
         self._thread.start()
         return self
 
@@ -77,11 +79,11 @@ class Peers:
         """For a node that has lost a connection: the reason, which may take a moment to arrive."""
         return self._endings[0] if self._ended.wait(seconds) else None
 
-    def _watch(self, node: int) -> None:
+    def _watch(self) -> None:
         due = 0.0
         while not self._ended.is_set() and not self._over.is_set():
             if time.monotonic() >= due:
-                due, beat = time.monotonic() + self._period, beat_of(node)
+                due, beat = time.monotonic() + self._period, beat_of(self.node)
                 self._monitor.hear(self._rank, beat)
                 self._tell("beat", beat)
                 if self.position:

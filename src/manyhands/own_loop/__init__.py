@@ -1,0 +1,1 @@
+"""`distribute`: a strategy in a script that keeps its own training loop."""

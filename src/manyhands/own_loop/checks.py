@@ -1,0 +1,150 @@
+"""What `distribute` takes, and what it says about the rest."""
+
+from collections.abc import Mapping, Sequence
+from itertools import chain, zip_longest
+from math import inf
+from numbers import Integral
+from os import PathLike
+from typing import Any
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from manyhands.config.own_code import is_of_package
+from manyhands.errors import UserError
+from manyhands.measures import ACCURACY
+from manyhands.nodes.calls import CALLS
+from manyhands.strategies import Strategy, parse_strategy
+from manyhands.strategies.base import DividedModel
+from manyhands.strategies.demo import DeMo
+from manyhands.strategies.peer_gradients import PeerGradients
+from manyhands.system.tensors import trainable
+
+NEAREST = {
+    "ad-psgd": "gossip",
+    "decoupled-diloco": "streaming-diloco",
+    "elastic-averaging": "local-sgd",
+    "fedopt": "diloco",
+    "fedsgd": "all-reduce",
+}
+"""for strategies that are refused; otherwise local-sgd if they have rounds, or else all-reduce"""
+
+
+def read_strategy(given: object) -> Strategy:
+    """Raises UserError unless it is a strategy, or the text of one, that can run in a script's loop."""
+    strategy = parse_strategy(given) if isinstance(given, str) else given
+    if not isinstance(strategy, Strategy):
+        raise UserError(
+            f"`strategy` must be a text such as 'diloco:period=50', or a Strategy object, not {given!r:.60}"
+        )
+    if why := obstacle(strategy):
+        nearest = NEAREST.get(strategy.name, "local-sgd" if strategy.unit == "round" else "all-reduce")
+        raise UserError(f"{strategy.name} cannot run in your own loop, because {why}: use {nearest}, or train a Task")
+    return strategy
+
+
+def obstacle(strategy: Strategy) -> str:
+    """Why a strategy cannot run in a script's loop; empty if it can."""
+    if strategy.algorithm:
+        return "its workers act in environments"
+    if strategy.servers:
+        return "it needs a server"
+    if isinstance(strategy, DividedModel):
+        return "it divides the model"
+    if strategy.pools_data or len(strategy.coordinators(range(2), range(0))) < 2:
+        return "one worker drives the others"
+    if strategy.order_matters:
+        return "it is asynchronous"
+    if strategy.unit == "round":
+        return "it counts rounds, not steps"
+    return f"it must {CALLS[min(strategy.needs)]}" if strategy.needs else ""
+
+
+def reads_gradients(strategy: Strategy) -> bool:
+    """Whether its own code may do more with a gradient than pass it on to `Node.step`."""
+    author = next(kind for kind in type(strategy).__mro__ if "worker" in vars(kind))
+    return not is_of_package(author) or author in (DeMo, PeerGradients)
+
+
+def whole(name: str, value: object, least: int = 1) -> int:
+    """Raises UserError unless an argument is such a number."""
+    if not isinstance(value, Integral) or int(value) < least:
+        raise UserError(f"`{name}` must be a whole number from {least}, not {value!r:.40}")
+    return int(value)
+
+
+def check_options(out: object, scaler: object, timeout: object) -> None:
+    """Raise UserError unless these arguments of `distribute` are of the right kind."""
+    if not isinstance(out, str | PathLike | None):
+        raise UserError(f"`out` must be the path of a folder, not {out!r:.40}")
+    if not isinstance(scaler, GradScaler | None):
+        raise UserError(f"`scaler` must be a torch.amp.GradScaler, not {scaler!r:.40}")
+    if not isinstance(timeout, int | float) or not 0 < timeout < inf:
+        raise UserError(f"`timeout` must be a number of seconds above 0, not {timeout!r:.40}")
+
+
+def logged_number(name: str, value: Any) -> float:
+    """Raises UserError unless the history can have this value."""
+    try:
+        number = float(value.detach() if isinstance(value, Tensor) else value)
+    except (TypeError, ValueError, RuntimeError):
+        raise UserError(f"run.log({name}=…) takes one number, not this {type(value).__name__}") from None
+    if name in (ACCURACY.key, ACCURACY.validation_key) and (number < 0 or number > 1):
+        raise UserError(f"run.log({name}=…) takes a share from 0 to 1, e.g. 0.95 for 95 %, not {number:g}")
+    return number
+
+
+def check_model(model: object, optimizer: object) -> None:
+    """Raise UserError unless the model is whole and ready, and the optimizer trains nothing else."""
+    if not isinstance(model, nn.Module) or not isinstance(optimizer, Optimizer):
+        given = f"{type(model).__name__} and {type(optimizer).__name__}"
+        raise UserError(f"distribute takes one torch.nn.Module and one torch.optim.Optimizer, not {given}")
+    if any(isinstance(layer, DistributedDataParallel) for layer in model.modules()):
+        raise UserError("the model is wrapped in DistributedDataParallel already: give distribute the model itself")
+    if any(is_lazy(one) or one.is_meta for one in chain(model.parameters(), model.buffers())):
+        raise UserError("some weights of the model have no values yet: load them, or run a batch through lazy layers")
+    if not (parameters := trainable(model)):
+        raise UserError("the model has nothing to train: all its parameters are frozen")
+    if len({one.device for one in parameters}) > 1 or any(type(one.data) is not Tensor for one in parameters):
+        raise UserError("distribute needs the whole model on one device at each rank, with ordinary tensors")
+    if any(one.is_complex() for one in parameters):
+        raise UserError("workers cannot exchange complex parameters: store them with torch.view_as_real")
+    if {id(one) for one in parameters_of(optimizer) if one.requires_grad} - set(map(id, parameters)):
+        raise UserError(
+            "the optimizer has parameters that the model lacks, so workers would not exchange them: give distribute "
+            "one module with all of them, such as a ModuleList"
+        )
+
+
+def describe_tensors(model: nn.Module) -> list[str]:
+    """What must be the same at all ranks."""
+    return [
+        f"{'trainable' if one.requires_grad else 'untrained'} '{name.replace('_orig_mod.', '')}', "
+        f"{str(one.dtype).removeprefix('torch.')} {list(one.shape)}"
+        for name, one in model.state_dict(keep_vars=True).items()
+        if isinstance(one, Tensor)
+    ]
+
+
+def check_alike(settings: Sequence[Mapping[str, Any]], names: Sequence[str], advice: str) -> None:
+    """Raise UserError if any settings differ from the first. ``names``: whose they are."""
+    for name, other in zip(names[1:], settings[1:], strict=True):
+        for key, value in settings[0].items():
+            if key == "model":
+                for first, second in zip_longest(value, other[key], fillvalue="no more tensors"):
+                    if first != second:
+                        raise UserError(f"the models differ: {names[0]} has {first}, but {name} {second}; {advice}")
+            elif other[key] != value:
+                raise UserError(f"{names[0]} has {key}={value}, but {name} has {key}={other[key]}: {advice}")
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def rate_of(optimizer: Optimizer) -> float:
+    """The largest learning rate of its groups."""
+    return max(float(group.get("lr") or 0.0) for group in optimizer.param_groups)

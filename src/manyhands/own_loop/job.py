@@ -1,0 +1,271 @@
+"""The processes of a script: they connect, wait for each other, and end with one line if something goes wrong."""
+
+import atexit
+import io
+import re
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
+from types import TracebackType
+from typing import Any, ClassVar, NoReturn, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._C._distributed_c10d import Store
+
+from manyhands.clusters.processes.backend import give_up
+from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE, notify, waiting
+from manyhands.clusters.processes.meeting import meet
+from manyhands.clusters.processes.peers import NAP, Ending, Peers
+from manyhands.clusters.processes.wire import expecting
+from manyhands.clusters.processes.worker_process import ProcessRank, describe_failure, form_group, is_loss
+from manyhands.errors import RunError, UserError
+from manyhands.system import launcher
+
+SAME_STEPS = "all ranks must take the same number of steps, and make this call after the same one"
+_FLAGS = {"--cluster.interface": "GLOO_SOCKET_IFNAME", "--workers": "the number of ranks"}
+
+
+class Part(Protocol):
+    """The training of one model, as far as the job knows it."""
+
+    def stop_clock(self) -> None: ...
+
+    def start_clock(self) -> None: ...
+
+    def abandon(self, ending: Ending) -> None:
+        """Record that it will not finish. Any thread may call this."""
+
+
+class Job:
+    """This process among the others. All models of a script share it, until the last has finished."""
+
+    current: ClassVar["Job | None"] = None
+
+    def __init__(self, timeout: float) -> None:
+        """Join the script's process group, or form one with the processes of a launcher, or else be alone."""
+        self.parts: list[Part] = []
+        self.store = Store()  # a single worker never uses it
+        self._peers: Peers | None = None
+        self._open = ExitStack()
+        self._gatherings = self._steps = 0
+        self._noticed: set[str] = set()
+        if dist.is_initialized():
+            self.place = ProcessRank.on_hosts(dist.get_rank(), dist.get_world_size(), hosts=0)
+        else:
+            launcher.adopt_slurm()
+            self.place = ProcessRank.of_torchrun() or ProcessRank(0, 1, 0, 1)
+        if self.place.world > 1:
+            with self.explaining():
+                self._connect(timeout)
+
+    def _connect(self, timeout: float) -> None:
+        theirs = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
+        meeting = self._open.enter_context(meet(self.place, timeout, theirs))
+        self.place, self.store = meeting.place, meeting.store
+        self._peers = self._open.enter_context(Peers(meeting, timeout, self._give_up))
+        if theirs is None:
+            form_group(self.place, self.store)
+            atexit.register(_destroy_group)  # until then, the script may use it too
+        with waiting():
+            self._group = dist.new_group(timeout=FOREVER, backend="gloo")
+
+    @classmethod
+    def join(cls, timeout: float) -> "Job":
+        """The job of this process."""
+        cls.current = cls.current or cls(timeout)
+        return cls.current
+
+    def close_if_idle(self) -> None:
+        """Disconnect if no model is in training. All ranks must call this together."""
+        if not self.parts and Job.current is self:
+            Job.current = None
+            self._open.close()
+            if self._peers:
+                dist.destroy_process_group(self._group)
+                del self._group
+
+    @contextmanager
+    def off_the_clock(self) -> Iterator[None]:
+        """The time in this block counts as evaluation, for all models."""
+        with ExitStack() as stopped:
+            for part in self.parts:
+                part.stop_clock()
+                stopped.callback(part.start_clock)
+            yield
+
+    def watch(self, thread: threading.Thread) -> None:
+        """Say which thread works for this process now, so that the others learn what it waits for."""
+        if self._peers and thread.ident:
+            self._peers.node = thread.ident
+
+    # ---- calls that all ranks make together
+
+    def begin_step(self) -> None:
+        self._steps += 1
+        self._tell_position()
+
+    def _tell_position(self) -> None:
+        if self._peers:
+            self._peers.position = self._gatherings, self._steps
+
+    def gather(self, call: str, value: Any = None, *, may_take_long: bool = False) -> list[Any]:
+        """A small value from each rank. Raises UserError unless all are in the same ``call``, after the same step."""
+        if not self._peers:
+            return [value]
+        if not dist.is_initialized():
+            raise UserError(f"{call} needs the process group: call destroy_process_group() after run.finish()")
+        self._wait_for_all(call, may_take_long)
+        own = _packed((call, self._steps, value))
+        sizes = [int(size) for size in self._all_gather(torch.tensor([len(own)]))]
+        contents = self._all_gather(torch.nn.functional.pad(own, (0, max(sizes) - len(own))))
+        told = [_unpacked(content[:size]) for content, size in zip(contents, sizes, strict=True)]
+        places = [f"is in {name} after {steps:,} steps" for name, steps, _ in told]
+        for rank, place in enumerate(places):
+            if place != places[0]:
+                raise UserError(f"rank 0 {places[0]}, but rank {rank} {place}: {SAME_STEPS}")
+        return [value for _, _, value in told]
+
+    def _wait_for_all(self, call: str, may_take_long: bool) -> None:
+        """A barrier in the store, because nothing could end one of Gloo's if a rank never comes."""
+        assert self._peers
+        self._gatherings += 1
+        self._tell_position()
+        start, here = time.monotonic(), f"rank {self.place.rank} waits in {call} after {self._steps:,} steps"
+        self.store.add("arrivals", 1)
+        with waiting():
+            while self.store.add("arrivals", 0) < self._gatherings * self.place.world:
+                if self._peers.gone or self._peers.why_ended(0):
+                    self._raise_loss(here)
+                for rank, (gatherings, steps) in self._peers.positions.copy().items():
+                    if gatherings < self._gatherings and steps > self._steps:
+                        raise UserError(f"{here}, but rank {rank} goes on training: {SAME_STEPS}")
+                waited = time.monotonic() - start
+                if waited > NOTICE and not may_take_long and call not in self._noticed:
+                    self._noticed.add(call)
+                    notify(f"{here}, until all ranks have made this call")
+                time.sleep(min(waited / 10, NAP / 10))
+
+    def _all_gather(self, own: Tensor) -> list[Tensor]:
+        everybody = [torch.empty_like(own) for _ in range(self.place.world)]
+        with expecting(), waiting(group=self._group):
+            dist.all_gather(everybody, own, group=self._group)
+        return everybody
+
+    def collect(self, value: Any) -> Iterator[Any]:
+        """At rank 0, the large values of the other ranks, one at a time; nothing at those."""
+        if self.place.rank:
+            content = _packed(value)
+            with expecting(0), waiting(0, moves=True):
+                dist.send(torch.tensor([len(content)]), 0, self._group)
+                dist.send(content, 0, self._group)
+            return
+        for rank in range(1, self.place.world):
+            with expecting(rank), waiting(rank, moves=True):
+                dist.recv(size := torch.tensor([0]), rank, self._group)
+                dist.recv(content := torch.empty(int(size), dtype=torch.uint8), rank, self._group)
+            yield _unpacked(content)
+
+    def broadcast(self, tensor: Tensor) -> None:
+        """Give a tensor the values that it has at rank 0."""
+        if self._peers and tensor.numel():
+            dense = tensor.detach().cpu().contiguous()
+            with expecting(), waiting(group=self._group):
+                dist.broadcast(dense.view(-1).view(torch.uint8), 0, self._group)
+            tensor.data.copy_(dense)
+
+    # ---- failures
+
+    @contextmanager
+    def explaining(self) -> Iterator[None]:
+        """If a connection is lost in this block, raise RunError with the reason."""
+        try:
+            yield
+        except RuntimeError as error:
+            if self._peers and is_loss(error):
+                self._raise_loss(str(error).partition("\n")[0])
+            raise
+
+    def _raise_loss(self, symptom: str) -> NoReturn:
+        assert self._peers
+        ending = self._peers.why_ended()
+        if not ending and self._peers.gone:
+            symptom = (
+                f"rank {self._peers.gone[0]} has ended, but rank {self.place.rank} still needs it at step "
+                f"{self._steps:,}: all ranks must take the same number of steps, and call run.finish()"
+            )
+        self.end(ending := ending or Ending(symptom))
+        raise RunError(in_script(ending.text)) from None
+
+    def end(self, ending: Ending, *, stops_others: bool = True) -> None:
+        """Give up all trainings."""
+        Job.current = None
+        self._abandon(ending)
+        if self._peers and stops_others:
+            self._peers.end(ending)
+        self._open.close()
+
+    def _abandon(self, ending: Ending) -> None:
+        parts, self.parts = self.parts, []
+        for part in parts:
+            with suppress(UserError, RunError):  # the disk may be the reason
+                part.abandon(ending._replace(text=in_script(ending.text)))
+
+    def _give_up(self, ending: Ending) -> NoReturn:
+        try:
+            self._abandon(ending)
+        finally:
+            give_up(None, ending._replace(text=in_script(ending.text)))
+
+
+def in_script(message: str) -> str:
+    """A message with the names that the flags of the command line have in a script."""
+    flags = r"--(?:strategy\.|cluster\.|(?=out\b|workers\b))([a-z-]+)"
+    return re.sub(flags, lambda flag: _FLAGS.get(flag[0], f"`{flag[1].replace('-', '_')}`"), message)
+
+
+@cache
+def watch_exit() -> None:
+    """Let our errors end the script with one line, and tell the folders and the other ranks however it ends."""
+    usual = sys.excepthook
+
+    def report(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        if isinstance(error, UserError | RunError):
+            sys.stderr.write(f"manyhands: error: {in_script(str(error))}\n")
+        else:
+            usual(kind, error, traceback)
+        if (job := Job.current) and not hasattr(sys, "ps1"):  # at Python's prompt, the program goes on
+            interrupted = isinstance(error, KeyboardInterrupt)
+            job.end(Ending("interrupted" if interrupted else describe_failure(error, job.place.rank), interrupted))
+
+    sys.excepthook = report
+    atexit.register(_end_unfinished)
+
+
+def _end_unfinished() -> None:
+    """The other ranks may still be saving a checkpoint, so they go on."""
+    if job := Job.current:
+        text = "the script has ended without run.finish(), so the model may not have the workers' mean"
+        if job.parts and job.place.rank == 0:
+            notify(text)
+        job.end(Ending(text, interrupted=True), stops_others=False)
+
+
+def _destroy_group() -> None:
+    _end_unfinished()
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
+def _packed(value: Any) -> Tensor:
+    """Tensors and plain values as uint8 [n]."""
+    torch.save(value, content := io.BytesIO())
+    return torch.frombuffer(content.getbuffer(), dtype=torch.uint8)
+
+
+def _unpacked(content: Tensor) -> Any:
+    return torch.load(io.BytesIO(content.numpy().data), map_location="cpu", weights_only=True)

@@ -1,0 +1,160 @@
+"""The run folder of a script, which rank 0 writes."""
+
+import secrets
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from torch import nn
+from torch.optim import Optimizer
+
+from manyhands.clusters.processes.heartbeat import notify
+from manyhands.config.json_files import Json
+from manyhands.errors import UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.experiment.early import position_among
+from manyhands.experiment.recorder import Row, counted_by, logged_by, write_ledger, write_trace
+from manyhands.experiment.specification import Specification
+from manyhands.measures import ACCURACY, LOSS
+from manyhands.nodes.ledger import NodeAccount
+from manyhands.own_loop.node import ScriptNode
+from manyhands.runs.environment import hardware, revision, versions
+from manyhands.runs.folder import HISTORY, RunFolder, disk_errors, free_path
+from manyhands.runs.format import timestamp
+
+FILES = (HISTORY, "ledger.json", "trace.json", "run.json")
+
+
+def describe(node: ScriptNode, model: nn.Module, optimizer: Optimizer, batch_size: int | None, number: int) -> Json:
+    """The content of ``run.json``. ``number``: of the model among those that the script trains together, from 1."""
+    file, strategy, workers = Path(sys.argv[0] or "python"), node.strategy, len(node.workers)
+    ours = Specification(
+        strategy=strategy, cluster=Processes(), workers=workers, epochs=node.plan.total, seed=node.seed
+    )
+    task = f"script/{file.stem}-{type(getattr(model, '_orig_mod', model)).__name__}"
+    theirs = {
+        "task": task if number == 1 else f"{task}-{number}",
+        "batch_size": batch_size,
+        "optimizer": {"name": type(optimizer).__name__},
+        "lr": max(float(group.get("initial_lr", group.get("lr")) or 0) for group in optimizer.param_groups),
+    }
+    stated = {key: ours.to_json()[key] for key in ("strategy", "cluster", "workers", "epochs", "seed")}
+    return {
+        "status": "running",
+        "error": None,
+        "created": timestamp(),
+        "host": socket.gethostname(),
+        "command": None,
+        "script": {"file": file.name, "run": secrets.token_hex(8)},
+        "specification": stated | theirs,
+        "versions": versions(),
+        "hardware": hardware(),
+        "revision": revision(),
+        "clock": "real",
+        "device": {"chosen": node.weights.device.type},
+        "model": node.layout.to_json(),
+        "nodes": [{"rank": rank, "role": "worker"} for rank in node.workers],
+        "method": strategy.method(),
+        "facts": strategy.facts(workers, node.plan.total),
+        "warnings": [],
+    }
+
+
+class Journal:
+    """Locks the folder at once, but changes it only when it is clear whether the script resumes."""
+
+    def __init__(self, path: Path, node: ScriptNode, record: Json) -> None:
+        self._folder, self._record = RunFolder(path), {"name": path.name} | record
+        self._steps_per_epoch, self._workers = node.plan.steps_per_epoch, len(node.workers)
+        self._exchanges = node.strategy.exchanges(node.plan)
+        self._is_begun = False
+        self._rows = 0
+        self._last: Row = {}
+        if self._folder.is_begun() and "script" not in self._folder.read_run():
+            raise UserError(f"{path} has the run of a task: choose another `out`")
+        self._lock = ExitStack()
+        self._lock.enter_context(self._folder.locked())
+
+    @property
+    def name(self) -> str:
+        """By which a checkpoint finds its run again."""
+        return str(self._record["script"]["run"])
+
+    def begin(self) -> None:
+        """Start a new run, unless one is under way. An earlier one moves to another folder."""
+        if self._is_begun:
+            return
+        path = self._folder.path
+        if (path / HISTORY).exists():
+            with disk_errors(aside := free_path(path.with_name(f"{path.name}-earlier"))):
+                aside.mkdir()
+                for file in filter(Path.exists, (path / name for name in FILES)):
+                    file.rename(aside / file.name)
+            RunFolder(aside).update_run(name=aside.name)
+            notify(f"{path} had a run already, which is now in {aside}")
+        self._folder.fill({"run.json": self._record})
+        self._is_begun = True
+
+    def resume(self, name: str, step: int) -> None:
+        """Go on after this step, if the folder has the run of this name."""
+        stored = self._folder.read_run() if (self._folder.path / "run.json").exists() else None
+        if not stored or stored["script"]["run"] != name:
+            return
+        rows = [row for row in self._folder.read_history() if row.get("step", 0) <= step]
+        self._folder.cut_rows(HISTORY, len(rows))
+        self._rows, self._last = len(rows), rows[-1] if rows else {}
+        specification = stored["specification"] | {"epochs": self._record["specification"]["epochs"]}
+        self._record, self._is_begun = stored, True
+        self._update(status="running", error=None, resumed=True, host=socket.gethostname(), specification=specification)
+
+    def record(
+        self, step: int, seconds: float, accounts: Sequence[NodeAccount], entries: Row, estimates: Row | None = None
+    ) -> None:
+        """Write the row of a step, or add to it if it is there. ``estimates`` are only for a new row."""
+        losses = sum(account.loss_samples for account in accounts)
+        row = {
+            "seconds": seconds,
+            "epoch": step / self._steps_per_epoch,
+            "completed": step // self._steps_per_epoch,
+            **position_among(self._exchanges, step, self._workers),
+            "samples": accounts[0].samples * self._workers,
+            "train_loss": sum(account.loss_sum for account in accounts) / losses if losses else None,
+            "test_loss": None,
+            **(estimates or {}),
+        }
+        if figures := counted_by(accounts):
+            row["figures"] = figures
+        self.begin()
+        if self._last.get("step") != step:
+            self._rows, self._last = self._rows + 1, row
+        self.amend(entries, logged_by(accounts))
+
+    def amend(self, entries: Row, logged: Mapping[str, float | None]) -> None:
+        """Add to the last row."""
+        self._last |= entries
+        if logged:
+            self._last["logged"] = {**self._last.get("logged", {}), **logged}
+        self._folder.cut_rows(HISTORY, self._rows - 1)
+        self._folder.append_row(HISTORY, self._last)
+        known = self._record.get("metrics", [])
+        metrics = [one.to_json() for one in (ACCURACY, LOSS) if one.key in entries or one.to_json() in known]
+        if metrics[:1] != known:
+            self._update(metrics=metrics[:1])
+
+    def record_accounts(self, seconds: float, accounts: Sequence[NodeAccount], *, traced: bool) -> None:
+        """Write the ledger so far, and if the accounts are ``traced``, the trace."""
+        write_ledger(self._folder, dict(enumerate(one.ledger for one in accounts)), "real", self._workers, seconds)
+        if traced:
+            write_trace(self._folder, dict(enumerate(one.trace for one in accounts)), "real", self._workers)
+
+    def close(self, status: str, error: str | None, warnings: Sequence[str]) -> None:
+        with self._lock:
+            if self._is_begun:
+                warnings = list(dict.fromkeys([*self._record.get("warnings", ()), *warnings]))
+                self._update(status=status, error=error, warnings=warnings)
+
+    def _update(self, **changes: object) -> None:
+        self._record |= changes
+        self._folder.update_run(**changes)

@@ -1,0 +1,167 @@
+"""A node whose gradients and steps come from a script's loop."""
+
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands.clusters.processes.connected_node import ConnectedNode
+from manyhands.errors import UserError
+from manyhands.nodes.collectives import NATIVE, Collective
+from manyhands.nodes.message import Tensors
+from manyhands.strategies.base import Strategy
+from manyhands.tasks.sampler import Batch
+from manyhands.updates.compression import MeanOver
+
+UNREAD = torch.empty(0)
+"""in the place of a gradient that stays in the model, because the strategy only passes it on to its step"""
+
+
+class Request(NamedTuple):
+    """What the strategy needs from the script to go on."""
+
+    kind: Literal["epoch", "gradient", "mean gradient", "step", "nothing"]
+    reads: bool = False
+    """whether it needs the gradient as a vector"""
+    gradient: Tensor = UNREAD
+    """for the step"""
+    scale: float = 1.0
+    """of the step's learning rate"""
+
+
+class _Cancelled(BaseException):
+    """Ends a strategy whose script has stopped early."""
+
+
+@dataclass(eq=False, kw_only=True, repr=False)
+class ScriptNode(ConnectedNode):
+    """The strategy and the script take turns: it runs until it has a `request`, and goes on with the `answer`.
+
+    It needs a thread for that, because `Node.step` cannot be awaited. The two threads never run at the same time.
+    """
+
+    strategy: Strategy
+    reads_gradients: bool
+    """whether the strategy may do more with a gradient than pass it on"""
+    request: Request = field(default_factory=lambda: Request("epoch"))
+    rate: float = 0.0
+    """of the script's optimizer, in the current step"""
+    void: Tensor | None = None
+    """zeros in the place of a gradient that has overflowed, for a step that all workers skip"""
+    _averages: bool = False
+    _used: Batch | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.thread = threading.Thread(target=self._run, name=self.strategy.name, daemon=True)
+        self._requests = SimpleQueue[Request | BaseException]()
+        self._answers = SimpleQueue[tuple[Tensor | None, torch.cuda.Stream | None]]()
+        self.thread.start()
+
+    # ---- in the script's thread
+
+    def answer(self, gradient: Tensor = UNREAD) -> None:
+        """Let the strategy run until its next request; raises what it raises."""
+        device = self.initial_weights.device
+        self.request = Request("nothing")
+        self._answers.put((gradient, torch.cuda.current_stream(device) if device.type == "cuda" else None))
+        if isinstance(request := self._requests.get(), BaseException):
+            raise request
+        self.request = request
+
+    def cancel(self) -> None:
+        """End the strategy wherever it waits for the script."""
+        self._answers.put((None, None))
+        self.thread.join()
+
+    # ---- in the strategy's thread
+
+    def _run(self) -> None:
+        try:
+            self._wait()
+            with suppress(StopIteration):
+                self.strategy.worker(self).send(None)
+                raise UserError(f"{self.strategy.name} awaits something that is not a call of its node")
+            self._requests.put(Request("nothing"))
+        except _Cancelled:
+            pass
+        except BaseException as error:
+            self._requests.put(error)
+
+    def _ask(self, request: Request) -> Tensor:
+        self._requests.put(request)
+        return self._wait()
+
+    def _wait(self) -> Tensor:
+        answer, stream = self._answers.get()
+        if answer is None:
+            raise _Cancelled
+        if stream:  # each thread has its own
+            torch.cuda.set_device(stream.device)
+            torch.cuda.set_stream(stream)
+        return answer
+
+    @property
+    def lr(self) -> float:
+        return self.rate
+
+    async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
+        self._averages = True
+        mean = await super().mean_gradient(batch, collective)
+        self._averages = False
+        return mean
+
+    async def _gradient(self, batch: Batch) -> Tensor:
+        self._use(batch)
+        return self._ask(Request("gradient", reads=self.reads_gradients or self._averages))
+
+    async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
+        if self.initial_weights.is_mps:  # DDP cannot reach such gradients
+            return await super()._overlapped_mean_gradient(batch)
+        self._use(batch)
+        return self._ask(Request("mean gradient", reads=self.reads_gradients))
+
+    def _use(self, batch: Batch) -> None:
+        if batch is self._used:
+            raise self.cannot("computes two gradients of one batch")
+        self._used = batch
+
+    def step(self, gradient: Tensor, scale: float = 1.0) -> None:
+        self._ask(Request("step", gradient=gradient, scale=scale))
+
+    async def _end_round(self) -> None:
+        if 0 < self.completed < self.plan.total:
+            self._ask(Request("epoch"))
+
+    # A step that is skipped must not use up the errors that compression has kept.
+
+    def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
+        return self.encode(vector) if vector is self.void else super().compress(vector, stream, statistics=statistics)
+
+    async def mean(
+        self,
+        vector: Tensor,
+        collective: Collective = NATIVE,
+        stream: str = "update",
+        decay: float = 1.0,
+        over: MeanOver = "workers",
+    ) -> Tensor:
+        return vector if vector is self.void else await super().mean(vector, collective, stream, decay, over)
+
+    async def train(self, batches: Sequence[Batch], **options: Any) -> bool:
+        raise self.cannot("calls node.train")
+
+    async def _load(self, batch: Batch) -> Tensors:
+        raise self.cannot("reads samples")
+
+    def cannot(self, what: str) -> UserError:
+        """The error for a strategy that does this."""
+        return UserError(
+            f"{self.strategy.name} {what}, but your loop only gives it one node.gradient and one node.step for each "
+            "batch: use these, or train a Task"
+        )

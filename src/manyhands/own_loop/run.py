@@ -1,0 +1,258 @@
+"""What a script calls."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+from zlib import crc32
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from manyhands.clusters.emulated_hosts.counters import Meter
+from manyhands.clusters.processes.account import Stopwatch
+from manyhands.clusters.processes.connections import Connections
+from manyhands.errors import RunError, UserError
+from manyhands.experiment.cluster import Processes
+from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.trace import Trace, limit_for
+from manyhands.optim.optimizers import FromTask
+from manyhands.optim.schedule import Constant, Plan
+from manyhands.own_loop import checks
+from manyhands.own_loop.job import Job, in_script, watch_exit
+from manyhands.own_loop.journal import Journal, describe
+from manyhands.own_loop.node import ScriptNode
+from manyhands.own_loop.steps import Steps
+from manyhands.own_loop.weights import SharedWeights
+from manyhands.own_loop.worker import Worker, finite_only
+from manyhands.strategies.base import Strategy
+from manyhands.system.tensors import bytes_of
+from manyhands.tasks.sampler import Sampler
+
+
+def distribute(
+    model: nn.Module,
+    optimizer: Optimizer,
+    strategy: Strategy | str = "all-reduce",
+    *,
+    epochs: int,
+    steps_per_epoch: int,
+    out: Path | str | None = None,
+    scaler: GradScaler | None = None,
+    batch_size: int | None = None,
+    seed: int = 0,
+    timeout: float = 120.0,
+) -> "DistributedRun":
+    """Train a model in your own loop, together with the other ranks. All begin with the weights of rank 0.
+
+    Every rank calls this, once the model is on its device. It joins your process group, or forms one under torchrun or
+    srun. Under plain ``python``, it is a single worker.
+
+    ``steps_per_epoch`` counts the steps of the optimizer, also those that your ``scaler`` skips. Rank 0 writes a run
+    folder to ``out``. With ``batch_size``, the samples of one rank in a step, reports show samples per second. ``seed``
+    is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds without a sign of life.
+
+    Raises UserError if the strategy or the model cannot be used, or if the ranks disagree. If you do not catch a
+    UserError or RunError, from here or from the run, it ends the script with one line, and stops the other ranks.
+    """
+    watch_exit()
+    try:
+        chosen = checks.read_strategy(strategy)
+        checks.check_model(model, optimizer)
+        checks.check_options(out, scaler, timeout)
+        plan = Plan(
+            total=checks.whole("epochs", epochs),
+            steps_per_epoch=checks.whole("steps_per_epoch", steps_per_epoch),
+            lr=checks.rate_of(optimizer),
+            schedule=Constant(),
+        )
+        seed = checks.whole("seed", seed, least=0)
+        batch_size = None if batch_size is None else checks.whole("batch_size", batch_size)
+        job = Job.join(timeout)
+        settings = {
+            "workers": job.place.world,
+            "strategy": str(chosen),
+            "epochs": plan.total,
+            "steps_per_epoch": plan.steps_per_epoch,
+            "seed": seed,
+            "scaler": bool(scaler and scaler.is_enabled()),
+            "model": checks.describe_tensors(model),
+        }
+        with job.explaining(), job.off_the_clock():
+            ranks = [f"rank {rank}" for rank in range(job.place.world)]
+            checks.check_alike(job.gather("distribute()", settings), ranks, "all ranks need the same")
+            chosen.check(job.place.world)
+            weights = _share(job, model)
+            chosen.check_model(weights.layout)
+            node = _node(job, chosen, weights, plan, seed)
+            number = len(job.parts) + 1
+            journal = _open(job, node, out, lambda: describe(node, model, optimizer, batch_size, number))
+    except UserError as error:
+        if Job.current:
+            Job.current.close_if_idle()
+        raise type(error)(in_script(str(error))) from None
+    steps = Steps(job, node, weights, optimizer, scaler, batch_size or 0)
+    return DistributedRun(Worker(steps, settings, journal), journal)
+
+
+def _share(job: Job, model: nn.Module) -> SharedWeights:
+    """Give the model the weights of rank 0. Those that the ranks have in common, as with one seed, do not travel."""
+    taken = {id(one) for part in job.parts if isinstance(part, Worker) for one in part.weights.parameters}
+    if any(id(one) in taken for one in model.parameters()):
+        raise UserError("another run trains these parameters already: call its finish() first")
+    saved = {id(one): one for one in model.state_dict(keep_vars=True).values() if isinstance(one, Tensor)}
+    if job.place.world > 1:
+        sums = job.gather("distribute()", [crc32(bytes_of(one).cpu().numpy().data) for one in saved.values()])
+        for tensor, *by_rank in zip(saved.values(), *sums, strict=True):
+            if len(set(by_rank)) > 1:
+                job.broadcast(tensor)
+    return SharedWeights(model)
+
+
+def _node(job: Job, strategy: Strategy, weights: SharedWeights, plan: Plan, seed: int) -> ScriptNode:
+    rank, workers = job.place.rank, range(job.place.world)
+    ledger = Ledger(measured_why="the script may use the network, too")
+    return ScriptNode(
+        strategy=strategy,
+        reads_gradients=checks.reads_gradients(strategy),
+        links=Connections(workers, (), weights.vector.device, rank, job.store, job.place.one_host),
+        watch=Stopwatch(Meter(Processes(), len(workers))),
+        rank=rank,
+        role="worker",
+        workers=workers,
+        servers=range(0),
+        coordinators=workers,
+        layout=weights.layout,
+        initial_weights=weights.vector.clone(),
+        _weights=weights.vector,
+        plan=plan,
+        seed=seed,
+        optimizer=FromTask(),
+        compression=strategy.compression,
+        sampler=Sampler(np.arange(1), 1, seed, rank),  # it only numbers the batches, whose samples the script has
+        samples_per_worker=[plan.steps_per_epoch] * len(workers),
+        decay_mask=None,
+        account=NodeAccount(ledger=ledger, trace=Trace(limit_for(len(workers)))),
+    )
+
+
+def _open(job: Job, node: ScriptNode, out: Path | str | None, record: Callable[[], dict[str, Any]]) -> Journal | None:
+    """The folder at rank 0. If it cannot be used, all ranks raise UserError."""
+    journal, refusal = None, ""
+    if out is not None and node.rank == 0:
+        try:
+            journal = Journal(Path(out).absolute(), node, record())
+        except (UserError, RunError) as error:
+            refusal = str(error)
+    if refusal := job.gather("distribute()", refusal)[0]:
+        node.cancel()
+        node.links.close()
+        raise UserError(refusal)
+    return journal
+
+
+class DistributedModel(nn.Module):
+    """Tells the strategy when a forward pass begins. Like DistributedDataParallel, it has your model as ``module``."""
+
+    def __init__(self, module: nn.Module, before_forward: Callable[[], None]) -> None:
+        super().__init__()
+        self.module, self.training = module, module.training
+        self.require_backward_grad_sync = True
+        self._before_forward: Callable[[], None] | None = torch.compiler.disable(before_forward)
+
+    def forward(self, *inputs: Any, **named: Any) -> Any:
+        if self._before_forward and torch.is_grad_enabled():
+            self._before_forward()
+        return self.module(*inputs, **named)
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """See `DistributedRun.no_sync`."""
+        before, self.require_backward_grad_sync = self.require_backward_grad_sync, False
+        try:
+            yield
+        finally:
+            self.require_backward_grad_sync = before
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy, such as one for a moving average, is no part of the run."""
+        return vars(self) | {"_before_forward": None, "_compiled_call_impl": None}
+
+
+class DistributedRun:
+    """What `distribute` returns. Its calls raise RunError if another rank has failed."""
+
+    def __init__(self, worker: Worker, journal: Journal | None) -> None:
+        self._worker: Worker | None = worker
+        self._journal = journal
+        self.model = DistributedModel(worker.weights.model, self._before_forward)
+        """call this instead of your model when you train it"""
+        self.rank = worker.node.rank
+        """the number of this process, from 0"""
+        self.workers = len(worker.node.workers)
+        """the number of all processes"""
+
+    def _before_forward(self) -> None:
+        if self._worker:
+            self._worker.before_forward()
+
+    def _unfinished(self, call: str) -> Worker:
+        if not self._worker:
+            raise UserError(f"run.{call}() must come before run.finish()")
+        return self._worker
+
+    def backward(self, loss: Tensor, *, retain_graph: bool = False) -> None:
+        """Instead of ``loss.backward()``. If the strategy exchanges gradients, the model has the result afterwards."""
+        is_last = self.model.require_backward_grad_sync
+        self._unfinished("backward").backward(loss, is_last=is_last, retain_graph=retain_graph)
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """In this block, `backward` only accumulates. The last backward pass of a step must be outside of it."""
+        return self.model.no_sync()
+
+    def averaged(self) -> AbstractContextManager[None]:
+        """In this block, the model has the mean of the workers' weights, and the clock stands still.
+
+        All ranks must enter it after the same step. Its end writes a row of the history, and gives each worker its own
+        weights back.
+        """
+        return self._worker.averaged() if self._worker else nullcontext()
+
+    def log(self, **values: float | Tensor) -> None:
+        """Record numbers. Reports compare runs by ``test_accuracy``, from 0 to 1, or else by ``test_loss``.
+
+        ``train_loss`` and names that begin with ``test_`` or ``validation_`` belong to the current step. In `averaged`,
+        the history gets the mean of the ranks that log them; elsewhere, those of rank 0. For other names, each row has
+        the mean of all values since the row before. This call never waits for other ranks.
+        """
+        numbers = {name: checks.logged_number(name, value) for name, value in values.items()}
+        columns = [name for name in numbers if name == "train_loss" or name.startswith(("test_", "validation_"))]
+        scores = {name: numbers.pop(name) for name in columns}
+        if self._worker:
+            self._worker.log(scores, numbers)
+        elif self._journal:
+            self._journal.amend(finite_only(scores), finite_only(numbers))
+
+    def state_dict(self) -> dict[str, Any]:
+        """For your checkpoint. All ranks must call it at the end of the same epoch.
+
+        It has a worker's weights, optimizer, scaler and random generators, and what the strategy keeps. Rank 0 gets
+        those of all workers, so it is enough to save its result.
+        """
+        return self._unfinished("state_dict").state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a `state_dict`. All ranks must call it before their first step, after all other loading."""
+        self._unfinished("load_state_dict").load(state)
+
+    def finish(self) -> None:
+        """Give the model the mean of the workers' weights for good, and complete the folder.
+
+        All ranks must call it after the same step, which may be before the last.
+        """
+        if self._worker:
+            self._worker.finish()
+            self._worker = None

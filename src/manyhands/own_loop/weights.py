@@ -1,0 +1,105 @@
+"""A script's model as the vector that a strategy works on."""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.errors import UserError
+from manyhands.nodes.layout import Layout
+from manyhands.system.tensors import cut, statistics_of, trainable, without_gradient
+from manyhands.training.state import check_statistic, mark, untrained
+
+
+class SharedWeights:
+    """One vector, float32 [P], of which the model's float32 tensors are views, so that a step copies nothing.
+
+    Unlike with `ModelState`, the model is in charge. Its tensors keep their layout in memory, such as channels last.
+    Those of other types keep their values until the strategy changes the vector.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = mark(model, dict.fromkeys(_constants(model), False))
+        self.layout, self.parameters = Layout.of(model), trainable(model)
+        self._statistics = [(layer, name) for layer, name, _ in statistics_of(model)]
+        size, device = self.layout.parameters + self.layout.buffers, self.parameters[0].device
+        self.vector = torch.empty(size, dtype=torch.float32, device=device)
+        self._parts = _views(self.vector, self._tensors())
+        self.read()
+
+    def _tensors(self) -> list[Tensor]:
+        return [*self.parameters, *(getattr(layer, name) for layer, name in self._statistics)]
+
+    def read(self) -> None:
+        """Update the vector: the model may have tensors of other types, or have got new ones by assignment."""
+        for (layer, name), part in zip(self._statistics, self._parts[len(self.parameters) :], strict=True):
+            check_statistic(self.model, layer, name, part)
+        for tensor, part in zip(self._tensors(), self._parts, strict=True):
+            if tensor.data_ptr() != part.data_ptr():
+                part.copy_(tensor.detach())
+                if (tensor.dtype, tensor.device) == (part.dtype, part.device):
+                    tensor.data = part
+
+    def write(self) -> None:
+        """Update the model, after a change of the vector. Tensors in float64 are rounded only if they have changed."""
+        for tensor, part in zip(self._tensors(), self._parts, strict=True):
+            if tensor.data_ptr() != part.data_ptr() and not (tensor.itemsize > 4 and tensor.to(part).equal(part)):
+                tensor.data.copy_(part)
+
+    def copy(self) -> list[Tensor]:
+        """The model's tensors in their own types, for `put`."""
+        return [tensor.detach().to("cpu", copy=True) for tensor in self._tensors()]
+
+    def put(self, values: Sequence[Tensor]) -> None:
+        for tensor, value in zip(self._tensors(), values, strict=True):
+            tensor.data.copy_(value)
+        self.read()
+
+    def others(self) -> list[Tensor]:
+        """The model's buffers that are not in the vector, such as counters, but are saved with it."""
+        shared = set(map(id, self._tensors()))
+        saved = self.model.state_dict(keep_vars=True).values()
+        return [one for one in saved if type(one) is Tensor and id(one) not in shared]
+
+    def release(self) -> None:
+        """Give each tensor its own memory again, as libraries that save models expect."""
+        for tensor in self._tensors():
+            tensor.data = tensor.data.clone()
+
+    def gradient(self) -> Tensor:
+        """A new vector with the parameters' gradients, float32 [T]; -0.0 where there is none (`without_gradient`)."""
+        gradient = self.vector.new_empty(self.layout.parameters)
+        for parameter, part in zip(self.parameters, _views(gradient, self.parameters), strict=True):
+            if parameter.grad is None:
+                part.fill_(-0.0)
+            elif parameter.grad.is_sparse:
+                raise UserError("this strategy cannot exchange sparse gradients: use sparse=False, or local-sgd")
+            else:
+                part.copy_(parameter.grad)
+        return gradient
+
+    def set_gradient(self, gradient: Tensor) -> None:
+        """Copy it into the parameters' gradients: the strategy may keep it, and the script may clip them."""
+        for parameter, part in zip(self.parameters, _views(gradient.contiguous(), self.parameters), strict=True):
+            if parameter.grad is not None:
+                parameter.grad.copy_(part)
+            elif parameter.requires_grad and not without_gradient(part.flatten(), [part.shape])[0]:
+                parameter.grad = part.to(parameter.dtype, copy=True)
+
+
+def _views(vector: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
+    """The parts of a vector, with the shapes and the layouts of some tensors."""
+    return [
+        part if one.is_contiguous() else part.as_strided(one.shape, torch.empty_like(one, device="meta").stride())
+        for one, part in cut(vector, like)
+    ]
+
+
+def _constants(model: nn.Module) -> list[str]:
+    """The buffers that workers do not exchange: those that are not saved, such as caches, or have no mean."""
+    return [
+        path
+        for path, (layer, name) in untrained(model).items()
+        if (buffer := layer._buffers.get(name)) is not None
+        if name in layer._non_persistent_buffers_set or buffer.layout != torch.strided or not buffer.isfinite().all()
+    ]

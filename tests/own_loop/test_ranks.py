@@ -1,0 +1,180 @@
+"""Scripts under the real torchrun, compared with DistributedDataParallel and with the simulation."""
+
+import os
+import socket
+import subprocess
+import sys
+
+import pytest
+import torch
+from torch.testing import assert_close
+
+from manyhands import RunView, Specification, Task, lab
+from manyhands.own_loop.checks import obstacle
+from manyhands.runs.folder import RunFolder
+from manyhands.strategies import STRATEGIES
+from manyhands.system.network import loopback_interface
+from manyhands.tasks.sampler import Sampler
+
+from . import scripts
+from .scripts import BESIDE_DDP, CASES, EPOCHS, STEPS
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()}
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return str(server.getsockname()[1])
+
+
+def launch(ranks, folder, *names):
+    options = f"--nproc-per-node={ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
+    command = [sys.executable, "-m", "torch.distributed.run", *options, scripts.__file__, str(folder), *names]
+    return subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
+
+
+def torchrun(ranks, folder, *names):
+    """The results of each rank."""
+    done = launch(ranks, folder, *names)
+    assert done.returncode == 0, done.stderr
+    return [torch.load(folder / f"{rank}.pt") for rank in range(ranks)]
+
+
+@pytest.fixture(scope="module")
+def task():
+    train = tuple(map(torch.cat, zip(*map(scripts.batch, range(4 * STEPS)), strict=True)))
+    return Task(model=scripts.normed(), train=train, test=scripts.batch(999), optimizer=scripts.sgd), train
+
+
+def simulated(strategy):
+    return Specification(strategy=strategy, workers=4, epochs=EPOCHS, batch_size=8, kernels="torch", device="cpu")
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("four")
+
+
+@pytest.fixture(scope="module")
+def four(folder, task):
+    """They have the batches of the simulated workers, and no process group of their own."""
+    shares, (x, y) = lab.prepare(simulated(CASES["all-reduce"]), task[0]).split.train, task[1]
+    samplers = [Sampler(shares[rank], 8, 0, rank) for rank in range(4)]
+    drawn = [[sampler.next_batch() for _ in range(EPOCHS * STEPS)] for sampler in samplers]
+    torch.save([[(x[one], y[one]) for one in own] for own in drawn], folder / "batches.pt")
+    return torchrun(4, folder, "as_simulated", "resumed")
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory):
+    names = "own_group", "mistakes", "beside_ddp", "local_overflow", "gan", "stopped_early", "warned"
+    return torchrun(2, tmp_path_factory.mktemp("two"), *names)
+
+
+def test_the_cases_have_every_strategy_that_is_taken():
+    taken = {name for name, kind in STRATEGIES.items() if not obstacle(kind())}
+    assert taken - {strategy.name for strategy in CASES.values()} == {"single"}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_strategy_equals_its_simulation(name, four, folder, task, tmp_path):
+    simulation = RunFolder(lab.train(simulated(CASES[name]), task=task[0], out=tmp_path, quiet=True))
+    expected = {key: value for key, value in simulation.read_model().items() if value.is_floating_point()}
+    for rank in four:
+        assert_close({key: rank["as_simulated"][name][key] for key in expected}, expected, atol=1e-6, rtol=0)
+
+    run = RunView.read(folder / "runs" / str(list(CASES).index(name)))
+    assert (run.status, run.problems, sorted(run.spans)) == ("finished", (), [0, 1, 2, 3])
+    for ours, theirs in zip(run.history[1::2], simulation.read_history()[1:], strict=True):
+        for key in ("epoch", "samples", "bytes", "test_loss", "consensus", "exchange", "unpaid"):
+            assert ours.get(key) == pytest.approx(theirs.get(key), abs=1e-5), key
+    losses = [row["train_loss"] for row in run.history[-2:]]
+    assert sum(losses) / 2 == pytest.approx(simulation.read_last_row()["train_loss"], abs=1e-5)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_resumed_script_ends_with_the_same_bits(name, four):
+    for rank in four:
+        assert_close(*rank["resumed"][name], atol=0, rtol=0)
+
+
+def test_a_resumed_script_continues_its_folder(four, folder):
+    run = RunView.read(folder / "resumed")
+    assert run.record["resumed"]
+    assert [row["bytes"] / run.history[0]["bytes"] for row in run.history] == [1, 2, 3]
+    assert run.history == sorted(run.history, key=lambda row: row["seconds"])
+    assert run.history[-1]["figures"] == {"overflows": 2}
+
+
+def test_one_rank_equals_the_script_alone(tmp_path):
+    assert_close(*torchrun(1, tmp_path, "own_group", "one_rank")[0]["one_rank"], atol=1e-7, rtol=0)
+
+
+@pytest.mark.parametrize("name", BESIDE_DDP)
+def test_averaged_gradients_equal_ddp(name, two):
+    assert_close(*two[0]["beside_ddp"][name], atol=1e-12 if name == "float64" else 1e-6, rtol=0)
+
+
+def test_with_local_steps_only_the_rank_that_overflows_skips(two):
+    assert_close(*two[1]["local_overflow"], atol=1e-6, rtol=0)
+
+
+def test_a_gan_equals_ddp(two):
+    for weights in two[1]["gan"].values():
+        assert_close(weights, two[0]["gan"]["ddp"], atol=1e-6, rtol=0)
+
+
+def test_a_script_that_stops_early_gets_the_mean(two):
+    for (first, mean), (second, _) in zip(*(rank["stopped_early"].values() for rank in two), strict=True):
+        assert not first.equal(second)
+        assert mean.equal((first + second) / 2)
+
+
+def test_data_that_are_not_sharded_get_a_warning(two):
+    for (_, sharded), printed in two[0]["warned"].items():
+        assert ("all ranks have the same gradient" in printed) != sharded
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("wrapped", "wrapped in DistributedDataParallel already"),
+        ("models", "rank 0 has trainable 'weight', float32 [3, 6], but rank 1 trainable 'weight', float32 [4, 6]"),
+        ("plans", "rank 0 has steps_per_epoch=4, but rank 1 has steps_per_epoch=5"),
+        ("single", "single trains on one worker"),
+        ("folder", "choose another `out`"),
+        ("calls", "rank 0 is in run.state_dict() after 0 steps, but rank 1 is in run.finish()"),
+    ],
+)
+def test_all_ranks_hear_of_a_mistake(name, words, two):
+    for rank in two:
+        assert words in rank["mistakes"][name]
+
+
+def test_ranks_with_different_numbers_of_steps_end(tmp_path):
+    done = launch(2, tmp_path, "fewer_steps")
+    assert done.returncode
+    assert "error: rank 0 waits in run.finish() after 2 steps, but rank 1 goes on training" in done.stderr
+    assert 'scripts.py", line' not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [("dies", "node 1 died"), ("raises", "node 1 died (ZeroDivisionError"), ("leaves", "rank 1 has ended")],
+)
+def test_a_rank_that_is_gone_ends_the_other(name, words, tmp_path):
+    """With the variables of srun, which does not end the other as torchrun would."""
+    shared = ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "SLURM_STEP_NUM_TASKS": "2"}
+    command = [sys.executable, scripts.__file__, str(tmp_path), name]
+    ranks = [
+        subprocess.Popen(command, env=os.environ | shared | {"SLURM_PROCID": rank}, stderr=subprocess.PIPE, text=True)
+        for rank in "01"
+    ]
+    printed, _ = (rank.communicate()[1] for rank in ranks)
+    assert ranks[0].returncode in (1, 2), printed
+    lines = [line for line in printed.splitlines() if "warning" not in line and "[c10d]" not in line]
+    assert len(lines) == 1, printed
+    record = RunFolder(tmp_path / "run").read_run()
+    assert record["status"] == "failed"
+    assert words in record["error"] in lines[0]
