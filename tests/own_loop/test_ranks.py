@@ -4,12 +4,14 @@ import os
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
+import torch.nn.functional as F
 from torch.testing import assert_close
 
-from manyhands import RunView, Specification, Task, lab
+from manyhands import RunView, Specification, Task, lab, load_task
 from manyhands.own_loop.checks import obstacle
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES
@@ -28,9 +30,9 @@ def free_port():
         return str(server.getsockname()[1])
 
 
-def launch(ranks, folder, *names):
+def launch(ranks, *arguments, script=scripts.__file__):
     options = f"--nproc-per-node={ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
-    command = [sys.executable, "-m", "torch.distributed.run", *options, scripts.__file__, str(folder), *names]
+    command = [sys.executable, "-m", "torch.distributed.run", *options, script, *arguments]
     return subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
 
 
@@ -150,6 +152,18 @@ def test_data_that_are_not_sharded_get_a_warning(two):
 def test_all_ranks_hear_of_a_mistake(name, words, two):
     for rank in two:
         assert words in rank["mistakes"][name]
+
+
+def test_the_example_learns_and_continues(tmp_path):
+    example = Path(__file__).parents[2] / "examples" / "own_loop.py"
+    for epochs in "12":
+        done = launch(2, "--epochs", epochs, "--out", tmp_path, "--checkpoint", tmp_path / "saved.pt", script=example)
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.startswith(f"epoch {epochs}")
+    test, weights = load_task("mnist-mini/mlp").test, list(torch.load(tmp_path / "model.pt").values())
+    outputs = F.linear(F.linear(test.inputs.flatten(1) / 255, *weights[:2]).relu(), *weights[2:])
+    _, last = RunView.read(tmp_path).history
+    assert 0.85 < last["test_accuracy"] == pytest.approx(float(outputs.argmax(1).eq(test.targets).float().mean()))
 
 
 def test_ranks_with_different_numbers_of_steps_end(tmp_path):

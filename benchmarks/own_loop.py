@@ -1,0 +1,126 @@
+"""What ``distribute`` costs in a script's own loop, and what it gains on a slow network.
+
+usage: python benchmarks/own_loop.py steps [REPEATS] | memory | hosts [REPEATS]
+
+steps: ResNet-18 with batch 32 on two processes with a thread each. A step of DiLoCo without an exchange takes turns
+with the plain step, and all-reduce with DistributedDataParallel.
+memory: the peak of such a process, with exchanges, in copies of the weights more than the plain loop needs (Linux).
+hosts: examples/own_loop.py with three strategies on two emulated hosts at 100 Mbit/s (Linux and root).
+"""
+
+import contextlib
+import gc
+import io
+import os
+import re
+import runpy
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+
+from manyhands import Processes, RunView, distribute
+from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.runs import reading
+from manyhands.system.machine_memory import keep_freed_memory, return_freed_memory, used_memory
+from resnet18 import LR, resnet18
+from side_by_side import compare
+
+BATCH = 32
+EXAMPLE = Path(__file__).parents[1] / "examples" / "own_loop.py"
+
+
+@contextlib.contextmanager
+def training(strategy: str) -> Iterator[Callable[[], float]]:
+    """Yields a function that takes a step, and returns its seconds. "plain" and "ddp" use only torch."""
+    torch.manual_seed(dist.get_rank())
+    model, inputs, targets = resnet18(), torch.randn(BATCH, 3, 32, 32), torch.randint(10, (BATCH,))
+    optimizer, backward, run = torch.optim.SGD(model.parameters(), LR, momentum=0.9), torch.Tensor.backward, None
+    if strategy == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    elif strategy != "plain":
+        run = distribute(model, optimizer, strategy, epochs=1, steps_per_epoch=10_000)
+        model, backward = run.model, run.backward
+
+    def step() -> float:
+        dist.barrier()
+        start = time.perf_counter()
+        optimizer.zero_grad()
+        backward(F.cross_entropy(model(inputs), targets))
+        optimizer.step()
+        return time.perf_counter() - start
+
+    yield step
+    if run:
+        run.finish()
+
+
+def steps(place: ProcessRank, repeats: int) -> None:
+    for strategy, other in (("diloco", "plain"), ("all-reduce", "ddp")):
+        output = io.StringIO() if place.rank else sys.stdout
+        with training(strategy) as ours, training(other) as theirs, contextlib.redirect_stdout(output):
+            for step in (ours, theirs) * 2:
+                step()
+            compare(f"{strategy} against {other}", ours, theirs, repeats, "s")
+    sys.stdout.flush()
+
+
+def peak(_: ProcessRank, strategy: str) -> int:
+    """The bytes that the training adds to this process."""
+    keep_freed_memory(below=2**16)  # otherwise the holes in the heap count, which differ from run to run
+    gc.collect()
+    return_freed_memory()
+    Path("/proc/self/clear_refs").write_text("5")
+    before = used_memory()
+    with training(strategy) as step:
+        for _ in range(3):
+            step()
+    return 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) - before
+
+
+def memory(pool: ProcessPool) -> None:
+    weights = sum(parameter.nbytes for parameter in resnet18().parameters())
+    pool.call(peak, "all-reduce")  # loads all code
+    plain = max(pool.call(peak, "plain"))
+    print(f"weights: {weights / 1e6:.1f} MB; plain loop: {plain / 1e6:.0f} MB")
+    for strategy in ("ddp", "all-reduce", "local-sgd:period=2", "diloco:period=2"):
+        print(f"{strategy}: {(max(pool.call(peak, strategy)) - plain) / weights:+.2f} copies")
+
+
+def example(place: ProcessRank, strategy: str, out: str) -> None:
+    os.environ.update(RANK=str(place.rank), WORLD_SIZE=str(place.world))
+    sys.argv = [str(EXAMPLE), "--strategy", strategy, "--out", out]
+    with contextlib.redirect_stdout(io.StringIO()):
+        runpy.run_path(str(EXAMPLE))
+
+
+def hosts(pool: ProcessPool, repeats: int) -> None:
+    for strategy in ("all-reduce", "local-sgd:period=20", "diloco:period=20") * repeats:
+        with tempfile.TemporaryDirectory() as folder:
+            pool.call(example, strategy, folder)
+            run = RunView.read(Path(folder))
+        print(
+            f"{strategy}: {reading.seconds(run):.2f} s, accuracy {reading.final(run, 'test_accuracy'):.1%}, "
+            f"{reading.bytes_per_worker(run) / 1e6:.1f} MB per worker, "
+            f"{reading.time_shares(run).in_communication:.0%} of the time in communication"
+        )
+
+
+if __name__ == "__main__":
+    part, repeats = (sys.argv[1:] or [""])[0], int(sys.argv[2]) if sys.argv[2:] else 0
+    if part not in ("steps", "memory", "hosts"):
+        sys.exit(__doc__)
+    cluster = Processes(threads=1, hosts=2, network="100Mbit/s") if part == "hosts" else Processes(threads=1)
+    with ProcessPool(2, cluster) as processes:
+        if part == "steps":
+            processes.call(steps, repeats or 21)
+        elif part == "memory":
+            memory(processes)
+        else:
+            hosts(processes, repeats or 3)

@@ -1,0 +1,63 @@
+"""Keep your own loop: torchrun --nproc-per-node 2 examples/own_loop.py --strategy diloco:period=20 --out runs/diloco
+
+It also runs with plain python. With --checkpoint FILE, it saves each epoch there, and continues if the file exists.
+"""
+
+import argparse
+import os
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+import manyhands
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--strategy", default="diloco:period=20")
+parser.add_argument("--epochs", type=int, default=5)
+parser.add_argument("--out", default="runs/own-loop")
+parser.add_argument("--checkpoint", type=Path)
+options = parser.parse_args()
+
+digits = manyhands.load_task("mnist-mini/mlp")  # only for its data, which need no download
+train = TensorDataset(digits.train.inputs / 255, digits.train.targets)
+sampler = DistributedSampler(train, int(os.environ.get("WORLD_SIZE", 1)), int(os.environ.get("RANK", 0)))
+loader = DataLoader(train, batch_size=25, sampler=sampler)
+
+torch.manual_seed(0)
+model = nn.Sequential(nn.Flatten(), nn.Linear(784, 256), nn.ReLU(), nn.Dropout(0.1), nn.Linear(256, 10))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
+run = manyhands.distribute(
+    model, optimizer, options.strategy, epochs=options.epochs, steps_per_epoch=len(loader), out=options.out
+)
+if options.checkpoint and options.checkpoint.exists():
+    saved = torch.load(options.checkpoint)
+    scheduler.load_state_dict(saved["scheduler"])
+    run.load_state_dict(saved["run"])
+
+for epoch in range(scheduler.last_epoch, options.epochs):
+    sampler.set_epoch(epoch)
+    model.train()
+    for images, labels in loader:
+        optimizer.zero_grad()
+        run.backward(nn.functional.cross_entropy(run.model(images), labels))
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+    scheduler.step()
+
+    model.eval()
+    with run.averaged(), torch.no_grad():
+        accuracy = (model(digits.test.inputs / 255).argmax(1) == digits.test.targets).float().mean()
+        run.log(test_accuracy=accuracy)
+    if run.rank == 0:
+        print(f"epoch {epoch + 1}: accuracy {accuracy:.1%}")
+    if options.checkpoint:
+        saved = {"scheduler": scheduler.state_dict(), "run": run.state_dict()}  # at all ranks
+        if run.rank == 0:
+            torch.save(saved, options.checkpoint)
+
+run.finish()
+if run.rank == 0:
+    torch.save(model.state_dict(), Path(options.out) / "model.pt")

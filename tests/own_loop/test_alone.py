@@ -1,0 +1,262 @@
+"""A script under plain Python, as a single worker."""
+
+import copy
+import io
+from dataclasses import dataclass
+
+import pytest
+import torch
+import torch.nn.functional as F
+from safetensors.torch import save_model
+from torch import nn
+from torch.testing import assert_close
+
+from manyhands import RunView, Strategy, distribute
+from manyhands.cli.main import main
+from manyhands.clusters.processes.peers import Ending
+from manyhands.errors import RunError, UserError
+from manyhands.own_loop import run as run_module
+from manyhands.own_loop.checks import obstacle
+from manyhands.own_loop.job import Job
+from manyhands.strategies import STRATEGIES
+from manyhands.ui.index import Index
+from manyhands.ui.views import Views
+
+from .scripts import STEPS, Lookahead, batch, loop, normed, sgd, start, step
+
+
+@pytest.fixture(autouse=True)
+def nothing_stays(monkeypatch):
+    monkeypatch.setattr(run_module, "watch_exit", lambda: None)
+    yield
+    if job := Job.current:
+        for part in job.parts:
+            part.steps.close()
+        job.end(Ending("the test is over"))
+
+
+def train(run, optimizer, steps=STEPS):
+    for number in range(steps):
+        step(run, optimizer, *batch(number))
+
+
+def loss_of(model):
+    x, y = batch(0)
+    return F.cross_entropy(model(x), y)
+
+
+@pytest.mark.parametrize("strategy", ["single", "all-reduce", "local-sgd:period=3", "gossip", "peer-gradients"])
+@pytest.mark.parametrize(
+    "options", [{}, {"overflow": True}, {"overflow": True, "fused": True}, {"dtype": torch.bfloat16}], ids=str
+)
+def test_one_worker_equals_the_script_alone(strategy, options):
+    assert_close(loop(strategy, **options)[0], loop("plain", **options)[0], atol=1e-7, rtol=0)
+
+
+def test_compression_remembers_errors_without_the_scale():
+    results = []
+    for scaler in (torch.amp.GradScaler("cpu", growth_interval=2), torch.amp.GradScaler("cpu", enabled=False)):
+        run, optimizer = start("all-reduce:compression=top-k:0.1", normed()[:1], scaler=scaler)
+        for factor in (1, 1, 1, *[1e38] * scaler.is_enabled(), 1, 1):
+            optimizer.zero_grad()
+            run.backward(scaler.scale(loss_of(run.model) * factor))
+            scaler.step(optimizer)
+            scaler.update()
+        results.append(run.model.state_dict())
+    assert_close(*results, atol=0, rtol=0)
+    with pytest.raises(RunError, match="give it to distribute as `scaler`"):
+        loop("demo", overflow=True, tell=False)
+
+
+def test_the_model_stays_an_ordinary_one(tmp_path):
+    model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
+    run, optimizer = start("diloco", model)
+    assert model.weight.is_contiguous(memory_format=torch.channels_last)
+    assert copy.deepcopy(run.model).module.weight.equal(model.weight)
+    run.finish()
+    model(torch.ones(1, 3, 2, 2)).sum().backward()
+    optimizer.step()
+    save_model(model, tmp_path / "model.safetensors")
+
+
+def test_weights_that_are_loaded_before_the_first_step_are_the_start():
+    wanted = nn.Linear(6, 3)
+    runs = [start("diloco", model) for model in (copy.deepcopy(wanted), nn.Linear(6, 3))]
+    for run, optimizer in runs:
+        run.model.module.load_state_dict(wanted.state_dict())
+        train(run, optimizer)
+    assert_close(*(run.model.state_dict() for run, _ in runs))
+
+
+def test_a_strategy_that_exchanges_only_weights_needs_no_other_call():
+    (run, optimizer), (other, theirs) = start("diloco:period=2"), start("diloco:period=2")
+    for _ in range(5):
+        step(other, theirs, *batch(0))
+        optimizer.zero_grad()
+        loss_of(run.model.module).backward()
+        optimizer.step()
+    assert_close(run.model.state_dict(), other.model.state_dict())
+
+
+# ---- mistakes
+
+
+@pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if obstacle(kind())])
+def test_other_strategies_are_refused_with_one_that_works(name):
+    with pytest.raises(UserError, match=f"^{name} cannot run in your own loop, because") as refusal:
+        start(name)
+    train(*start(str(refusal.value).partition(": use ")[2].partition(",")[0]), steps=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"strategy": "diloko"}, "diloco"),
+        ({"strategy": "diloco:period=0"}, "period"),
+        ({"strategy": Lookahead}, "a Strategy object"),
+        ({"epochs": 0}, "`epochs` must be"),
+        ({"steps_per_epoch": 2.5}, "`steps_per_epoch` must be"),
+        ({"out": 3}, "`out` must be"),
+        ({"scaler": True}, "`scaler` must be"),
+        ({"timeout": 0}, "`timeout` must be"),
+        ({"model": nn.LazyLinear(3)}, "no values yet"),
+        ({"model": nn.Linear(2, 3).requires_grad_(False)}, "nothing to train"),
+    ],
+)
+def test_wrong_arguments(options, words):
+    with pytest.raises(UserError, match=words) as refusal:
+        start(**options)
+    assert "--" not in str(refusal.value)
+
+
+def test_parameters_that_would_not_be_exchanged_are_refused():
+    model = normed()
+    with pytest.raises(UserError, match="parameters that the model lacks"):
+        distribute(model[0], sgd(model), epochs=1, steps_per_epoch=1)
+    model[0].requires_grad_(False)
+    run, optimizer = start(model=model)
+    with pytest.raises(UserError, match="another run trains"):
+        start(model=model)
+    model.requires_grad_(True)
+    with pytest.raises(UserError, match="was frozen"):
+        train(run, optimizer)
+
+
+@pytest.mark.parametrize("strategy", ["all-reduce", "demo", "post-local-sgd"])
+@pytest.mark.parametrize("passes", ["own", "run own", "no_sync"])
+def test_a_step_with_gradients_that_were_not_exchanged(strategy, passes):
+    run, optimizer = start(strategy)
+    for kind in passes.split():
+        run.model.require_backward_grad_sync = kind != "no_sync"
+        (torch.Tensor.backward if kind == "own" else run.backward)(loss_of(run.model))
+    with pytest.raises(UserError, match=r"use run.backward\(loss\) instead of loss.backward\(\)"):
+        optimizer.step()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Twice(Strategy):
+    async def worker(self, node):
+        async for one in node.batches():
+            node.step(await node.gradient(one) + await node.gradient(one))
+
+
+def in_averaged(run, optimizer):
+    with run.averaged():
+        train(run, optimizer)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "mistake", "words"),
+    [
+        ("diloco", lambda *both: train(*both, 13), "more than 3 × 4 steps"),
+        ("demo", lambda run, _: [run.backward(loss_of(run.model)) for _ in "12"], "no_sync"),
+        ("diloco", lambda _, optimizer: optimizer.step(lambda: 0), "closure"),
+        ("diloco", in_averaged, "would be lost"),
+        ("diloco", lambda run, optimizer: (train(run, optimizer, 1), run.state_dict()), "1 of its 4 steps"),
+        ("diloco", lambda run, _: run.load_state_dict({}), "takes what"),
+        ("diloco", lambda run, _: run.load_state_dict(start()[0].state_dict()), "checkpoint has strategy=all-reduce"),
+        ("diloco", lambda run, _: run.log(test_accuracy=95), "from 0 to 1"),
+        ("diloco", lambda run, _: run.log(norm=torch.ones(2)), "one number"),
+        (Lookahead(), lambda run, _: run.backward(loss_of(run.model.module)), "call run.model"),
+        (Lookahead(), lambda run, _: (loss_of(run.model), run.state_dict()), "too late"),
+        (Twice(), train, "two gradients of one batch"),
+    ],
+)
+def test_mistakes_in_the_loop(strategy, mistake, words):
+    with pytest.raises(UserError, match=words):
+        mistake(*start(strategy))
+
+
+def test_weights_must_not_be_loaded_after_the_state():
+    (first, theirs), (run, optimizer) = start("diloco"), start("diloco")
+    train(first, theirs)
+    run.load_state_dict(first.state_dict())
+    run.model.module.load_state_dict(normed().state_dict())
+    with pytest.raises(UserError, match="call it after you have loaded the model"):
+        train(run, optimizer)
+
+
+def test_the_last_checkpoint_leaves_nothing_to_do():
+    whole, checkpoints = loop("diloco:period=5")
+    assert_close(loop("diloco:period=5", resume=torch.load(io.BytesIO(checkpoints[-1])))[0], whole, atol=0, rtol=0)
+
+
+# ---- the folder
+
+
+def test_each_step_has_one_row(tmp_path):
+    run, optimizer = start(out=tmp_path, batch_size=8)
+    run.log(test_loss=2.0)
+    for number in range(6):
+        step(run, optimizer, *batch(number))
+        run.log(rate=number)
+    with run.averaged():
+        run.log(validation_loss=torch.nan)
+    run.finish()
+    run.log(test_loss=torch.tensor(0.5))
+    view = RunView.read(tmp_path)
+    assert [(row["epoch"], row["samples"], row["test_loss"]) for row in view.history] == [(0, 0, 2), (1.5, 48, 0.5)]
+    assert (view.history[1]["logged"], view.headline.name, view.problems) == ({"rate": 2.5}, "loss", ())
+
+
+def test_a_new_run_keeps_the_earlier_one(tmp_path):
+    for strategy in ("single", "diloco"):
+        loop(strategy, out=tmp_path / "run")
+    runs = [RunView.read(tmp_path / name) for name in ("run-earlier", "run")]
+    assert [(run.strategy, len(run.history)) for run in runs] == [("single", 3), ("diloco", 3)]
+
+
+def test_report_and_live_page_compare_such_runs(tmp_path):
+    for strategy in ("single", "diloco"):
+        loop(strategy, out=tmp_path / strategy)
+    run, optimizer = start(out=tmp_path / "unevaluated")
+    train(run, optimizer)
+    run.finish()
+    assert main(["report", str(tmp_path)]) == 0
+    assert "75.0" in (tmp_path / "report.html").read_text("utf-8")
+    index = Index(tmp_path)
+    index.refresh()
+    views = Views(index)
+    assert "75.0" in str(views.compare(["single", "diloco"], ""))
+    for name in ("diloco", "unevaluated"):
+        assert not views.run(name, "")["problems"]
+        assert views.whole(name)["figures"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "evaluate",
+        "retime --bandwidth 1Gbit/s",
+        "train --resume",
+        "train --from",
+        "train --replay",
+        "train --out",
+        "train --pretrained",
+    ],
+)
+def test_commands_that_need_a_task_say_so(command, tmp_path, capsys):
+    start(out=tmp_path)[0].finish()
+    assert main([*command.split(), str(tmp_path)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "has no task and no model" in line
