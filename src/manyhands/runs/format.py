@@ -143,6 +143,8 @@ class UnderstoodRecord(TypedDict):
     reduction: Literal["mean", "sum"] | None
     optimizer: OptimizerRecord
     scheduler: SchedulerRecord
+    schema: NotRequired[dict[str, Any] | None]
+    """of a table, as in ``schema.json``"""
 
 
 class NodeRecord(TypedDict):
