@@ -233,7 +233,8 @@ def test_report_and_live_page_compare_such_runs(tmp_path):
     train(run, optimizer)
     run.finish()
     assert main(["report", str(tmp_path)]) == 0
-    assert "75.0" in (tmp_path / "report.html").read_text("utf-8")
+    page = (tmp_path / "report.html").read_text("utf-8")
+    assert ("75.0" in page, "fp32" in page, "iid data" in page) == (True, False, False)
     index = Index(tmp_path)
     index.refresh()
     views = Views(index)

@@ -36,6 +36,7 @@ def describe(node: ScriptNode, model: nn.Module, optimizer: Optimizer, batch_siz
     task = f"script/{file.stem}-{type(getattr(model, '_orig_mod', model)).__name__}"
     theirs = {
         "task": task if number == 1 else f"{task}-{number}",
+        "partition": "own",
         "batch_size": batch_size,
         "optimizer": {"name": type(optimizer).__name__},
         "lr": max(float(group.get("initial_lr", group.get("lr")) or 0) for group in optimizer.param_groups),

@@ -66,6 +66,8 @@ class SweepPart:
 def read_run(folder: Path) -> RunView:
     """A run with the defaults of options that were added since it was stored, so that it compares with new runs."""
     run = RunView.read(folder)
+    if "script" in run.record:  # our defaults say nothing about it
+        return run
     return replace(run, record=run.record | {"specification": with_defaults(run.specification)})
 
 
