@@ -19,6 +19,7 @@ from manyhands.errors import UserError
 from manyhands.predict.retime import retime
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, Single
+from manyhands.trained.model import load_model
 from manyhands.training.lora import Lora
 
 pytestmark = pytest.mark.slow
@@ -279,3 +280,18 @@ def test_what_does_not_fit_is_named(name: str, words: str, home: Path, monkeypat
     monkeypatch.chdir(home)
     with pytest.raises(UserError, match=words):
         load_task(name)
+
+
+@pytest.mark.parametrize("model", ["bert", "gpt2", "resnet"])
+def test_a_classifier_scores_new_data_as_its_run_did(model: str, home: Path, tmp_path: Path) -> None:
+    from PIL import Image
+
+    data, options = home / "reviews.csv", ",targets=mood"
+    if model == "resnet":
+        data, options = tmp_path / "photos", ""
+        for row in range(24):
+            (data / MOODS[row]).mkdir(parents=True, exist_ok=True)
+            Image.new("RGB", (9, 7), (10 * row, 60 * (row % 4), 0)).save(data / MOODS[row] / f"{row}.png")
+    run = train(whole_batches(f"{data}/hf:{home / model}:test={data}{options}"), out=tmp_path / "run")
+    loss = RunFolder(run).read_last_row()["test_loss"]
+    assert load_model(run).predict(data).evaluation.loss == pytest.approx(loss, rel=1e-4)
