@@ -63,7 +63,7 @@ def hits(outputs, targets):
 @pytest.mark.parametrize(
     ("outputs", "targets", "metrics"),
     [
-        (torch.clone, torch.clone, ()),
+        (torch.Tensor.numpy, torch.clone, ()),
         (lambda logits: logits.argmax(1).numpy(), torch.clone, ()),
         (list, torch.Tensor.tolist, (Metric(name="accuracy", of=hits, share=True),)),
     ],
@@ -125,6 +125,28 @@ def test_the_batches_are_those_of_the_loaders(way, clients, tmp_path):
         assert row[f"{name}_loss"] == pytest.approx(torch.cat(losses).mean().item())
     assert row["test_accuracy"] is None
     assert lab.evaluate(tmp_path, task=task).loss == pytest.approx(row["test_loss"])
+
+
+def dice(outputs, targets):
+    shares = outputs.softmax(1)
+    return 1 - ((shares * F.one_hot(targets, 3)).sum(0) / (shares.sum(0) + 1)).mean()
+
+
+def test_a_loss_of_whole_batches_asks_for_their_size(tmp_path):
+    (note,) = lab.prepare(specify(), Task(model=mlp, loss=dice, **DATA)).task.notes
+    assert "test_batch_size=" in note
+    row, model = result(Task(model=mlp, loss=dice, test_batch_size=16, **DATA), tmp_path, "fedavg")
+    assert row["test_loss"] == pytest.approx(dice(model(X[48:]), Y[48:]).item())
+
+
+def test_a_test_step_can_use_gradients(tmp_path):
+    def attacked(model, batch):
+        inputs = batch[0].clone().requires_grad_()
+        (gradient,) = torch.autograd.grad(plain(model, (inputs, batch[1])), inputs)
+        return plain(model, (inputs + gradient.sign(), batch[1]))
+
+    row, model = result(Task(model=mlp, test_step=attacked, **DATA), tmp_path)
+    assert row["test_loss"] == pytest.approx(attacked(model, DATA["test"]).item())
 
 
 def test_test_samples_of_different_sizes(tmp_path):

@@ -77,7 +77,7 @@ class Source(ABC):
 
     def parts(self, size: int) -> "Sequence[Source]":
         """The samples in parts of ``size``, the last of which may be smaller."""
-        return [self.select(np.arange(start, min(start + size, len(self)))) for start in range(0, len(self), size)]
+        return [self.between(start, min(start + size, len(self))) for start in range(0, len(self), size)]
 
     def between(self, start: int, stop: int) -> "Source":
         """The samples from one position to before another."""
@@ -192,10 +192,6 @@ class Samples(Source):
 
     def between(self, start: int, stop: int) -> "Samples":
         return self.each(itemgetter(slice(start, stop)))
-
-    def parts(self, size: int) -> list["Samples"]:
-        """The samples in parts of ``size``, the last of which may be smaller, as views."""
-        return [self.each(itemgetter(slice(start, start + size))) for start in range(0, len(self), size)]
 
     @classmethod
     def of(cls, data: Any) -> Self:

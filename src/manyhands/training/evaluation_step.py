@@ -1,6 +1,7 @@
 """The step of an evaluation: the task's ``test_step``, or else its training step."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,13 @@ class EvaluationStep(TaskStep):
     def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> StepOutput:
         if self.task.test_step is None:
             return super().__call__(model, batch, look=look)
+        if torch.is_grad_enabled() and not (self.task.traits and self.task.traits.differentiates):
+            with torch.no_grad(), suppress(RuntimeError):  # a trial: few steps need gradients, and numpy() refuses them
+                return self._tested(model, batch)
+        return self._tested(model, batch)
+
+    def _tested(self, model: nn.Module, batch: Any) -> StepOutput:
+        assert self.task.test_step
         with LossCalls() as calls, outputs_of(model, look=True) as outputs:
             returned = self.task.test_step(model, batch)
         told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}

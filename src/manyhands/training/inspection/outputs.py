@@ -66,7 +66,8 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         )
     trained, tested = outcome, Tested(outcome, samples)
     are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
-    if not (are_alike and is_ordinary(module)) or task.step or task.test_step or updates:
+    is_pointwise = outcome.each is not None or task.loss is None or is_of_torch(task.loss)
+    if not (are_alike and is_pointwise and is_ordinary(module)) or task.step or task.test_step or updates:
         tested = try_evaluation(EvaluationStep(step.task, step.loss), module, samples)
     outcome = trained if task.test_step else tested.outcome
     classes, classifies = _classes(task, tested)

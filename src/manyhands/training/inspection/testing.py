@@ -2,9 +2,10 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from manyhands import seeds
@@ -14,7 +15,7 @@ from manyhands.tasks.batches import are_classes, describe, on_device
 from manyhands.training.evaluation_step import EvaluationStep, has_loss
 from manyhands.training.inspection.models import device_of
 from manyhands.training.inspection.watch import global_generators
-from manyhands.training.step import StepOutput, logits_of
+from manyhands.training.step import StepOutput, is_of_torch, logits_of
 
 
 class Tested(NamedTuple):
@@ -48,21 +49,30 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> Tested
         compares = _compares_samples(step, module, outcome, samples)
         has_own_loss = bool(task.test_step) and has_loss(outcome)
         sums = has_own_loss and is_sum(lambda copies: _repeated(step, module, samples, copies).loss)
+        is_own = bool(task.step or task.test_step) or not (task.loss is None or is_of_torch(task.loss))
+        is_open = is_own and not (task.batch_size_of("test") or is_random or task.acting)
+        needs_size = is_open and (compares or _depends_on_batch(step, module, outcome, samples))
     notes = []
     if is_random:
         notes.append(
             f"the {who} draws random numbers in evaluations too: if it augments the batch or adds noise, the reported "
             "scores include that; give the task test_step= to say how it is tested"
         )
-    if compares and not task.batch_size_of("test"):
-        notes.append("the loss compares the samples of a batch, so give the task test_batch_size= to fix their number")
+    if needs_size:
+        notes.append(
+            "the test loss depends on which samples share a batch, so it differs between strategies: give the task "
+            "test_batch_size="
+        )
     return Tested(outcome, samples, compares, sums, tuple(notes))
 
 
 def _repeated(step: EvaluationStep, module: nn.Module, samples: int, copies: int) -> StepOutput:
     """The outcome for a batch with several copies of the first samples."""
-    test = step.task.test
-    batch: Any = step.task.unpack(test.read(np.tile(np.arange(samples) % len(test), copies), 0))
+    return _outcome(step, module, np.tile(np.arange(samples), copies))
+
+
+def _outcome(step: EvaluationStep, module: nn.Module, places: np.ndarray) -> StepOutput:
+    batch = step.task.unpack(step.task.test.read(places % len(step.task.test), 0))
     with seeds.seeded(0):
         return step(module, on_device(batch, device_of(module)))
 
@@ -72,6 +82,20 @@ def _compares_samples(step: EvaluationStep, module: nn.Module, outcome: StepOutp
     if outcome.own and isinstance(logits, Tensor) and logits.dim() == 2 and are_classes(outcome.targets):
         with suppress(Exception):  # the step need not take a larger batch
             return bool(logits_of(_repeated(step, module, samples, 2).outputs).shape[1] != logits.shape[1])
+    return False
+
+
+def _depends_on_batch(step: EvaluationStep, module: nn.Module, outcome: StepOutput, samples: int) -> bool:
+    """Whether the loss of a batch is neither the weighted mean nor the sum of its samples' losses."""
+    if outcome.each is not None or not has_loss(outcome):
+        return False
+    with suppress(Exception), torch.no_grad():  # the step need not take a single sample
+        alone = [_outcome(step, module, np.array([place])) for place in range(samples)]
+        losses, weights = [float(one.loss) for one in alone], [one.weight or 1 for one in alone]
+        together = float(_repeated(step, module, samples, 1).loss)
+        is_steady = np.isclose(together, float(outcome.loss))  # otherwise it is random, or NaN
+        expected = np.array([np.average(losses, weights=weights), sum(losses)])
+        return bool(is_steady and (abs(expected - together) > 0.02 * abs(together) + 1e-6).all())
     return False
 
 
