@@ -19,7 +19,7 @@ from manyhands.clusters.sites.experiments import (
 )
 from manyhands.clusters.sites.server_task import server_experiment
 from manyhands.errors import UserError
-from manyhands.experiment import checks
+from manyhands.experiment import checks, fidelity
 from manyhands.experiment.cluster import Sites
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification
@@ -66,6 +66,7 @@ def outline(specification: Specification, task: Task | None = None, data_dir: Pa
 def _prepare_server(specification: Specification, given: Task) -> Experiment:
     """The experiment of a server of sites, which never looks at data. The checks that need samples are the sites'."""
     check_specification(specification)
+    fidelity.check_own_update(specification, given)
     task = _adapted(adopt(without_data(given)), specification)
     lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
     task = replace(task, traits=Traits(lr=lr))
@@ -92,6 +93,7 @@ def prepare_as(
         raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
     task = _with_data(task, specification)
     task = _for_other_processes(task) if backend.starts_processes else task
+    fidelity.check_own_update(specification, task)
     adopted = adopt(task)
     task = examine(
         _adapted(adopted, specification), adopted, batch_size=specification.batch_size, predicts=kind is Outline

@@ -96,6 +96,25 @@ def own_loop(specification, task, build, step=classify, optimizer=sgd, scheduler
     return _mean(models, [1 / len(models)] * len(models))
 
 
+def loop_of_updates(specification, task, update=None):
+    """The final state of fedavg, of one worker, or of local SGD by epochs, with the task's update or another one."""
+    point = StartingPoint(specification, task)
+    models, drawn = [task.model() for _ in range(point.workers)], [0] * point.workers
+    state, optimizers = point.model.state_dict(), list(map(task.optimizer, models))
+    federated, samples = specification.strategy.unit == "round", sum(point.samples)
+    for _ in range(specification.total):
+        for worker, model in enumerate(models):
+            model.load_state_dict(state)
+            optimizer = task.optimizer(model) if federated else optimizers[worker]
+            steps = range(specification.steps_per_epoch(samples))
+            for batch in point.one_pass(worker) if federated else [point.batch(worker) for _ in steps]:
+                torch.manual_seed(seeds.entropy(specification.seed, worker, "dropout", drawn[worker]) % 2**63)
+                drawn[worker] += 1
+                (update or task.update)(model, optimizer, batch)
+        state = _mean(models, [held / samples for held in point.samples])
+    return state
+
+
 def assert_same(found, wanted, tolerance=2e-5):
     assert found.keys() == wanted.keys()
     names = [name for name in wanted if not name.endswith("num_batches_tracked")]

@@ -21,6 +21,34 @@ def grouped(model):
     return optim.AdamW([{"params": matrices, "weight_decay": 0.3}, {"params": others, "lr": 0.001}], lr=0.01)
 
 
+class Counting(optim.SGD):
+    """Keeps state in its group and in an attribute."""
+
+    total = 0.0
+
+    def step(self):
+        group = self.param_groups[0]
+        group["k"] = group.get("k", 0) + 1
+        self.total += 1 / group["k"]
+        for one in group["params"]:
+            one.grad /= self.total
+        super().step()
+
+
+def test_each_worker_has_its_own_state_in_groups_and_attributes(tmp_path):
+    task = Task(model=mlp, optimizer=lambda model: Counting(model.parameters(), 0.1), **DATA)
+    specification = specify("all-reduce")
+    with pytest.raises(KeyboardInterrupt):
+        train(specification, task=task, out=tmp_path, observer=stop_after(2))
+    assert_same(trained(specification, task, tmp_path), own_loop(specification, task, mlp, optimizer=task.optimizer))
+
+
+def test_all_optimizers_of_a_list_step(tmp_path):
+    task = Task(model=mlp, optimizer=lambda model: [optim.Adam(part.parameters()) for part in model[::2]], **DATA)
+    wanted = own_loop(specify("all-reduce"), task, mlp, optimizer=lambda model: optim.Adam(model.parameters()))
+    assert_same(trained(specify("all-reduce"), task, tmp_path), wanted)
+
+
 CASES = {
     "groups and a cosine": (grouped, partial(lr_scheduler.CosineAnnealingLR, T_max=12), False),
     "one cycle, also of the momentum": (
@@ -155,12 +183,6 @@ def test_an_optimizer_without_the_adapters_is_refused():
         lab.prepare(specify(lora=Lora(rank=2)), Task(model=(net := mlp()), optimizer=sgd(net), **DATA))
 
 
-class Counting(optim.SGD):
-    def step(self):
-        self.param_groups[0]["k"] = self.param_groups[0].get("k", 0) + 1
-        super().step()
-
-
 def test_a_prediction_has_the_time_of_the_run(tmp_path):
     task = Task(model=mlp, optimizer=grouped, **DATA)
     run = RunView.read(train(specify("all-reduce"), task=task, out=tmp_path / "run"))
@@ -170,10 +192,13 @@ def test_a_prediction_has_the_time_of_the_run(tmp_path):
 @pytest.mark.parametrize(
     ("strategy", "fields", "message"),
     [
-        ("single", {"optimizer": lambda model: optim.LBFGS(model.parameters())}, "LBFGS cannot take a step.*closure"),
+        (
+            "single",
+            {"optimizer": lambda model: optim.LBFGS(model.parameters())},
+            "LBFGS cannot take a step.*closure.*update=",
+        ),
         ("single", {"optimizer": lambda model: sgd(mlp())}, "must use the parameters of the model that it is given"),
         ("single", {"optimizer": sgd(mlp())}, "the optimizer has parameters of another model"),
-        ("single", {"optimizer": lambda model: Counting(model.parameters(), 0.1)}, "keeps 'k' in its param_groups"),
         ("single", {"optimizer": optim.Adam}, "optimizer= must be a function such as"),
         ("single", {"scheduler": plateau}, "scheduler= needs optimizer="),
         ("single", {"optimizer": sgd, "scheduler": plateau}, "ReduceLROnPlateau needs validation data"),

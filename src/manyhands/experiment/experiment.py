@@ -160,7 +160,8 @@ class Experiment:
         """The most steps that an optimizer takes in an epoch or round."""
         spec, strategy = self.specification, self.specification.strategy
         if strategy.unit == "epoch":
-            return self.plan.steps_per_epoch * (spec.size if strategy.evaluates_while_training else 1)
+            at_server = strategy.evaluates_while_training and not strategy.workers_keep_weights
+            return self.plan.steps_per_epoch * (spec.size if at_server and not strategy.joint_steps else 1)
         passes = getattr(strategy, "local_epochs", 1) * ceil(max(self.split.sizes) / spec.samples_per_step)
         return (getattr(strategy, "local_steps", 0) or passes) if strategy.steps_locally else 1
 
@@ -207,16 +208,19 @@ class Experiment:
     @cached_property
     def optimizer(self) -> Optimizer:
         """That of the nodes. Raises UserError if it is the task's own, and fails."""
-        chosen, task = self.specification.chosen_optimizer, self.task
+        chosen = self.specification.chosen_optimizer
         if not isinstance(chosen, FromTask):
             return chosen
-        by_epoch = task.scheduler_interval == "epoch"
-        flat = self._flat_optimizer(self.plan.total * (1 if by_epoch else self._steps_in_unit))
-        return TorchOptimizer(clip_norm=chosen.clip_norm, flat=flat, by_epoch=by_epoch)
+        return TorchOptimizer(clip_norm=chosen.clip_norm, flat=self._flat_optimizer(max(1, self._steps_in_unit)))
 
     def _flat_optimizer(self, steps: int) -> FlatOptimizer:
-        """The task's optimizer, with a scheduler that steps so often."""
-        return FlatOptimizer(self.task, self.with_plan(taken(self.task)), steps)
+        """The task's optimizer, for so many steps in each epoch or round."""
+        return FlatOptimizer(self.task, self.with_plan(taken(self.task)), self.plan.total, steps)
+
+    @cached_property
+    def has_own_update(self) -> bool:
+        """Whether code of the task or the strategy takes the steps, with the model and an optimizer of torch."""
+        return bool(self.task.update or self.specification.strategy.own_step)
 
     def observe(self, scores: Sequence[float]) -> None:
         """Tell a scheduler that follows the validation all its results so far (`Recorder.scores`)."""

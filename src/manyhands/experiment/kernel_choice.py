@@ -256,6 +256,8 @@ def check_whole_model(experiment: Experiment) -> None:
         raise Unsupported("no worker has the whole model")
     if experiment.placement.recomputation():
         raise Unsupported("the run recomputes blocks")
+    if experiment.has_own_update:
+        raise Unsupported("your own code takes the steps")
     if experiment.specification.strategy.contrastive:
         raise Unsupported("clients have a contrastive loss")
 

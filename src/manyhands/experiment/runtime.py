@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any, TypeVar, overload
 
 import torch
@@ -16,6 +16,7 @@ from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace, limit_for
 from manyhands.optim.optimizers import decay_mask
+from manyhands.system import terminal
 from manyhands.system.cores import available_cores
 from manyhands.system.forks import can_fork
 from manyhands.system.spill import rest
@@ -28,6 +29,7 @@ from manyhands.training.fallback import Fallbacks
 from manyhands.training.fast.learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import OwnLoss, loss_of
+from manyhands.training.own_update import UpdatingLearner
 from manyhands.training.parallel.division import Division
 from manyhands.training.parallel.recomputation import Recomputation
 from manyhands.training.parallel.stage import Stage
@@ -38,6 +40,7 @@ from manyhands.training.reader import Reader, holds_open_files
 from manyhands.training.step import TaskStep
 
 N = TypeVar("N", bound=Node)
+L = TypeVar("L", bound=Learner)
 SLOW_BATCH, SLOW_RUN = 0.002, 0.5
 """seconds of reading, for a batch and for all of them, from which on another process does it"""
 
@@ -72,9 +75,18 @@ class Runtime:
 
     def make_learner(self) -> Learner:
         """A new instance of the model. One thread at a time may compute with it."""
-        is_private = record_privacy(self.experiment.specification)
-        kind = PrivateLearner if is_private else learner_for(self.hardware.kernels.name, self.task)
-        learner = kind(
+        if record_privacy(self.experiment.specification):
+            private = self._learner(PrivateLearner)
+            private.mechanism_of = partial(mechanism_of, self.experiment)
+            return private
+        if self.experiment.has_own_update:
+            updating = self._learner(UpdatingLearner)
+            updating.local_step = self.experiment.specification.strategy.own_step
+            return updating
+        return self._learner(learner_for(self.hardware.kernels.name, self.task))
+
+    def _learner(self, kind: type[L]) -> L:
+        return kind(
             self.task,
             loss=loss_of(self.task, self.experiment.specification.loss),
             precision=self.hardware.precision,
@@ -83,9 +95,6 @@ class Runtime:
             micro_batch=self.experiment.specification.batch_size,
             fallbacks=self.fallbacks,
         )
-        if isinstance(learner, PrivateLearner):
-            learner.mechanism_of = partial(mechanism_of, self.experiment)
-        return learner
 
     @cached_property
     def fallbacks(self) -> Fallbacks:
@@ -130,6 +139,7 @@ class Runtime:
         spec, mesh, samples = experiment.specification, experiment.mesh, experiment.split.sizes
         mask = decay_mask(learner.module).to(learner.device) if spec.chosen_optimizer.needs_decay_mask else None
         accumulated = min(experiment.placement.accumulated, *filter(None, samples))  # the same at all workers
+        warn = cache(lambda warning: terminal.warn([warning]))
 
         def make(rank: int) -> Node:
             works = rank < spec.size
@@ -154,6 +164,8 @@ class Runtime:
                 shard=self._shard(rank, layout),
                 keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
                 uses_all=learner.traits.known,
+                own_update="task" if experiment.task.update else "strategy" if experiment.has_own_update else "",
+                warn=warn,
                 reads_ahead=learner.loader.reader is not None,
                 activations=self.activations if works else 0,
                 evaluates_after=spec.evaluates_after,

@@ -82,7 +82,7 @@ def _optimizer(experiment: Experiment) -> OptimizerRecord:
     # Most schedulers multiply initial_lr. OneCycleLR replaces the optimizer's rate, and rises to max_lr.
     given = [group.get("max_lr") or group.get("initial_lr") or group.get("lr") for group in flat.scheduled.at(0)]
     rates = sorted({float(rate) * (lr / flat.base) for rate in given if rate is not None})
-    return {"name": type(flat.torch).__name__, "own": True, "rates": rates, "server": server}
+    return {"name": flat.name, "own": True, "rates": rates, "server": server}
 
 
 def _scheduler(experiment: Experiment) -> SchedulerRecord:
@@ -91,5 +91,5 @@ def _scheduler(experiment: Experiment) -> SchedulerRecord:
     if experiment.follows:
         record["after"] = "validation"
     elif isinstance(optimizer, TorchOptimizer) and experiment.task.scheduler:
-        record["after"] = specification.strategy.unit if optimizer.by_epoch else "step"
+        record["after"] = specification.strategy.unit if optimizer.flat.scheduled.by_epoch else "step"
     return record

@@ -34,7 +34,7 @@ from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.trace import Kind
 from manyhands.optim.optimizers import Optimizer
-from manyhands.optim.schedule import Plan
+from manyhands.optim.schedule import Plan, Tick
 from manyhands.system.spill import NO_SPILL, Spill, rest
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
@@ -282,6 +282,13 @@ class Node:
         """The number of the current epoch or round, which workers know from the messages of their server."""
         return int(self.progress * self.plan.total + 1e-9)
 
+    @property
+    def _tick(self) -> Tick:
+        """The time of the next step: that of a worker's last batch, or else what `progress` says."""
+        if self.role == "worker" and self._last_batch is not None:
+            return self._last_batch.tick
+        return Tick(self._epoch, max(0.0, self.progress * self.plan.total - self._epoch))
+
     # ---- batches and random choices
 
     seed: int
@@ -303,20 +310,21 @@ class Node:
         step = number if step is None else step
         ends_epoch = (step + 1) % self.plan.steps_per_epoch == 0
         indices = sampler.next_batch(self.plan.last_batch if ends_epoch else None)
-        place = step % self.plan.steps_per_epoch
-        return Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=self._epoch, place=place)
+        place, places = step % self.steps_per_epoch, self.steps_per_epoch
+        return Batch(
+            indices, number, step, ends_epoch, actor=sampler.actor, epoch=self._epoch, place=place, places=places
+        )
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
         """The batches of ``epochs`` whole passes over this worker's samples, or ``steps`` batches of the stream."""
         assert self.sampler is not None, "servers hold no samples"
-        if steps:
-            return [self.next_batch() for _ in range(steps)]
-        batches: list[Batch] = []
-        actor, epoch, first = self.sampler.actor, self._epoch, self.sampler.drawn
-        for _ in range(epochs):
+        batches, actor, epoch = [self.next_batch() for _ in range(steps)], self.sampler.actor, self._epoch
+        for _ in range(0 if steps else epochs):
             number = self.sampler.drawn
             passed = enumerate(self.sampler.one_pass(), number)
-            batches += [Batch(indices, each, actor=actor, epoch=epoch, place=each - first) for each, indices in passed]
+            batches += [Batch(indices, each, actor=actor, epoch=epoch) for each, indices in passed]
+        for place, batch in enumerate(batches):
+            batch.place, batch.places = place, len(batches)
         if self.reads_ahead:
             batches[:-1] = [replace(batch, upcoming=upcoming) for batch, upcoming in pairwise(batches)]
         return batches
@@ -329,7 +337,8 @@ class Node:
 
     def batch_of(self, tensors: Sequence[Tensor], number: int) -> Batch:
         """A batch of samples from a message, as `load` returns them; ``number``: the sender's count."""
-        return Batch(np.empty(0, dtype=np.int64), number, tensors=tuple(tensors), epoch=self._epoch)
+        none, places = np.empty(0, dtype=np.int64), self.steps_per_epoch
+        return Batch(none, number, tensors=tuple(tensors), epoch=self._epoch, place=number % places, places=places)
 
     async def load(self, batch: Batch) -> Tensors:
         """The samples of a batch, prepared for the model: the inputs [b, …], and last the targets [b, …]."""
@@ -361,9 +370,40 @@ class Node:
     vector_bytes: int = 0
     """memory traffic of vector arithmetic since the last call, in bytes; the simulation turns it into time"""
 
+    async def learn(self, batch: Batch, scale: float = 1.0) -> None:
+        """Take a step on a batch with the node's own optimizer: `step` with the `gradient`, or the task's update."""
+        if self.own_update and scale == 1:
+            self._note_optimizer()
+            await self._train([batch], Objective(kept=self.state, optimizer_state=self.optimizer_state), None)
+        else:
+            (await self.prepare_step(batch))(scale)
+
+    async def prepare_step(self, batch: Batch) -> Callable[..., None]:
+        """As `learn`, but the parameters move only when you call the result, from wherever they are by then."""
+        if not self.own_update:
+            return partial(self.step, await self.gradient(batch))
+        before = self.parameters.clone()
+        await self.learn(batch)
+        change = self.parameters - before
+        self.parameters.copy_(before)
+
+        def step(scale: float = 1.0) -> None:
+            self.parameters.add_(change, alpha=scale)
+
+        return step
+
+    async def _begin_gradient(self, batch: Batch) -> None:
+        if self.own_update == "task":
+            raise RunError(
+                "the strategy asks for a gradient, but the task has update=, which takes whole steps: let the strategy "
+                "call node.learn(batch) or node.train(batches)"
+            )
+        self._last_batch = batch
+        await self._act_for(batch)
+
     async def gradient(self, batch: Batch) -> Tensor:
         """The gradient of the loss on a batch at the node's weights, float32 [T]."""
-        await self._act_for(batch)
+        await self._begin_gradient(batch)
         if self.groups:
             return await self.clip(await self.part_gradient(batch))
         self.note_memory()
@@ -374,7 +414,7 @@ class Node:
 
         The cluster's own collective overlaps with the computation; others, and compression, start after it.
         """
-        await self._act_for(batch)
+        await self._begin_gradient(batch)
         if self.groups:
             return await self.clip(await self._mean_on_wire(await self.part_gradient(batch), collective))
         if isinstance(collective, Native) and isinstance(self.compression, Uncompressed):
@@ -400,12 +440,12 @@ class Node:
         if is_first:
             self.optimizer_state = self.optimizer.init(parameters)
         mask = self.decay_mask[self.shard] if self.decay_mask is not None else None
-        self.optimizer.seek(self.optimizer_state, self.optimizer.position(self._epoch, None))
+        optimizer = self.optimizer.at(self._tick)
         if self.uses_all:
-            self.optimizer.step(parameters, gradient, self.optimizer_state, lr, mask, self.layout.shapes)
+            optimizer.step(parameters, gradient, self.optimizer_state, lr, mask, self.layout.shapes)
         else:
             shapes = self.layout.pieces(self.shard)
-            self.optimizer.step_used(parameters, gradient, self.optimizer_state, lr, mask, shapes)
+            optimizer.step_used(parameters, gradient, self.optimizer_state, lr, mask, shapes)
         if is_first:  # an optimizer of torch has only now made its state
             self.spill.hold_in(self.optimizer_state, self.optimizer_state)
 
@@ -427,12 +467,9 @@ class Node:
         """
         await self._act_for(*batches)
         self._note_optimizer()
-        if self.optimizer.position(self._epoch, 0) is not None:  # as if this client had taken part in every round
-            steps = enumerate(batches, self._epoch * len(batches))
-            batches = [replace(batch, position=self.optimizer.position(self._epoch, step)) for step, batch in steps]
         before = self.spill.hold(self.weights.clone()) if self.keeps_weights and self.job != NOTHING else None
         offset = None if offset is None else self.spill.hold(offset)
-        objective = Objective(pull, anchor, offset, fixed)
+        objective = Objective(pull, anchor, offset, fixed, self.state if self.own_update else None)
         done = await self._train(batches, objective, Contrast(*contrast) if contrast else None)
         if not done and isinstance(self.sampler, TurnSampler):
             self.sampler.skip()
@@ -996,6 +1033,10 @@ class Node:
     """whether the weights belong to this node and go into checkpoints; a client that only answers a server has none"""
     uses_all: bool = True
     """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
+    own_update: Literal["", "task", "strategy"] = ""
+    """whose code takes the steps of `learn` and `train`, if any"""
+    warn: Callable[[str], None] = field(default=lambda warning: None)
+    """tells the user something, once for all nodes of this process"""
     reads_ahead: bool = False
     """whether each batch names the one after it, so that a Dataset can be read in the meantime"""
     wire: torch.dtype | None = None
@@ -1040,6 +1081,7 @@ class Node:
     restored: bool = False
     """whether it continues from a checkpoint"""
     _reached: int = 0
+    _last_batch: Batch | None = None
 
     @property
     def steps_done(self) -> int:

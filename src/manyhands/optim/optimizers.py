@@ -20,6 +20,8 @@ from manyhands.system.tensors import trainable, without_gradient
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+    from manyhands.optim.schedule import Tick
+
 State: TypeAlias = "dict[str, Tensor]"
 Mask: TypeAlias = "Tensor | None"
 Shapes: TypeAlias = Sequence[tuple[int, ...]]
@@ -139,12 +141,13 @@ class Optimizer(Component):
         needs_no_values = parameters.numel() > 2**22 and is_of_package(type(self))  # for few, "meta" is slower
         return self.init(parameters.to("meta") if needs_no_values else parameters)
 
-    def position(self, epoch: int, step: int | None) -> int | None:
-        """How often its own scheduler has stepped before this epoch and step; None if it has none, or counts itself."""
-        return None
+    def remembers(self, state: State) -> bool:
+        """Whether a state makes the next step differ from that of a new optimizer."""
+        return bool(state)
 
-    def seek(self, state: State, position: int | None) -> None:
-        """Make the next step the one at a `position`."""
+    def at(self, tick: Tick) -> Optimizer:
+        """The optimizer for a step at this time of the run. Only one with its own scheduler changes."""
+        return self
 
     def flops(self, shapes: Shapes) -> int:
         """Operations in the matrix products of a step, for the simulated clock. Most optimizers have none."""

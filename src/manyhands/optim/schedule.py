@@ -6,7 +6,7 @@ part in it, so a schedule means the same for any number of workers and any batch
 
 from dataclasses import dataclass
 from math import cos, pi, sqrt
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from manyhands.bounds import Bounds, Share
 from manyhands.config.values import Family, Value
@@ -117,6 +117,21 @@ def lr_scale(rule: LrScaling, times: int) -> float:
 def _anneal(start: float, end: float, fraction: float) -> float:
     """Half a cosine from ``start`` to ``end`` as ``fraction`` goes from 0 to 1."""
     return end + (start - end) * (1.0 + cos(pi * min(fraction, 1.0))) / 2.0
+
+
+class Tick(NamedTuple):
+    """The progress of the training, for schedules that count steps."""
+
+    epoch: int
+    """or round, from 0"""
+    share: float
+    """of that epoch or round that is done"""
+    steps: int = 0
+    """that the worker takes in it; 0 for a server"""
+
+    def position(self, steps: int) -> int:
+        """How many steps are done, if each epoch or round has so many."""
+        return self.epoch * steps + int(self.share * steps + 1e-6)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -38,9 +38,11 @@ class AllReduce(Strategy):
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
             if self.combine == "adasum":
-                before, gradient = node.parameters.clone(), await node.gradient(batch)
-                node.step(gradient)
+                before = node.parameters.clone()
+                await node.learn(batch)
                 node.parameters.copy_(before + await adasum(node, node.parameters - before))
+            elif node.own_update and node.everybody == 1:
+                await node.learn(batch)
             else:
                 node.step(await node.mean_gradient(batch, self.collective))
 
@@ -48,7 +50,7 @@ class AllReduce(Strategy):
     def averages_gradients(self) -> bool:
         return self.combine == "mean"
 
-    divisible = symmetric = averages_gradients
+    divisible = symmetric = sends_gradients = averages_gradients
 
     @from_options
     def rounds_to_wire(self) -> bool:

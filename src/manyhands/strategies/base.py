@@ -83,6 +83,10 @@ class Strategy(Component):
     averages_gradients: ClassVar[bool] = False
     """whether N workers with batch size b take the same steps as one worker with batch size N · b, without compression,
     batch statistics and skewed data"""
+    sends_gradients: ClassVar[bool] = False
+    """whether workers send gradients, which a task with its own ``update`` does not give"""
+    local_passes: ClassVar[float] = 1.0
+    """how many forward and backward passes a step of `Node.train` takes on the simulated clock"""
     adds_mean: ClassVar[bool] = False
     """whether a server knows the changes of all clients and just adds their mean to its weights, as exact LoRA needs"""
     steps_locally: ClassVar[bool] = True
@@ -123,6 +127,11 @@ class Strategy(Component):
 
     async def server(self, node: "Node") -> None:
         raise NotImplementedError
+
+    @property
+    def own_step(self) -> Callable[..., Any] | None:
+        """What takes the steps of `Node.train`, if the strategy defines them: see `Federated.local_step`."""
+        return None
 
     # ---- Who takes part
 
@@ -259,7 +268,7 @@ class DividedModel(Strategy):
     needs = frozenset({"forward"})
     divisible = True
     rounds_to_wire = True
-    averages_gradients = True
+    averages_gradients = sends_gradients = True
     supported_faults = frozenset[str]()
 
     def needed(self, workers: Ranks) -> Ranks:

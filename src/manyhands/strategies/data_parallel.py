@@ -22,7 +22,7 @@ class DataParallel(Strategy):
     url = "https://arxiv.org/abs/1912.01703"
     sends = "G per step; root: (n − 1) · (P + X) per step"
     pools_data = True
-    averages_gradients = True
+    averages_gradients = sends_gradients = True
     supported_faults = frozenset[str]()
 
     def coordinators(self, workers: "Ranks", servers: range) -> "Ranks":

@@ -54,7 +54,7 @@ class DecoupledDiLoCo(OuterNesterov):
                         learned, node.weights = node.parameters - start, answer.tensors[0]
                         start, waits = node.parameters.clone(), False
                         node.parameters.add_(learned)
-                    node.step(await node.gradient(node.next_batch(number // len(node.workers))))
+                    await node.learn(node.next_batch(number // len(node.workers)))
                     steps += 1
                     if steps >= self.length(node) and not waits:
                         await self.report(node, start, steps)

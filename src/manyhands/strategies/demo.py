@@ -28,6 +28,7 @@ class DeMo(Strategy):
     paper = "Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization"
     url = "https://arxiv.org/abs/2411.19870"
     sends = "2 (n − 1)/n · G per step"
+    sends_gradients = True
     default_optimizer = "sign"
     symmetric = True
 

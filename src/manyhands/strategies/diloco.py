@@ -44,7 +44,7 @@ class DiLoCo(OuterNesterov):
     async def worker(self, node: "Node") -> None:
         velocity = node.kept("velocity", node.parameters * 0)
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             if self.ends_period(node, batch):
                 anchor = self.anchor(node)[: len(velocity)]
                 self.outer_step(anchor, await node.mean(anchor - node.parameters), velocity)

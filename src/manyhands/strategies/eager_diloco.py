@@ -31,7 +31,7 @@ class EagerDiLoCo(OuterNesterov):
         nothing = node.parameters * 0
         velocity, sent = node.kept("velocity", nothing), node.kept("sent", nothing)
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             if not self.ends_period(node, batch):
                 continue
             anchor, over = self.anchor(node)[: len(velocity)], batch.step + 1 == node.plan.steps

@@ -47,11 +47,11 @@ class ElasticAveraging(Strategy):
                     exchanges = batch.number % self.period == 0
                     if exchanges:
                         await node.send(node.server, node.encode(node.weights))
-                    gradient = await node.gradient(batch)
+                    step = await node.prepare_step(batch)
                     if exchanges:
                         (difference,) = await node.receive(node.server)
                         node.weights -= node.decompress(difference, len(node.weights)) * alpha
-                    node.step(gradient)
+                    step()
                 await node.send(node.server, tag=epoch)
 
     async def server(self, node: "Node") -> None:

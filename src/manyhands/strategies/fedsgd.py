@@ -24,6 +24,7 @@ class FedSGD(Federated):
     paper = "McMahan et al. 2017, Communication-Efficient Learning of Deep Networks from Decentralized Data"
     url = "https://arxiv.org/abs/1602.05629"
     sends = "C · (G + B) per round; server: n · C · P per round"
+    sends_gradients = True
     steps_locally = False
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:

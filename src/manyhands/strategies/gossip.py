@@ -80,17 +80,17 @@ class Gossip(Decentralised):
             receivers = [workers[j] for j in self.topology.neighbours(place, len(workers), batch.step)]
             sources = [rank for rank in mixing if rank != node.rank]
             if self.order == "adapt-then-combine":
-                node.step(await node.gradient(batch))
+                await node.learn(batch)
                 await node.broadcast(receivers, own := self.outgoing(node))
                 node.weights = self.combine(node, mixing, own, await node.gather(sources))
             else:
                 await node.broadcast(receivers, own := self.outgoing(node))
                 await node.ask(sources)  # their weights travel while it computes
                 with node.statistics_aside() as put_aside:
-                    gradient = await node.gradient(batch)
+                    step = await node.prepare_step(batch)
                     put_aside()  # like the step, a counter's change comes after the mean, which would dilute it
                     node.weights = self.combine(node, mixing, own, await node.gather(sources))
-                node.step(gradient)
+                step()
 
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:
         for own in kept.values():

@@ -98,6 +98,6 @@ class LocalSGD(Periodic):
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             if self.ends_period(node, batch):
                 self.adopt(node, await self.average(node))

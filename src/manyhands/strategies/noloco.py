@@ -34,7 +34,7 @@ class NoLoCo(Periodic):
     async def worker(self, node: "Node") -> None:
         velocity = node.kept("velocity", node.parameters * 0)
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             if self.ends_period(node, batch):
                 weights = node.weights
                 if (partner := self.partner(node, batch.step)) is not None:

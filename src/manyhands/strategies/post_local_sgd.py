@@ -27,6 +27,7 @@ class PostLocalSGD(Periodic):
     paper = "Lin et al. 2020, Don't Use Large Mini-Batches, Use Local SGD"
     url = "https://arxiv.org/abs/1808.07217"
     sends = "2 (n − 1)/n · (f · G + (1 − f) · P/k) per step, and 2 (n − 1)/n · P once"
+    sends_gradients = True
 
     async def worker(self, node: "Node") -> None:
         switch = round(self.switch * node.plan.steps)
@@ -36,7 +37,7 @@ class PostLocalSGD(Periodic):
                 if batch.step + 1 == switch:  # the workers still have different batch statistics
                     self.adopt(node, await node.all_reduce(node.weights))
             else:
-                node.step(await node.gradient(batch))
+                await node.learn(batch)
                 if self.ends_period(node, batch, switch):
                     # Compression must not add the errors of gradients to changes of the weights.
                     self.adopt(node, await self.average(node, stream="weights"))

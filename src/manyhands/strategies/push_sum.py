@@ -33,8 +33,7 @@ class PushSum(Decentralised):
         workers, place, size = node.workers, node.place, len(node.workers)
         mass = node.kept("mass", node.number(1.0))  # w in the paper; node.weights are z = x / w
         async for batch in node.batches():
-            gradient = await node.gradient(batch)
-            node.step(gradient, 1 / float(mass))
+            await node.learn(batch, 1 / float(mass))
             neighbours = [workers[j] for j in self.topology.neighbours(place, size, batch.step)]
             share = float(mass) / (1 + len(neighbours))
             await node.broadcast(neighbours, node.encode(node.weights * share), node.number(share))

@@ -22,7 +22,7 @@ class Single(Strategy):
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
 
     def needed(self, workers: "Ranks") -> "Ranks":
         return workers

@@ -31,7 +31,7 @@ class SlowMomentum(Periodic):
     async def worker(self, node: "Node") -> None:
         velocity = node.kept("velocity", node.parameters * 0)
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             if self.ends_period(node, batch):
                 weights = await self.average(node)
                 if node.lr > 0:  # at the end of some schedules, the weights have not changed

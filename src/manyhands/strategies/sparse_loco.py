@@ -40,7 +40,7 @@ class SparseLoCo(Periodic):
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             if self.ends_period(node, batch):
                 anchor = self.anchor(node)[: len(node.parameters)]
                 progress = await node.mean(anchor - node.parameters, decay=self.error_decay, over=self.mean_over)

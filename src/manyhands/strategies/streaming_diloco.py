@@ -36,7 +36,7 @@ class StreamingDiLoCo(OuterNesterov):
     async def worker(self, node: "Node") -> None:
         overlap = min(self.overlap, max(1, self.length(node) // self.fragments))
         async for batch in node.batches():
-            node.step(await node.gradient(batch))
+            await node.learn(batch)
             step = batch.step + 1
             leaving = self.due(node, step)
             if node.mean_started and (leaving or self.due(node, step - overlap)):

@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from manyhands import seeds
+from manyhands.optim.schedule import Tick
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
@@ -37,8 +38,13 @@ class Batch:
     """among the worker's batches of that epoch or round"""
     upcoming: "Batch | None" = None
     """the worker's next batch, if it can be read in the meantime"""
-    position: int | None = None
-    """in local steps: where the optimizer's own scheduler is (`Optimizer.position`)"""
+    places: int = 1
+    """how many batches the worker has in that epoch or round"""
+
+    @property
+    def tick(self) -> Tick:
+        """The time of its step."""
+        return Tick(self.epoch, self.place / self.places, self.places)
 
     def __len__(self) -> int:
         return len(self.indices if self.tensors is None else self.tensors[-1])

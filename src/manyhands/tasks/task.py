@@ -77,7 +77,7 @@ def _changed(build: Callable[[], nn.Module], change: Callable[[nn.Module], nn.Mo
     return change(build())
 
 
-def _like(optimizer: torch.optim.Optimizer, original: nn.Module, model: nn.Module) -> torch.optim.Optimizer:
+def _like(optimizer: Any, original: nn.Module, model: nn.Module) -> Any:
     """The optimizer of a model, for a copy of this model."""
     own = dict(model.named_parameters())
     return deepcopy(optimizer, {id(one): own[name] for name, one in original.named_parameters() if name in own})
@@ -109,6 +109,9 @@ class Task:
     ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
     test_batch_size: int | None = None
     """of evaluations; default: that of the DataLoader of the test or validation data, or as many as fit"""
+    update: Callable[[Any, Any, Any], Any] | None = None
+    """``update(model, optimizer, batch)`` is the whole body of your loop, with its backward passes and the steps of its
+    optimizers, and returns the loss. It needs one worker, or a strategy that exchanges only weights"""
     name: str = ""
     """default: ``custom/`` and the model's name"""
     classes: tuple[str, ...] = ()
@@ -122,12 +125,12 @@ class Task:
     metrics: tuple[Measure, ...] = ()
     """what a test measures: metrics of torchmetrics, functions of all outputs and targets, or `Metric`. The first is
     the headline: tables, reports and ``--until`` use it. Default: `ACCURACY` if there are classes, otherwise `LOSS`"""
-    optimizer: Optimizer | Callable[[Any], torch.optim.Optimizer] | None = None
-    """a function that makes a ``torch.optim`` optimizer for the model, or a built-in optimizer. The run can choose
-    another one. Default: that of a LightningModule, or of the strategy"""
+    optimizer: Optimizer | Callable[[Any], Any] | None = None
+    """a function that makes a ``torch.optim`` optimizer for the model, or a list of them; or a built-in optimizer. The
+    run can choose another one. Default: that of a LightningModule, or of the strategy"""
     scheduler: Callable[..., Any] | None = None
-    """a function that makes one of torch's schedulers for that optimizer. If it takes a second argument, that is the
-    number of times that the scheduler will step"""
+    """a function that makes a scheduler of torch or timm for that optimizer. If it takes a second argument, that is
+    the number of times that the scheduler will step"""
     scheduler_interval: Literal["step", "epoch"] = "step"
     """when the scheduler steps: after each step of the optimizer, or after each epoch or round"""
     statistics: tuple[str, ...] = ()
@@ -202,9 +205,12 @@ class Task:
         self._set(name=self.name or f"custom/{label}")
         if isinstance(model, nn.Module):
             self._set(model=partial(copy_of, model))
-        if isinstance(optimizer, torch.optim.Optimizer):
+        several = optimizer if isinstance(optimizer, list | tuple) and optimizer else [optimizer]
+        if all(isinstance(one, torch.optim.Optimizer) for one in several):
+            if any(isinstance(inner, torch.optim.Optimizer) for one in several for inner in vars(one).values()):
+                raise UserError("an optimizer that wraps another cannot be copied: write optimizer=lambda model: …")
             own = set(model.parameters()) if isinstance(model, nn.Module) else set()
-            if not all(one in own for group in optimizer.param_groups for one in group["params"]):
+            if not all(one in own for each in several for group in each.param_groups for one in group["params"]):
                 raise UserError("the optimizer has parameters of another model: write optimizer=lambda model: …")
             self._set(optimizer=partial(_like, optimizer, model))
         forms = {
@@ -212,6 +218,7 @@ class Task:
             "collate": "a function of a list of items",
             "step": "a function of (model, batch)",
             "test_step": "a function of (model, batch)",
+            "update": "a function of (model, optimizer, batch)",
             "loss": "a function of (outputs, targets)",
             "optimizer": "a function such as lambda model: torch.optim.Adam(model.parameters())",
             "scheduler": "a function such as lambda optimizer: StepLR(optimizer, 10)",
@@ -224,6 +231,8 @@ class Task:
                 raise UserError(f"{name}= must be {form}, not {value if is_class else type(value).__name__}")
         if self.step and self.loss is not None:
             raise UserError("give step= or loss=, not both: the step computes the loss itself")
+        if self.update and self.loss is None:  # then batches stay as they are read, and the step only evaluates
+            self._set(step=self.step or self.test_step)
         if self.scheduler and not callable(self.optimizer):
             raise UserError(f"scheduler= needs optimizer= with {forms['optimizer']}")
         if self.scheduler_interval not in ("step", "epoch"):
@@ -307,7 +316,9 @@ class Task:
             problem = f"targets must be from 0 to {count - 1}, one for each class, not {bottom if bottom < 0 else top}"
         module = without_weights(self.model)
         if not (hasattr(module, "training_step") or hasattr(module, "config")):  # these bring their own loss
-            raise UserError(problem)
+            raise UserError(
+                problem + " or test_step=, with which it is evaluated" * bool(self.update and "loss" in problem)
+            )
         return Guess()
 
     @property

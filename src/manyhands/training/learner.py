@@ -21,6 +21,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
 from manyhands.training.evaluation import Evaluation, evaluate
+from manyhands.training.evaluation_step import EvaluationStep
 from manyhands.training.fallback import Fallbacks
 from manyhands.training.known_layers import codes_of, is_of_library
 from manyhands.training.lightning import trainer_of
@@ -247,7 +248,8 @@ class Learner:
             self.precision.autocast(self.device),
             inputs_of(dense_layers(self.module)[-1]) as found,
         ):
-            self.step(self.module, data, look=False)
+            step = EvaluationStep(self.task, self.loss) if self.task.update else self.step
+            step(self.module, data, look=False)
         self.bind(bound)
         return found[-1].detach()
 
@@ -303,8 +305,7 @@ class Learner:
             if not self._on_gpu and not isfinite(losses[-1]):
                 break
             step(gradient, batch)
-        read = torch.stack(losses).tolist() if losses else []
-        return read[: 1 + next((place for place, loss in enumerate(read) if not isfinite(loss)), len(read))]
+        return read_losses(losses)
 
     def stepper(
         self, weights: Tensor, optimizer: Optimizer, lr: float, mask: Tensor | None, objective: Objective
@@ -313,11 +314,11 @@ class Learner:
         parameters = weights[: self.parameters]
         state = optimizer.init(parameters)
         before = parameters.clone() if objective.fixed else parameters
-        descend = optimizer.step if self.traits.known else optimizer.step_used
 
         def step(gradient: Tensor, batch: Batch) -> None:
             objective.add_gradient(gradient, parameters)
-            optimizer.seek(state, batch.position)
+            now = optimizer.at(batch.tick)
+            descend = now.step if self.traits.known else now.step_used
             descend(parameters, gradient, state, lr, mask, self.shapes)
             objective.restore(parameters, before)
 
@@ -383,6 +384,12 @@ class Learner:
         self.bind(self.initial_weights.clone())
         self.module.load_state_dict(state)
         return self.state.read()
+
+
+def read_losses(losses: list[Tensor]) -> list[float]:
+    """The losses of some steps, up to the first that is not finite."""
+    read = torch.stack(losses).tolist() if losses else []
+    return read[: 1 + next((place for place, loss in enumerate(read) if not isfinite(loss)), len(read))]
 
 
 def total_loss(losses: Sequence[Tensor]) -> Tensor:

@@ -32,8 +32,11 @@ def is_lightning(module: nn.Module) -> bool:
 def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
     """The task with the step, optimizer and scheduler of its model, unless it has its own; and that model, set up."""
     name = type(module).__name__
-    if not getattr(module, "automatic_optimization", True):
-        raise UserError(f"{name} sets automatic_optimization=False, but strategies need one loss for each batch")
+    if not (getattr(module, "automatic_optimization", True) or task.update):
+        raise UserError(
+            f"{name} sets automatic_optimization=False, which needs a Trainer: give the task its update as update=, "
+            "and its optimizers as optimizer="
+        )
     try:
         module = _set_up(module)
     except Exception as error:
@@ -92,8 +95,9 @@ class Trainer:
     def move_to(self, batch: Batch | None) -> None:
         """To the time of a batch. Evaluations all happen at the end, so that their losses can be compared."""
         end = self.max_epochs - 1, self.estimated_stepping_batches, 0
+        steps = self.estimated_stepping_batches // self.max_epochs
         self.current_epoch, self.global_step, self.batch_idx = (
-            (batch.epoch, batch.number, batch.place) if batch else end
+            (batch.epoch, batch.tick.position(steps), batch.place) if batch else end
         )
 
     def log(self, name: str, value: Any, *_: Any, **__: Any) -> None:

@@ -126,6 +126,10 @@ class Objective:
     """float32 [T]"""
     fixed: tuple[range, ...] = ()
     """positions of parameters that are constants; what is beyond T does not count"""
+    kept: dict[str, Tensor] | None = None
+    """only for an update of your own: `Node.state`"""
+    optimizer_state: dict[str, Tensor] | None = None
+    """only for such an update: the state with which it goes on, and which it changes; None: that of a new optimizer"""
 
     def add_gradient(self, gradient: Tensor, parameters: Tensor) -> None:
         """Add the gradient of the other terms at ``parameters`` [T] to that of F, ``gradient`` [T], in place.

@@ -65,9 +65,14 @@ class ModelState:
             if piece.dtype == torch.float32:
                 is_trained = place < len(self.parameters)
                 piece.data = piece.new_full((), torch.nan).expand(piece.shape) if is_trained else piece.data.clone()
+        self.stop_collecting()
+        self.weights, self._parts = None, []
+
+    def stop_collecting(self) -> None:
+        """Let go of the gradient."""
         for parameter in self.parameters:
             parameter.grad = None
-        self.weights, self._parts, self._gradient, self._other_gradients = None, [], None, []
+        self._gradient, self._other_gradients = None, []
 
     def frozen(self) -> list[Tensor]:
         """The parameters that are not in the vector."""
@@ -80,12 +85,17 @@ class ModelState:
             piece, part = self._pieces[place], self._parts[place]
             piece.data.copy_(part if piece.is_floating_point() else part.round())
 
-    def store(self) -> None:
-        """Write into the vector what is not in it yet. Call it after the backward pass, which needs the old values."""
+    def store(self, *, stepped: bool = False) -> None:
+        """Write into the vector what is not in it yet. Call it after the backward pass, which needs the old values.
+
+        ``stepped``: whether an optimizer has changed the module's parameters, also those that are copies.
+        """
         count = len(self.parameters)
         for parameter, part in zip(self.parameters, self._parts, strict=False):
             if parameter.dtype == torch.float32 and parameter.data_ptr() != part.data_ptr():
                 parameter.data = part.copy_(parameter.data)
+            elif stepped and parameter.dtype != torch.float32:
+                part.copy_(parameter.data)
         for (layer, name, tensor), part in zip(self._statistics, self._parts[count:], strict=True):
             now = getattr(layer, name)
             if now is tensor and now.data_ptr() == part.data_ptr():

@@ -11,11 +11,13 @@ from torch import Tensor, nn
 
 from manyhands.config.own_code import in_one_line, is_own_fault
 from manyhands.errors import RunError, UserError
+from manyhands.system.tensors import trainable
 from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.training.loss import OwnLoss
 from manyhands.training.loss_calls import LossCalls
+from manyhands.training.torch_optimizer import optimizer_for
 
 
 class StepOutput(NamedTuple):
@@ -50,6 +52,8 @@ class TaskStep:
 
     def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> StepOutput:
         """Without ``look``, which takes a little time, only the loss is sure to be known."""
+        if self.task.update and model.training:
+            return self._try_update(model, batch, look)
         calls = LossCalls() if look else None
         if self.task.step:
             with calls or nullcontext(), outputs_of(model, look) as outputs:
@@ -69,6 +73,35 @@ class TaskStep:
         if self.task.loss is None and (own := _loss_in(outputs, informed)) is not None:
             return self._weighed(StepOutput(own, outputs, targets, own=True), calls)
         return self.compare(outputs, targets, look=look)
+
+    def _try_update(self, model: nn.Module, batch: Any, look: bool) -> StepOutput:
+        """The task's update with a new optimizer, for the examination. The parameters keep their values."""
+        update, parameters = self.task.update, trainable(model)
+        assert update
+        own = callable(self.task.optimizer)
+        optimizer = optimizer_for(self.task, model) if own else torch.optim.SGD(parameters, lr=0.01)
+        before = [(one.data, one.data.clone()) for one in parameters]
+        outcome = self.of_update(lambda model, batch: update(model, optimizer, batch), model, batch, look=look)
+        for parameter, (memory, values) in zip(parameters, before, strict=True):
+            parameter.data, parameter.grad = memory.copy_(values), None
+        return outcome
+
+    def of_update(self, update: Callable[[Any, Any], Any], model: nn.Module, batch: Any, *, look: bool) -> StepOutput:
+        """The outcome of a function that takes a whole step. Its loss has no gradient."""
+        calls, flags = LossCalls() if look else None, {one: one.requires_grad for one in model.parameters()}
+        with calls or nullcontext(), torch.enable_grad():
+            returned = update(model, batch)
+        for parameter, flag in flags.items():  # the loop of a GAN freezes each network in turn
+            parameter.requires_grad_(flag)
+        told = returned if isinstance(returned, Mapping) else {"loss": returned}
+        if isinstance(loss := told.get("loss"), float | int):
+            loss = torch.tensor(float(loss))
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(returned).__name__
+            who = "update" if self.task.update else "local_step"
+            raise UserError(f"{who} must return the loss of the batch, one number, not {found}")
+        outcome = self._of_step({**told, "loss": loss}, calls, [])
+        return outcome._replace(loss=outcome.loss.detach().float())
 
     def _weighed(self, outcome: StepOutput, calls: LossCalls | None) -> StepOutput:
         if calls is None:

@@ -108,7 +108,7 @@ class Outline(Experiment):
     def _flat_optimizer(self, steps: int) -> FlatOptimizer:
         """A large model stays without weights, unless the optimizer looks at their values."""
         with suppress(UserError):
-            return FlatOptimizer(self.task, self.with_plan(skeleton(self.task, own=True)), steps)
+            return FlatOptimizer(self.task, self.with_plan(skeleton(self.task, own=True)), self.plan.total, steps)
         return super()._flat_optimizer(steps)
 
     # ---- similar outlines, which share what takes a while to find out

@@ -55,7 +55,10 @@ def _is_deterministic(optimizer: Optimizer) -> bool:
     """Whether its step depends only on its arguments. Your own could add noise, or count its calls."""
     if not isinstance(optimizer, TorchOptimizer):
         return is_of_package(type(optimizer))
-    own = optimizer.flat.torch
+    return all(map(_is_unchanged, optimizer.flat.optimizers))
+
+
+def _is_unchanged(own: object) -> bool:
     hooked = any(hooks for name, hooks in vars(own).items() if name.endswith("_hooks"))
     return type(own).__module__.startswith("torch.optim.") and not hooked and "step" not in vars(own)
 

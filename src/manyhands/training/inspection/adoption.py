@@ -131,7 +131,7 @@ def _initialise(module: nn.Module, task: Task) -> nn.Module:
 
 def taking(task: Task, batch: Any) -> AbstractContextManager[None]:
     """Turn the failure of a step into a UserError that describes its batch."""
-    who, given = "step" if task.step else "model", task.given_model
+    who, given = "update" if task.update else "step" if task.step else "model", task.given_model
     hooked = given is not None and any(map(hooks_of, given.modules()))
     advice = "; the hooks of a copy may use the original, so give the task a function that makes the model" * hooked
     return blaming(f"the {who} of {task.name} does not take a batch of {describe(batch)}", advice=advice)

@@ -97,7 +97,7 @@ class Behaviour:
                 with self._as_in_a_run(), uncompiled(), watch if closely else nullcontext():
                     loss = step(module, batch, look=False).loss
                 nodes = list(graph_of(loss)) if closely else []
-                if not self._dry:
+                if not (self._dry or step.task.update):
                     loss.backward()  # type: ignore[no-untyped-call]
             except UserError:
                 raise
@@ -280,7 +280,7 @@ def _sums(step: TaskStep, module: nn.Module) -> bool:
     """Whether the training loss is a sum over the samples."""
     task = step.task
     assert task.traits
-    if task.traits.per_sample or task.acting:
+    if task.traits.per_sample or task.acting or task.update:
         return False
     samples = EXAMPLES if task.traits.evaluation_batch >= 4 * EXAMPLES else 1
     places = np.arange(samples) % len(task.train)

@@ -35,7 +35,7 @@ from manyhands.training.loss import loss_of
 from manyhands.training.precision import FP32, Precision
 from manyhands.training.state import mark
 from manyhands.training.step import TaskStep
-from manyhands.training.torch_optimizer import base_lr, optimizer_for
+from manyhands.training.torch_optimizer import FlatOptimizer, base_lr, optimizer_for
 
 T = TypeVar("T")
 
@@ -71,7 +71,12 @@ def _examine(task: Task, adopted: Adopted, model: nn.Module, batch_size: int) ->
             check_numbers(task, model)
     lr = base_lr(optimizer_for(task, model)) if callable(task.optimizer) else None
     passes = measure_passes(task, model)
-    state = behaviour.train(task, batch_size)
+    try:
+        state = behaviour.train(task, batch_size)
+    except UserError:
+        if callable(task.optimizer):  # the true obstacle may be that it takes part in the backward pass, as in Opacus
+            FlatOptimizer(replace(task, scheduler=None), build(task), 1, 1)
+        raise
     marked = partial(mark, marks=state.changes, called=state.dense_order)
     traits = replace(behaviour.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
 

@@ -3,6 +3,7 @@
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count as numbers
 from typing import Any
@@ -55,6 +56,10 @@ def measure_step(
     device, step = device_of(model), TaskStep(task, loss_of(task))
     batch = on_device(task.example(samples), device)
     with seeds.seeded(0), precision.autocast(device), warnings.catch_warnings(action="ignore"):
+        if task.update:  # this counts its backward passes too, which are taken to be twice as long as forward ones
+            whole = measure(model, lambda: step(model, batch, look=False).loss, samples, as_on_gpu=as_on_gpu)
+            cost, work = whole.cost, whole.cost.work.per_sample(3)
+            return replace(whole, cost=Cost(cost.forward_flops // 3, cost.ready, work=work))
         if task.traits and not task.traits.direct:
             return measure(model, lambda: step(model, batch, look=False).loss, samples, as_on_gpu=as_on_gpu)
         forward = partial(model, *map(precision.layout, batch[:-1]))

@@ -1,0 +1,282 @@
+"""A task's whole update, and the local steps of federated methods."""
+
+import runpy
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+import torch
+import torch.nn.functional as F
+from own_loop import DATA, X, Y, assert_same, loop_of_updates, mlp, sgd, specify, stop_after, trained
+from torch import nn, optim
+
+from manyhands import Processes, RunView, Task, lab, train
+from manyhands.errors import RunError, UserError
+from manyhands.optim.optimizers import SGD, AdamW, FromTask
+from manyhands.strategies import STRATEGIES, FedAvg
+
+EXAMPLES = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "local_steps.py"))
+
+
+def backward(model, optimizer, batch):
+    optimizer.zero_grad()
+    (loss := F.cross_entropy(model(batch[0]), batch[1])).backward()
+    return loss
+
+
+def usual(model, optimizer, batch):
+    loss = backward(model, optimizer, batch)
+    optimizer.step()
+    return loss.item()
+
+
+def with_closure(model, optimizer, batch):
+    return optimizer.step(lambda: backward(model, optimizer, batch))
+
+
+def momentum(model):
+    return optim.SGD(model.parameters(), 0.05, momentum=0.9)
+
+
+class Sharp(optim.Optimizer):
+    """Wraps an optimizer that has its own state, and assigns to ``data``."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), {})
+        self.base = optim.SGD(self.param_groups, 0.05, momentum=0.9)
+        self.param_groups = self.base.param_groups
+
+    def step(self, closure):
+        loss, parameters = closure(), self.param_groups[0]["params"]
+        norm = torch.cat([one.grad.flatten() for one in parameters]).norm()
+        for one in parameters:
+            self.state[one]["before"], one.data = one.data.clone(), one.data + 0.5 * one.grad / norm
+        closure()
+        for one in parameters:
+            one.data = self.state[one]["before"]
+        self.base.step()
+        return loss
+
+
+def sharp():
+    return Task(model=mlp, optimizer=lambda model: Sharp(model), update=with_closure, **DATA)
+
+
+def gan():
+    def update(model, optimizers, batch):
+        maker, critic = model
+        fake = maker(torch.randn(len(batch), 2))
+        for optimizer, criticises in zip(optimizers[::-1], (True, False), strict=True):
+            critic.requires_grad_(criticises)
+            scores = torch.cat([-critic(batch), critic(fake.detach())]) if criticises else -critic(fake)
+            (loss := F.softplus(scores).mean()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return loss
+
+    return Task(
+        model=lambda: nn.ModuleList([nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 6)), mlp()]),
+        train=X[:48],
+        test=X[48:],
+        optimizer=lambda model: [optim.Adam(part.parameters(), 0.01) for part in model],
+        update=update,
+        test_step=lambda model, batch: F.softplus(-model[1](batch)).mean(),
+    )
+
+
+def private():
+    opacus = pytest.importorskip("opacus")
+    options = {"noise_multiplier": 0.5, "max_grad_norm": 1.0, "expected_batch_size": 8}
+    return Task(
+        model=lambda: opacus.GradSampleModule(mlp()),
+        optimizer=lambda model: opacus.optimizers.DPOptimizer(momentum(model), **options),
+        update=usual,
+        **DATA,
+    )
+
+
+def second_order():
+    def optimizer(model):
+        return optim.LBFGS(model.parameters(), 0.05, max_iter=2, history_size=3)
+
+    return Task(model=mlp, optimizer=optimizer, update=with_closure, **DATA)
+
+
+@pytest.mark.fast_cases("gan-local-sgd", "sharp-local-sgd", "private-fedavg", "second_order-single")
+@pytest.mark.parametrize("way", ["single", "local-sgd", "fedavg"])
+@pytest.mark.parametrize("make", [gan, sharp, private, second_order])
+def test_an_update_is_that_of_a_plain_loop_also_after_a_stop(make, way, tmp_path):
+    task = make()
+    with pytest.raises(KeyboardInterrupt):
+        train(specify(way), task=task, out=tmp_path, observer=stop_after(2))
+    assert_same(trained(specify(way), task, tmp_path), loop_of_updates(specify(way), task), 2e-4)
+    assert RunView.read(tmp_path).history[-1]["samples"] == 96
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["local-sgd", "fedavg"])
+def test_an_update_on_real_processes(way, tmp_path):
+    assert_same(trained(specify(way, cluster=Processes()), gan(), tmp_path), loop_of_updates(specify(way), gan()))
+
+
+def normed():
+    return nn.Sequential(nn.Linear(6, 8), nn.LayerNorm(8), nn.Linear(8, 3))
+
+
+GRADIENTS = {"all-reduce", "data-parallel", "parameter-server", "peer-gradients", "demo", "fedsgd", "post-local-sgd"}
+
+
+@pytest.mark.fast_cases("all-reduce", "gossip", "fedprox", "moon")
+@pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
+def test_every_strategy_takes_the_usual_update_like_its_own_step_or_refuses_it(name, tmp_path):
+    task = Task(model=normed, optimizer=momentum, update=usual, **DATA)
+    options = {"fedbuff": ":buffer=2", "fedprox": ":mu=1"}.get(name, "")
+    specification = specify(name + options)
+    if name in {*GRADIENTS, "zero", "pipeline", "tensor-parallel"}:
+        with pytest.raises(UserError, match=f"{name} exchanges gradients, but update="):
+            lab.prepare(specification, task)
+        return
+    wanted = trained(specification, replace(task, update=None), tmp_path / "own step")
+    assert_same(trained(specification, task, tmp_path / "update"), wanted)
+
+
+@pytest.mark.parametrize(
+    ("fields", "options"),
+    [
+        ({}, {"optimizer": AdamW(clip_norm=0.1)}),
+        ({}, {"precision": "bf16"}),
+        (
+            {"optimizer": momentum, "scheduler": optim.lr_scheduler.CosineAnnealingLR},
+            {"optimizer": FromTask(clip_norm=0.1), "lr": 0.3, "warm_up": 1},
+        ),
+    ],
+)
+def test_an_update_follows_the_options_of_the_run(fields, options, tmp_path):
+    task, specification = Task(model=mlp, **fields, **DATA), specify("all-reduce", workers=1, **options)
+    wanted = trained(specification, task, tmp_path / "own step")
+    assert_same(trained(specification, replace(task, update=usual), tmp_path / "update"), wanted)
+
+
+def test_an_average_of_the_weights_follows_each_step(tmp_path):
+    def update(model, optimizer, batch):
+        loss = usual(model[0], optimizer, batch)
+        for own, average in zip(model[0].parameters(), model[1].parameters(), strict=True):
+            average.lerp_(own.detach(), 0.2)
+        return loss
+
+    task = Task(
+        model=lambda: nn.ModuleList([net := mlp(), deepcopy(net).requires_grad_(False)]),
+        optimizer=sgd,
+        update=update,
+        test_step=lambda model, batch: F.cross_entropy(model[1](batch[0]), batch[1]),
+        **DATA,
+    )
+    assert_same(trained(specify("fedavg"), task, tmp_path), loop_of_updates(specify("fedavg"), task))
+
+
+def test_two_passes_count_twice_on_the_simulated_clock():
+    tasks = Task(model=mlp, update=usual, **DATA), sharp()
+    one, two = (lab.prepare(specify(), task).task.profile.passes.typical.cost.forward_flops for task in tasks)
+    assert two == 2 * one > 0
+
+
+BYTES = {"train": (X.byte(), Y), "test": (X.byte(), Y)}
+
+
+@pytest.mark.parametrize(
+    ("fields", "options", "message"),
+    [
+        ({"update": lambda model, optimizer, batch: None}, {}, "update must return the loss"),
+        ({"update": lambda model, batch: None}, {}, "update of .* takes 2 positional arguments"),
+        ({"update": 3}, {}, "update= must be a function"),
+        ({}, {"accumulate": 2}, "replace --accumulate"),
+        ({"optimizer": sgd}, {"optimizer": AdamW()}, "remove --optimizer adamw"),
+        (BYTES, {}, "scale_inputs=True"),
+        (
+            {"model": lambda: nn.ModuleList([mlp()]), "update": lambda net, *rest: usual(net[0], *rest)},
+            {},
+            "test_step=",
+        ),
+    ],
+)
+def test_what_an_update_cannot_do_is_refused(fields, options, message):
+    with pytest.raises(UserError, match=message):
+        lab.prepare(specify(**options), Task(**{"model": mlp, "update": usual, **DATA, **fields}))
+
+
+def test_opacus_without_an_update_is_told_to_use_one():
+    with pytest.raises(UserError, match=r"DPOptimizer cannot take a step.*update="):
+        lab.prepare(specify(), replace(private(), update=None))
+
+
+def federated(strategy, **options):
+    return replace(specify("fedavg", **options), strategy=strategy)
+
+
+@pytest.mark.parametrize("method", [EXAMPLES["FedSAM"](rho=0), EXAMPLES["Distilling"](strength=0)])
+def test_a_method_that_changes_nothing_is_fedavg(method, tmp_path):
+    task, optimizer = Task(model=mlp, **DATA), SGD(momentum=0.9)
+    wanted = trained(specify("fedavg", optimizer=optimizer), task, tmp_path / "fedavg")
+    assert_same(trained(federated(method, optimizer=optimizer), task, tmp_path / "own"), wanted)
+    own, baseline = (RunView.read(tmp_path / name).history[-1] for name in ("own", "fedavg"))
+    assert (own["epoch"], own["train_loss"]) == pytest.approx((2, baseline["train_loss"]))
+    assert own["seconds"] > baseline["seconds"]
+
+
+def test_fedsam_is_fedavg_with_a_sharpness_aware_optimizer(tmp_path):
+    found = trained(federated(EXAMPLES["FedSAM"](rho=0.5)), Task(model=mlp, optimizer=momentum, **DATA), tmp_path)
+    assert_same(found, loop_of_updates(specify("fedavg"), sharp()))
+
+
+def test_distillation_is_that_of_a_plain_loop(tmp_path):
+    def update(model, optimizer, batch):
+        teacher = vars(optimizer).setdefault("teacher", deepcopy(model))
+        backward(model, optimizer, batch)
+        (4 * F.cross_entropy(model(batch[0]) / 2, (teacher(batch[0]).detach() / 2).softmax(1))).backward()
+        optimizer.step()
+
+    task = Task(model=mlp, optimizer=momentum, **DATA)
+    found = trained(federated(EXAMPLES["Distilling"]()), task, tmp_path)
+    assert_same(found, loop_of_updates(specify("fedavg"), task, update))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tiring(FedAvg):
+    def local_loss(self, model, batch, local):
+        local.kept["steps"] = local.kept.get("steps", torch.zeros(())) + 1
+        assert (local.kept["steps"] - 1) // 3 == local.number
+        return super().local_loss(model, batch, local) / local.kept["steps"]
+
+
+def test_checkpoints_have_what_a_hook_keeps(tmp_path):
+    task, specification = Task(model=mlp, **DATA), federated(Tiring())
+    with pytest.raises(KeyboardInterrupt):
+        train(specification, task=task, out=tmp_path / "stopped", observer=stop_after(2))
+    assert_same(*(trained(specification, task, tmp_path / name) for name in ("stopped", "whole")), 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Looping(FedAvg):
+    async def client(self, node, received):
+        node.weights = received[0]
+        for batch in self.batches(node):
+            await self.local_step(node, batch)
+        return (node.weights - received[0],)
+
+    async def local_step(self, node, batch):
+        node.step(await node.gradient(batch))
+
+
+@pytest.mark.parametrize("optimizer", [momentum, sgd])
+def test_an_own_loop_keeps_its_momentum_with_a_warning(optimizer, tmp_path, capsys):
+    task = Task(model=mlp, optimizer=optimizer, **DATA)
+    assert_same(trained(federated(Looping()), task, tmp_path), loop_of_updates(specify("local-sgd"), task, usual))
+    assert capsys.readouterr().err.count("define local_step") == (optimizer is momentum)
+
+
+def test_a_strategy_cannot_bypass_an_update(tmp_path):
+    with pytest.raises(RunError, match=r"asks for a gradient, but the task has update="):
+        train(federated(Looping()), task=sharp(), out=tmp_path)
+    with pytest.raises(UserError, match="which would replace update="):
+        lab.prepare(federated(Tiring()), sharp())
