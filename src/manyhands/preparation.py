@@ -106,9 +106,11 @@ def prepare_as(
     experiment = kind(specification, task)
     checks.check_task(experiment)
     members = experiment.members  # they need the split of the samples, whose errors come first
+    fidelity.check_drawing(experiment)
+    fidelity.check_synced_norms(experiment)
     checks.check_strategy(experiment)
     members.check()
-    if trains:
+    if trains and not experiment.synced_norms:
         checks.check_batches(experiment)
     backend.check(experiment)
     if specification.device != "auto":

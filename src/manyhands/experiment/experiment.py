@@ -6,9 +6,11 @@ from functools import cached_property, partial
 from math import ceil
 from typing import Any, Self
 
+import numpy as np
 from torch import nn
 
 from manyhands.experiment.beginning import Beginning
+from manyhands.experiment.cluster import Sites
 from manyhands.experiment.members import Members
 from manyhands.experiment.placement import Architecture, Placement, place_model
 from manyhands.experiment.specification import Specification
@@ -18,13 +20,14 @@ from manyhands.nodes.faults import Fault, by_rank
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import FromTask, Optimizer
 from manyhands.optim.schedule import Plan, lr_scale
-from manyhands.tasks.sampler import micro_sizes
+from manyhands.tasks.sampler import Drawing, micro_sizes
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.models import taken
 from manyhands.training.lightning import planned
 from manyhands.training.loss import CrossEntropy, OwnLoss, loss_of
 from manyhands.training.mesh import Mesh, Ranks
 from manyhands.training.precision import Precision
+from manyhands.training.synced_norm import SyncBatchNorm
 from manyhands.training.torch_optimizer import FlatOptimizer, TorchOptimizer
 
 
@@ -85,6 +88,12 @@ class Experiment:
         """What training minimises."""
         return loss_of(self.task, self.specification.loss)
 
+    @cached_property
+    def synced_norms(self) -> dict[str, int]:
+        """The layers that normalise over the batches of all workers, with their numbers of channels."""
+        layers = self.architecture.meta_module.named_modules() if self.specification.size > 1 else ()
+        return {name: one.num_features for name, one in layers if isinstance(one, SyncBatchNorm) and one.training}
+
     # ---- who takes part
 
     @cached_property
@@ -136,14 +145,38 @@ class Experiment:
     # ---- steps and their batches
 
     @cached_property
+    def drawings(self) -> list[Drawing]:
+        """How each worker draws its samples. The loaders of other sites are unknown."""
+        spec, loader, split = self.specification, self.task.loader, self.split
+        batch_size = spec.batch_size * self.draws_for
+        plain = {
+            size: Drawing(length=size, drops_last=spec.drop_last, batch_size=batch_size) for size in {*split.sizes}
+        }
+        drawings = [plain[size] for size in split.sizes]
+        for rank, places in enumerate(split.train):
+            if loader and len(places):
+                own = loader.drawing(places)
+                drawings[rank] = replace(own, drops_last=own.drops_last or spec.drop_last, batch_size=batch_size)
+        return drawings
+
+    @property
+    def _epoch_samples(self) -> int:
+        """What all workers draw in an epoch. Sites must agree on it, so their loaders have no say."""
+        spec, samples, drops = self.specification, self.samples, self.specification.drop_last
+        if self.task.loader and not isinstance(spec.cluster, Sites):
+            drawing = self.task.loader.drawing(np.arange(samples))
+            samples, drops = drawing.length, drops or drawing.drops_last
+        return spec.in_full_batches(samples, self.draws_for) if drops else samples
+
+    @cached_property
     def plan(self) -> Plan:
         spec = self.specification
         joint = spec.strategy.cohort_size(spec.size) if spec.strategy.joint_steps else self.mesh.holders
         scale = lr_scale(spec.lr_scaling, joint * spec.accumulate)
-        steps = spec.steps_per_epoch(self.samples)
+        steps = spec.steps_per_epoch(samples := self._epoch_samples)
         # In an epoch, each copy of the model takes ceil(samples / copies), as with torch's DistributedSampler.
         holders = self.mesh.holders
-        last = ceil(self.samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
+        last = ceil(samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
         rises = min(spec.warm_up, spec.total) * (steps if spec.strategy.unit == "epoch" else 1)
         return Plan(
             total=spec.total,
@@ -162,7 +195,9 @@ class Experiment:
         if strategy.unit == "epoch":
             at_server = strategy.evaluates_while_training and not strategy.workers_keep_weights
             return self.plan.steps_per_epoch * (spec.size if at_server and not strategy.joint_steps else 1)
-        passes = getattr(strategy, "local_epochs", 1) * ceil(max(self.split.sizes) / spec.samples_per_step)
+        passes = getattr(strategy, "local_epochs", 1) * ceil(
+            max(one.kept for one in self.drawings) / spec.samples_per_step
+        )
         return (getattr(strategy, "local_steps", 0) or passes) if strategy.steps_locally else 1
 
     @property
@@ -184,8 +219,8 @@ class Experiment:
         if spec.strategy.unit == "epoch":
             whole.append(self.plan.last_batch or 1)
         elif not getattr(spec.strategy, "local_steps", 0):  # a client goes through all its samples
-            whole = [self.samples]
-        return {min(size, own) for size in whole for own in self.split.sizes if own}
+            return {one.kept if spec.strategy.steps_locally else one.length for one in self.drawings} - {0}
+        return {min(size, one.kept or one.length) for size in whole for one in self.drawings if one.length}
 
     @property
     def batch_sizes(self) -> set[int]:

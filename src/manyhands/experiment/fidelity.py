@@ -3,6 +3,7 @@
 import torch
 
 from manyhands.errors import UserError
+from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies import AllReduce
@@ -39,3 +40,37 @@ def check_own_update(spec: Specification, task: Task) -> None:
                 f"the inputs for {own} are uint8: give the task scale_inputs=True to get them from 0 to 1, or "
                 "test_step= if your code scales them"
             )
+
+
+def check_drawing(experiment: Experiment) -> None:
+    """Raise UserError if workers would have nothing to draw."""
+    spec, drawings = experiment.specification, experiment.drawings
+    if spec.drop_last and experiment.task.acting:
+        raise UserError(f"--drop-last needs a dataset, but the workers of {experiment.task.name} make their own data")
+    if not any(one.kept for one in drawings):
+        raise UserError(
+            f"drop_last leaves no batch of {drawings[0].batch_size} samples, because no worker has more than "
+            f"{max(one.length for one in drawings)}: lower --batch-size"
+        )
+    for rank, drawing in enumerate(drawings):
+        if drawing.chances is not None and not drawing.chances.any():
+            raise UserError(f"the sampler gives all samples of worker {rank} the weight 0: remove them from the data")
+
+
+def check_synced_norms(experiment: Experiment) -> None:
+    """Raise UserError if the model has SyncBatchNorm, and the workers do not compute each batch together."""
+    spec, traits = experiment.specification, experiment.task.traits
+    if not experiment.synced_norms:
+        return
+    layer = f"'{next(iter(experiment.synced_norms))}' is a SyncBatchNorm"
+    instead = "or replace it by nn.GroupNorm, or by batch norm for each worker, such as nn.BatchNorm2d"
+    if not isinstance(spec.strategy, AllReduce):
+        raise UserError(f"{layer}, which {spec.strategy.name} cannot synchronise: use all-reduce, {instead}")
+    uneven = (traits and traits.weighs) or min(one.kept for one in experiment.drawings) < spec.samples_per_step
+    obstacles = {
+        "--mesh": experiment.placement.divided,
+        "--accumulate": spec.accumulate > 1 and uneven,
+        "update=": experiment.task.update,
+    }
+    if option := next((option for option, applies in obstacles.items() if applies), None):
+        raise UserError(f"{layer}, which cannot be synchronised here with {option}: remove that, {instead}")

@@ -256,6 +256,8 @@ def check_whole_model(experiment: Experiment) -> None:
         raise Unsupported("no worker has the whole model")
     if experiment.placement.recomputation():
         raise Unsupported("the run recomputes blocks")
+    if experiment.synced_norms:
+        raise Unsupported("workers wait for each other in SyncBatchNorm")
     if experiment.has_own_update:
         raise Unsupported("your own code takes the steps")
     if experiment.specification.strategy.contrastive:

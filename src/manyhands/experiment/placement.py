@@ -54,7 +54,7 @@ class Architecture:
     @cached_property
     def skeleton(self) -> nn.Module:
         """The model in training mode, without its weights if it is large."""
-        return models.skeleton(self.task).train()
+        return models.skeleton(self.task)
 
     def passes(self, precision: Precision = FP32) -> Passes:
         """The operations and saved activations of its blocks. The profile has them for float32."""
@@ -90,7 +90,7 @@ class Architecture:
     @cached_property
     def recomputing_skeleton(self) -> nn.Module:
         """Another `skeleton` of a chain, whose blocks are recomputed."""
-        return self.recomputation(self.precision, flat=True).apply(models.skeleton(self.task, own=True).train())
+        return self.recomputation(self.precision, flat=True).apply(models.skeleton(self.task, own=True))
 
 
 @dataclass(frozen=True, eq=False)

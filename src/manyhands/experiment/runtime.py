@@ -23,7 +23,7 @@ from manyhands.system.spill import rest
 from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.models.vocabulary import next_token_of_shares
 from manyhands.tasks.sampler import Sampler, TurnSampler
-from manyhands.tasks.sources import Items
+from manyhands.tasks.sources import Columns, Items
 from manyhands.tasks.task import Task
 from manyhands.training.fallback import Fallbacks
 from manyhands.training.fast.learners import learner_for
@@ -33,6 +33,7 @@ from manyhands.training.own_update import UpdatingLearner
 from manyhands.training.parallel.division import Division
 from manyhands.training.parallel.recomputation import Recomputation
 from manyhands.training.parallel.stage import Stage
+from manyhands.training.parallel.synced_gradient import PausingLearner, SyncedGradient
 from manyhands.training.parallel.traced_division import TracedDivision
 from manyhands.training.parallel.traced_stage import PipelineStage, ZeroStage
 from manyhands.training.private_learner import PrivateLearner
@@ -107,16 +108,23 @@ class Runtime:
         task, spec = self.task, self.experiment.specification
         seconds = task.traits.item_seconds if task.traits and isinstance(task.train, Items) else 0.0
         slow = seconds * spec.batch_size > SLOW_BATCH and seconds * len(task.train) * spec.total > SLOW_RUN
-        return slow and can_fork() and available_cores() > 1 and not holds_open_files(task.train)
+        wanted = bool(self._readers) or (slow and available_cores() > 1)
+        return wanted and can_fork() and not holds_open_files(task.train)
+
+    @property
+    def _readers(self) -> int:
+        """The ``num_workers`` of the task's DataLoader; 0 if there is none, or nothing to read."""
+        train, loader = self.task.train, self.task.loader
+        is_read = isinstance(train, Items) and (train.collate or not isinstance(train.dataset, Columns))
+        return loader.readers if loader and is_read else 0
 
     def make_reader(self, workers: int) -> Reader | None:
         """What reads ahead for this number of workers in this process; None if nothing does. Close it at the end."""
         if not self.reads_ahead or self.experiment.placement.divided:
             return None
-        processes = max(1, min(workers, available_cores() // 2))
-        return Reader(
-            self.task.train, processes, most=2 * min(workers, 64) * self.experiment.specification.accumulate + 2
-        )
+        processes = self._readers or max(1, min(workers, available_cores() // 2))
+        held = (1 + max(1, self._readers)) * min(workers, 64) * self.experiment.specification.accumulate
+        return Reader(self.task.train, processes, most=held + 2)
 
     @cached_property
     def activations(self) -> int:
@@ -166,11 +174,15 @@ class Runtime:
                 uses_all=learner.traits.known,
                 own_update="task" if experiment.task.update else "strategy" if experiment.has_own_update else "",
                 warn=warn,
-                reads_ahead=learner.loader.reader is not None,
+                reads_ahead=max(1, self._readers) if learner.loader.reader else 0,
                 activations=self.activations if works else 0,
                 evaluates_after=spec.evaluates_after,
                 account=NodeAccount(trace=Trace(limit_for(spec.nodes))),
             )
+            if experiment.synced_norms:
+                node.synced = SyncedGradient(
+                    partial(self._learner, PausingLearner), [*experiment.synced_norms.values()]
+                )
             if (divided := experiment.placement.divided) and (division := experiment.placement.division):
                 node.groups = mesh.groups_of(rank) | ({"model": experiment.workers} if division.shared_by > 1 else {})
                 node.part_gradient = partial(divided.gradient, node)
@@ -216,7 +228,8 @@ class Runtime:
         size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
         if self.experiment.task.acting:
             return TurnSampler(samples, Actor(self.experiment.task.acting, size, spec.seed, place))
-        return Sampler(samples, size, spec.seed, place)
+        drawing = self.experiment.drawings[rank]
+        return Sampler(samples, drawing.batch_size * spec.accumulate, spec.seed, place, drawing)
 
     def _shard(self, rank: int, layout: Layout) -> slice:
         """The parameters that a node is responsible for: all of them, unless several servers share them."""

@@ -82,6 +82,8 @@ class Training:
     """the weights to save: those at the end, or those with the best first metric on the validation data"""
     accumulate: Count = 1
     """batches whose gradients a worker accumulates for one step; batch norm treats each batch separately"""
+    drop_last: bool = False
+    """skip the last batch of each pass if it is smaller, as a DataLoader of the task with drop_last=True does anyway"""
     micro_batch: Count | None = None
     """with a pipeline or tensor parallelism, the samples of each pass through the model; the step stays the same"""
     recompute: Literal["none", "full"] = "none"
@@ -218,7 +220,13 @@ class Specification(Training, Variables):
 
     def steps_per_epoch(self, samples: int) -> int:
         """The number of steps in which all workers together see this number of samples; the last may be smaller."""
+        samples = self.in_full_batches(samples) if self.drop_last else samples
         return ceil(samples / (self.size * self.samples_per_step))
+
+    def in_full_batches(self, samples: int, holders: int = 1) -> int:
+        """How many of an epoch's samples fill batches; all if they fill none. ``holders``: workers that draw as one."""
+        each = ceil(samples * holders / self.size)
+        return each // (self.batch_size * holders) * self.batch_size * self.size or samples
 
     @property
     def chosen_optimizer(self) -> Optimizer:

@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise
 from math import fsum, inf, isfinite
 from typing import Any, Literal, TypeVar, overload
 
@@ -43,6 +42,7 @@ from manyhands.training.mesh import Axis, Ranks
 from manyhands.training.parallel.division import Tie
 from manyhands.training.parallel.splitting import Chunk, blocks_in
 from manyhands.training.parallel.stage import Of, Stage
+from manyhands.training.parallel.synced_gradient import SyncedGradient
 from manyhands.training.parallel.weighing import Weighing
 from manyhands.training.step import StepOutput, naming_faults
 from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use, UseKind
@@ -303,7 +303,10 @@ class Node:
         """
         assert self.sampler is not None, "servers hold no samples"
         batch = self._draw(self.sampler, step)
-        return replace(batch, upcoming=self._draw(copy(self.sampler), batch.step + 1)) if self.reads_ahead else batch
+        if self.reads_ahead:
+            ahead = copy(self.sampler)
+            batch.upcoming = [self._draw(ahead, batch.step + 1 + more) for more in range(self.reads_ahead)]
+        return batch
 
     def _draw(self, sampler: Sampler, step: int | None) -> Batch:
         number = sampler.drawn
@@ -325,8 +328,8 @@ class Node:
             batches += [Batch(indices, each, actor=actor, epoch=epoch) for each, indices in passed]
         for place, batch in enumerate(batches):
             batch.place, batch.places = place, len(batches)
-        if self.reads_ahead:
-            batches[:-1] = [replace(batch, upcoming=upcoming) for batch, upcoming in pairwise(batches)]
+        if self.reads_ahead and not steps:
+            return [replace(one, upcoming=batches[one.place + 1 : one.place + 1 + self.reads_ahead]) for one in batches]
         return batches
 
     def whole_batch(self) -> Batch:
@@ -407,7 +410,23 @@ class Node:
         if self.groups:
             return await self.clip(await self.part_gradient(batch))
         self.note_memory()
-        return await self._gradient(batch)
+        return await (self._synced_gradient(batch, self.synced) if self.synced else self._gradient(batch))
+
+    async def _synced_gradient(self, batch: Batch, synced: SyncedGradient) -> Tensor:
+        async def add_up(tensor: Tensor) -> Tensor:
+            return await self.all_reduce(tensor) * len(self.workers)
+
+        if self.weights.is_meta:
+            gradient = await self._gradient(batch)
+            await synced.without_values(gradient, self.accumulated, add_up)
+            return gradient
+        await self._take_time_for(batch)
+        gradient, loss = await synced.learner.synced_gradient(self.weights, batch, self.rank, add_up)
+        self.note_loss(loss, len(batch), batch.number)
+        return gradient
+
+    async def _take_time_for(self, batch: Batch) -> None:
+        """On a simulated clock: wait as long as the gradient of a batch takes."""
 
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """The mean over all workers of their gradients on their batches, float32 [T].
@@ -417,7 +436,7 @@ class Node:
         await self._begin_gradient(batch)
         if self.groups:
             return await self.clip(await self._mean_on_wire(await self.part_gradient(batch), collective))
-        if isinstance(collective, Native) and isinstance(self.compression, Uncompressed):
+        if isinstance(collective, Native) and isinstance(self.compression, Uncompressed) and not self.synced:
             return await self._overlapped_mean_gradient(batch)
         return await self._mean_on_wire(await self.gradient(batch), collective)
 
@@ -1035,10 +1054,12 @@ class Node:
     """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
     own_update: Literal["", "task", "strategy"] = ""
     """whose code takes the steps of `learn` and `train`, if any"""
+    synced: SyncedGradient | None = None
+    """computes the gradients if the model has SyncBatchNorm"""
     warn: Callable[[str], None] = field(default=lambda warning: None)
     """tells the user something, once for all nodes of this process"""
-    reads_ahead: bool = False
-    """whether each batch names the one after it, so that a Dataset can be read in the meantime"""
+    reads_ahead: int = 0
+    """how many of the following ones each batch names, so that a Dataset can be read in the meantime"""
     wire: torch.dtype | None = None
     """see `rounded`; None: tensors keep their types"""
     recomputed_bytes: int = 0

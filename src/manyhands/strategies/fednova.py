@@ -37,7 +37,7 @@ class FedNova(Federated):
         if not await node.train(batches, pull=self.mu, anchor=weights[:size]):
             return ()
         change, distance = node.weights - weights, node.reach(len(batches), self.mu)
-        change[:size] /= distance  # but not batch statistics
+        change[:size] /= distance or 1  # but not batch statistics
         return change, change.new_full((1,), distance)
 
     def reply_sizes(self, node: "Node") -> tuple[int, ...]:

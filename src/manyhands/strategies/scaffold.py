@@ -49,7 +49,7 @@ class Scaffold(Federated):
         if not await node.train(batches, offset=theirs - own):
             return ()
         change, variate_change = node.weights - weights, own * 0
-        if node.lr > 0:  # at the end of some schedules, the weights have not changed
+        if batches and node.lr > 0:  # at the end of some schedules, the weights have not changed
             corrected = change[: len(own)] / (-node.lr * node.reach(len(batches)))  # the mean of g − c_i + c
             variate_change = corrected - theirs
             own.add_(variate_change)

@@ -124,6 +124,30 @@ def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, T
         yield tensor, part.view(tensor.shape)
 
 
+def training_mode(module: "nn.Module") -> "nn.Module":
+    """The model in training mode. If it is so already, the frozen parts that it has in evaluation mode stay there."""
+    kept = [layer for part in _left_evaluating(module) for layer in part.modules() if not layer.training]
+    module.train()  # an override may return nothing
+    for layer in kept:
+        layer.training = False
+    return module
+
+
+def _left_evaluating(module: "nn.Module") -> "Iterator[nn.Module]":
+    """A part that is still trained is in evaluation mode by accident: libraries return pretrained models like that."""
+    for part in module.children() if module.training else ():
+        if part.training:
+            yield from _left_evaluating(part)
+        elif not trainable(part) or hasattr(part, "running_mean"):
+            yield part
+        else:
+            yield from (one for one in part.modules() if hasattr(one, "running_mean") and _is_frozen(one))
+
+
+def _is_frozen(layer: "nn.Module") -> bool:
+    return {one.requires_grad for one in layer.parameters()} == {False}
+
+
 @contextmanager
 def evaluation_mode(module: "nn.Module") -> "Iterator[None]":
     """Evaluation mode inside the ``with`` block; afterwards, each submodule gets its own mode back."""

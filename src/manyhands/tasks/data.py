@@ -22,6 +22,7 @@ from manyhands.errors import UserError
 from manyhands.system import terminal
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
+from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, listed_labels
 from manyhands.tasks.tables.frames import Tables
 
@@ -35,31 +36,12 @@ class DataPart:
     """if each has its own dataset: their numbers of samples by name, in the order of the source"""
     classes: tuple[str, ...] = ()
     """their names, if the data have them"""
-    loader: "Loader | None" = None
+    loader: Loaders | None = None
     notes: tuple[str, ...] = ()
     """for `Task.notes`"""
     tables: Tables = field(default_factory=Tables)
     batch_size: int | None = None
     """of its DataLoader; the smallest, if each client has one"""
-
-
-@dataclass(frozen=True)
-class Loader:
-    """What a run does not take over from a DataLoader."""
-
-    batch_size: int | None
-    sampler: str
-    """its name, unless it takes each sample once"""
-    drops_last: bool
-
-    def replaced(self, batch_size: int) -> str:
-        """What differs in a run with this batch size, in one line; empty if nothing does."""
-        differences = [f"batches of {batch_size} samples (--batch-size), not {self.batch_size}"] * (
-            self.batch_size not in (None, batch_size)
-        )
-        differences += [f"its own random order, not the {self.sampler}"] * bool(self.sampler)
-        differences += ["the last, smaller batch too"] * self.drops_last
-        return f"the run differs from the DataLoader: it uses {', and '.join(differences)}" if differences else ""
 
 
 @dataclass(frozen=True)
@@ -75,10 +57,8 @@ class Conversion:
 
     def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, DataPart]:
         """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
-        ranks = {
-            np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")
-        }
-        clients = {name: self._clients(data, ranks) for name, data in given.items()}
+        listed, notes = self._lists_of_clients(given)
+        clients = {name: _clients(data, name in listed) for name, data in given.items()}
         opened = {
             name: {client: _open(data, client) for client, data in (clients[name] or {name: given[name]}).items()}
             for name in given
@@ -92,7 +72,7 @@ class Conversion:
             name: conversion._joined(name, clients[name], own) if clients[name] else conversion._one(own[name], name)
             for name, own in opened.items()
         }
-        return parts | {"train": replace(parts["train"], tables=tables)}
+        return parts | {"train": replace(parts["train"], tables=tables, notes=parts["train"].notes + notes)}
 
     # ---- one dataset
 
@@ -135,18 +115,15 @@ class Conversion:
         ):
             own = None  # a step of the user's own must get lists as torch collates them
         dataset, sampler = loader.dataset, getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
-        if listed := isinstance(loader.batch_sampler, Sequence):
+        if isinstance(loader.batch_sampler, Sequence):
             sampler = list(chain.from_iterable(loader.batch_sampler))
         if isinstance(sampler, torch_data.SubsetRandomSampler | Sequence):  # these choose the samples
             dataset = torch_data.Subset(dataset, list(getattr(sampler, "indices", sampler)))
-        usual = (torch_data.SequentialSampler, torch_data.SubsetRandomSampler, Sequence)
-        shuffles = type(sampler) is torch_data.RandomSampler and not (sampler.replacement or sampler._num_samples)
-        named = "" if shuffles or isinstance(sampler, usual) or _is_stream(dataset) else type(sampler).__name__
         data = replace(self, collate=self.collate or own)._one(dataset, name)
         data = replace(data, batch_size=getattr(loader.batch_sampler, "batch_size", None))
         if own not in (None, torch_data.default_collate) and not name.startswith("train"):
             data = _collated(data, own)
-        return replace(data, loader=Loader(loader.batch_size, "list of batches" if listed else named, loader.drop_last))
+        return replace(data, loader=Loaders.of(loader, name) if name.startswith("train") else None)
 
     def dataset(self, data: Any, name: str) -> Any:
         """Anything with a length and items."""
@@ -208,30 +185,35 @@ class Conversion:
 
     # ---- one dataset for each client
 
-    def _clients(self, data: Any, ranks: set[int]) -> dict[str, Any]:
-        """The datasets by name, if the data are several; ``ranks``: dimensions of the inputs of the other parts."""
-        if isinstance(data, Mapping) and data and all(map(_is_whole, data.values())):
-            return {str(name): own for name, own in data.items()}
-        if not isinstance(data, list | tuple) or not data:
-            return {}
-        several = all(_is_dataset(own) or callable(own) for own in data) or (
-            isinstance(data, list) and (all(map(_is_table, data)) or self._are_clients(data, ranks))
-        )
-        return {str(number): own for number, own in enumerate(data)} if several else {}
+    def _lists_of_clients(self, given: Mapping[str, Any]) -> tuple[set[str], tuple[str, ...]]:
+        """The parts in which each pair of tensors is a dataset, and a note if that is not certain.
 
-    def _are_clients(self, pairs: list[Any], ranks: set[int]) -> bool:
-        """Whether pairs of tensors are datasets. They could be items, such as a sentence and the tags of its words."""
-        lengths = set()
-        for pair in pairs:
-            if not isinstance(pair, tuple) or not all(getattr(part, "ndim", 0) for part in pair):
-                return False
-            if len(own := set(map(len, pair))) != 1:
-                return False
-            lengths |= own
-        first = pairs[0][0]
-        if ranks or _is_table(first):
-            return _is_table(first) or first.ndim in ranks
-        return len(lengths) > 1 and first.ndim > 1 and not self.collate
+        Pairs could also be items, such as a sentence and the tags of its words, or two images.
+        """
+        rows = {name: found for name, data in given.items() if (found := _rows_of_pairs(data))}
+        first = {name: given[name][0][0] for name in rows}
+        ranks = {
+            np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")
+        }
+        certain = {name for name, inputs in first.items() if _is_table(inputs) or inputs.ndim in ranks}
+        if certain or ranks or self.collate or "train" not in rows or first["train"].ndim < 2:
+            return certain, ()
+        if len(set(rows["train"])) > 1:
+            return set(rows), ()
+        count, each = len(rows["train"]), rows["train"][0]
+        if first["train"].ndim > 2 and each <= 4:  # the channels of an image
+            return set(), ()
+        if "test" in rows:
+            are_clients = len(rows["test"]) == count
+        else:
+            are_clients = _rank_of_items(given["test"]) == first["train"].ndim - 1
+        if are_clients:
+            note = (
+                f"train= is taken as {count} clients with {each} samples each; if these pairs are samples, stack them"
+            )
+            return set(rows), (note,) * (count > each)
+        note = f"train= is taken as {count} samples; if these pairs are clients, put them into a dict"
+        return set(), (note,) * (count < each)
 
     def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> DataPart:
         parts = {client: self._one(data, f"{name}[{client!r}]") for client, data in opened.items()}
@@ -242,6 +224,7 @@ class Conversion:
                 first, notes=(f"the IterableDatasets of the clients in {name}= were read once, to their end",)
             )
         first = replace(first, batch_size=min(filter(None, (part.batch_size for part in parts.values())), default=None))
+        first = replace(first, loader=Loaders.joined([part.loader for part in parts.values()], list(sizes.values())))
         if any(part.classes != first.classes for part in parts.values()):
             raise UserError(f"the datasets of {name}= have different classes: number them in the same way")
         tensors = [source for source in sources.values() if isinstance(source, Samples)]
@@ -271,6 +254,38 @@ def _collated(data: DataPart, collate: Collate | None) -> DataPart:
         if isinstance(source, Items)
         else data
     )
+
+
+def _clients(data: Any, are_pairs_of_clients: bool) -> dict[str, Any]:
+    """The datasets by name, if the data are several."""
+    if isinstance(data, Mapping) and data and all(map(_is_whole, data.values())):
+        return {str(name): own for name, own in data.items()}
+    if not isinstance(data, list | tuple) or not data:
+        return {}
+    several = all(_is_dataset(own) or callable(own) for own in data) or (
+        isinstance(data, list) and (all(map(_is_table, data)) or are_pairs_of_clients)
+    )
+    return {str(number): own for number, own in enumerate(data)} if several else {}
+
+
+def _rows_of_pairs(data: Any) -> list[int]:
+    """For a list of tuples, each with equally long tensors: these lengths. Empty for anything else."""
+    rows = []
+    for pair in data if isinstance(data, list) else ():
+        if not isinstance(pair, tuple) or not all(getattr(part, "ndim", 0) for part in pair):
+            return []
+        if len(set(map(len, pair))) != 1:
+            return []
+        rows.append(len(pair[0]))
+    return rows
+
+
+def _rank_of_items(data: Any) -> int | None:
+    """The dimensions of one input in a dataset of pairs; None if it is none."""
+    with suppress(Exception), seeds.seeded(0):
+        dataset = data.dataset if isinstance(data, torch_data.DataLoader) else data
+        return int((dataset.example(1)[0] if isinstance(dataset, Source) else dataset[0])[0].ndim)
+    return None
 
 
 def _open(data: Any, client: str) -> Any:

@@ -36,8 +36,8 @@ class Batch:
     """the epoch or round in which it is drawn, from 0"""
     place: int = 0
     """among the worker's batches of that epoch or round"""
-    upcoming: "Batch | None" = None
-    """the worker's next batch, if it can be read in the meantime"""
+    upcoming: "Sequence[Batch]" = ()
+    """the worker's next batches, if they can be read in the meantime"""
     places: int = 1
     """how many batches the worker has in that epoch or round"""
 
@@ -68,8 +68,38 @@ def micro_sizes(samples: int, micro_batch: int | None) -> list[int]:
     return [micro_batch] * full + [rest] * (rest > 0)
 
 
+@dataclass(frozen=True, eq=False, kw_only=True, slots=True)
+class Drawing:
+    """How a worker draws a pass over its samples."""
+
+    length: int
+    """the samples in a pass, before any are dropped"""
+    drops_last: bool = False
+    batch_size: int = 1
+    """of the batches that must then be full; a step may accumulate several"""
+    replacement: bool = False
+    chances: np.ndarray | None = None
+    """the weight of each of the worker's samples; None: all the same"""
+
+    @property
+    def kept(self) -> int:
+        """The samples in a pass that are not dropped."""
+        return self.length - self.length % self.batch_size * self.drops_last
+
+    def order(self, samples: np.ndarray, *purpose: int | str) -> np.ndarray:
+        """The ``length`` samples of a pass. Without replacement, none comes again before all others have come."""
+        if self.chances is None and not self.replacement and self.length <= len(samples):
+            return seeds.permutation(samples, *purpose)[: self.length]
+        stream, chances = seeds.stream(*purpose), np.ones(len(samples)) if self.chances is None else self.chances
+        size = self.length if self.replacement else np.count_nonzero(chances)
+        parts = [
+            stream.choice(samples, size, self.replacement, chances / chances.sum()) for _ in range(0, self.length, size)
+        ]
+        return np.concatenate(parts)[: self.length]
+
+
 class Sampler:
-    """An endless stream of a worker's samples: one random permutation after another.
+    """An endless stream of a worker's samples: one random permutation after another, or what a `Drawing` says.
 
     Permutation p depends only on (seed, rank, p), so the whole state is three integers.
     """
@@ -77,13 +107,17 @@ class Sampler:
     actor: "Actor | None" = None
     """what makes the worker's data, if they do not come from the training set"""
 
-    def __init__(self, samples: np.ndarray, batch_size: int, seed: int, rank: int) -> None:
-        self.samples = samples
-        self.batch_size = min(batch_size, len(samples))
+    def __init__(
+        self, samples: np.ndarray, batch_size: int, seed: int, rank: int, drawing: Drawing | None = None
+    ) -> None:
+        self.samples, self.drawing = samples, drawing or Drawing(length=len(samples))
+        self.length = self.drawing.kept or self.drawing.length
+        """of a pass in the stream, which cannot do without samples"""
+        self.batch_size = min(batch_size, self.length)
         self.seed, self.rank = seed, rank
         self.passes = 0
         """number of permutations started"""
-        self.offset = len(samples)
+        self.offset = self.length
         """samples of the current permutation that were used"""
         self.drawn = 0
         """number of batches drawn"""
@@ -91,7 +125,7 @@ class Sampler:
 
     def next_batch(self, size: int | None = None) -> np.ndarray:
         """The next samples of the stream: ``size``, or a whole batch. They may span two permutations."""
-        size = min(size or self.batch_size, len(self.samples))
+        size = min(size or self.batch_size, self.length)
         indices = self._take(size)
         if len(indices) < size:
             indices = np.concatenate([indices, self._take(size - len(indices))])
@@ -100,8 +134,7 @@ class Sampler:
 
     def one_pass(self) -> list[np.ndarray]:
         """A new permutation in batches, the last of which may be smaller."""
-        self.offset = len(self.samples)
-        order = self._take(len(self.samples))
+        order = self._new_pass()[: self.drawing.kept]
         batches = [order[start : start + self.batch_size] for start in range(0, len(order), self.batch_size)]
         self.drawn += len(batches)
         return batches
@@ -109,16 +142,24 @@ class Sampler:
     def whole(self) -> tuple[int, np.ndarray]:
         """The number of the next batch, and all samples in it."""
         number = self.drawn
-        return number, np.concatenate(self.one_pass())
+        self.drawn += ceil(self.drawing.length / self.batch_size)
+        return number, self._new_pass()
+
+    def _new_pass(self) -> np.ndarray:
+        self.passes, self.offset, self._order = self.passes + 1, self.length, None
+        return self._current_pass()
+
+    def _current_pass(self) -> np.ndarray:
+        return self.drawing.order(self.samples, self.seed, self.rank, "order", self.passes)
 
     def _take(self, count: int) -> np.ndarray:
-        if self.offset == len(self.samples):
+        if self.offset >= self.length:
             self.passes, self.offset, self._order = self.passes + 1, 0, None
         if self._order is None:
-            self._order = seeds.permutation(self.samples, self.seed, self.rank, "order", self.passes)
+            self._order = self._current_pass()[: self.length]
         taken = self._order[self.offset : self.offset + count]
         self.offset += len(taken)
-        if self.offset == len(self.samples):
+        if self.offset == self.length:
             self._order = None  # frees memory: of thousands of clients, most are idle for a while
         return taken
 

@@ -18,7 +18,8 @@ from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.optim.optimizers import Optimizer
 from manyhands.system.tensors import to_device
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
-from manyhands.tasks.data import Conversion, DataPart, ItemStream, Loader
+from manyhands.tasks.data import Conversion, DataPart, ItemStream
+from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.partition.features import check_groups, match_groups
@@ -162,7 +163,7 @@ class Task:
     loader_batch_sizes: Mapping[str, int] = field(default_factory=dict, repr=False)
     """by the name of each part of the data that came with a DataLoader"""
     encoding: Encoding | None = field(default=None, repr=False)
-    loader: Loader | None = field(default=None, repr=False)
+    loader: Loaders | None = field(default=None, repr=False)
     """of the training data, if they came with one"""
     notes: tuple[str, ...] = field(default=(), repr=False)
     """what a run does differently from the user's own loop, a line each"""
@@ -184,7 +185,9 @@ class Task:
             {"train": None, "test": None} | given, classes
         )
         self._set(schema=data["train"].tables.schema, encoding=data["train"].tables.encoding)
-        self._set(**{name: part.source for name, part in data.items()}, loader=data["train"].loader or self.loader)
+        if not (isinstance(self.train, Source) and self.loader and self.loader.fit(self.train)):
+            self._set(loader=data["train"].loader)
+        self._set(**{name: part.source for name, part in data.items()})
         self._set(notes=(*self.notes, *(note for part in data.values() for note in part.notes)))
         self._take_groups(data)
         self._take_batch_sizes(data)
@@ -387,9 +390,16 @@ class Task:
         """
         if self.clients:
             places = _first_of_each(self.groups, count)
-            return replace(self, train=self.train.select(places), groups=self.groups[places])
+            return replace(
+                self, train=self.train.select(places), groups=self.groups[places], loader=self.loader_of(places)
+            )
         groups = None if self.groups is None else self.groups[:count]
-        return replace(self, train=self.train.first(count), groups=groups)
+        train = self.train.first(count)
+        return replace(self, train=train, groups=groups, loader=self.loader_of(np.arange(len(train))))
+
+    def loader_of(self, places: Indices) -> Loaders | None:
+        """``loader`` for a task with the training samples at these positions."""
+        return self.loader.select(places) if self.loader else None
 
     def first_tests(self, count: int) -> "Task":
         """As `first`, for the test samples."""
@@ -444,7 +454,9 @@ class Task:
                 *self.notes,
                 "the validation data have the random transforms of train=; validation= avoids this",
             )
-        return replace(self, train=self.train.select(kept), validation=source.select(held), **split)
+        return replace(
+            self, train=self.train.select(kept), validation=source.select(held), loader=self.loader_of(kept), **split
+        )
 
     def with_model(self, change: Callable[[nn.Module], nn.Module]) -> "Task":
         """The same task with another model: what ``change`` returns for the one that the task makes."""

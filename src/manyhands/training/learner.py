@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.optim.optimizers import Optimizer, shapes_of
 from manyhands.system.spill import rest
-from manyhands.system.tensors import dense_layers, evaluation_mode
+from manyhands.system.tensors import dense_layers, evaluation_mode, training_mode
 from manyhands.tasks.models.shapes import moved
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.profile import Traits
@@ -74,7 +74,7 @@ class Learner:
         """of its run"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
         with seeds.seeded(seeds.of_weights(seed)):
-            self.module = moved(task.model(), device).train()
+            self.module = training_mode(moved(task.model(), device))
         self.traits = task.traits or UNEXAMINED
         self.state = ModelState(self.module, own_gradients=self.traits.touches_gradients)
         self._trainer = trainer_of(self.module)
@@ -109,6 +109,8 @@ class Learner:
         )
         self._reads = not isinstance(task.train, Samples)
         self._on_gpu = device.type != "cpu"
+        self._always_backward = False
+        """whether other workers wait in each backward pass"""
         self.eager = False
         """whether `autograd` must leave every layer to PyTorch, as the reference for a fast path"""
         self._prepare()
@@ -198,7 +200,7 @@ class Learner:
         losses: list[Tensor] = []
         whole, weighed = float(len(batch)), 0.0
         for place, part in enumerate(parts, 1):
-            last, data = place == len(parts), self.loader.inputs(part, rank)
+            last, data = place == len(parts), self._data(part, rank)
             self.state.refresh()
             if self._trainer:
                 self._trainer.move_to(batch)
@@ -214,7 +216,8 @@ class Learner:
                         self.state.gradient.mul_(whole / weighed)
                         losses, whole = [each * (whole / weighed) for each in losses], weighed
                     share = 1.0 if summed else weight / whole
-                    if weight or (last and module):  # a mean over nothing is NaN, but its gradient is zero
+                    # A mean over nothing is NaN, but its gradient is zero.
+                    if weight or (last and module) or self._always_backward:
                         (loss * share if term is None else (loss + term) * share).backward()  # type: ignore[no-untyped-call]
                 losses.append((loss.detach() if weight else loss.detach().nan_to_num()) * share)
             if self._reads and loss.is_cpu and weight and not loss.isfinite():
@@ -224,6 +227,9 @@ class Learner:
                 self.state.store()
                 self._constants.check()
         return total_loss(losses) / len(batch) if self.traits.sums else total_loss(losses)
+
+    def _data(self, part: Batch, rank: int) -> Any:
+        return self.loader.inputs(part, rank)
 
     def _forward(
         self, module: nn.Module | None, data: Any, look: bool, contrast: Contrast | None

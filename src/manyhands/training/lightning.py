@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
+from manyhands.system.tensors import training_mode
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 
@@ -62,10 +63,11 @@ def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
             changes["notes"] += (f"ReduceLROnPlateau follows the validation's {followed}, whatever {name} monitors",)
     if hooks := [hook for hook in dir(type(module)) if hook.startswith(_HOOKS) and _is_own(module, hook)]:
         changes["notes"] += (f"the run has no Trainer, so it does not call {', '.join(hooks)} of {name}",)
-    if frozen := [path for path, layer in module.named_modules() if path and not layer.training and module.training]:
+    before = {path: layer for path, layer in module.named_modules() if module.training and not layer.training}
+    training_mode(module)
+    if changed := [path for path, layer in before.items() if layer.training]:
         changes["notes"] += (
-            f"unlike a Trainer, the run puts '{frozen[0]}' of {name} into training mode: override train() to prevent "
-            "it",
+            f"unlike a Trainer, the run puts '{changed[0]}' of {name} into training mode: freeze it, or override train()",
         )
     return replace(task, **changes).with_model(_set_up), module
 

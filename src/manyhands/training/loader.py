@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -90,8 +91,7 @@ class BatchLoader:
     def read_ahead(self, parts: Sequence[Batch], rank: int) -> None:
         """Tell the reader of these micro-batches, and of those that follow."""
         if self.reader and parts[0].tensors is None:
-            upcoming = parts[0].upcoming
-            for part in (*parts, *(self.micro_batches(upcoming) if upcoming else ())):
+            for part in chain(parts, *map(self.micro_batches, parts[0].upcoming)):
                 self.reader.expect(part.indices, part.seed(self.seed, rank, "data"))
 
     def fetch(self, indices: Tensor, generator: torch.Generator | None = None) -> tuple[Tensor, ...]:

@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 from manyhands import seeds
 from manyhands.config.own_code import blaming
 from manyhands.errors import UserError
-from manyhands.system.tensors import evaluation_mode
+from manyhands.system.tensors import evaluation_mode, training_mode
 from manyhands.tasks.batches import describe
 from manyhands.tasks.models.shapes import copy_of, emptied, on_meta
 from manyhands.tasks.task import Task
@@ -24,6 +24,7 @@ from manyhands.training.evaluation_step import EvaluationStep
 from manyhands.training.known_layers import hooks_of
 from manyhands.training.lightning import as_lightning, is_lightning
 from manyhands.training.loss import loss_of
+from manyhands.training.synced_norm import with_own_norms
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
 """attribute of a model that was made with layers in evaluation mode"""
@@ -112,7 +113,7 @@ def _training(module: nn.Module) -> nn.Module:
     if any(tensor.is_cuda or tensor.is_mps for tensor in _tensors(module)):
         module.cpu()  # the run chooses the device
     before = [layer.training for layer in module.modules()]
-    module.train()  # an override may return nothing
+    training_mode(with_own_norms(module))
     if before != [layer.training for layer in module.modules()]:
         vars(module)[WAS_EVALUATING] = True
     return module

@@ -49,7 +49,7 @@ class Tracer:
         self._routes: dict[int, Route] = {}
         self.forward, self._passes = forward, {FEW: forward}
         with seeds.seeded(0):  # all processes must find the same route, also if it depends on the weights
-            self.model = (skeleton(step.task, own=True) if dry else step.task.model()).train()
+            self.model = skeleton(step.task, own=True) if dry else step.task.model()
             self._lists = lists_of(self.model)
             listed = set(chain(*self._lists))
             calls = Counter(block.name for block in forward.blocks if block.name in listed)
@@ -62,7 +62,7 @@ class Tracer:
                     raise
                 size = sum(parameter.nbytes for parameter in self.model.parameters())
                 check_memory(2 * size, "a model that looks at its values, even in a dry run, needs", "model")
-                self.model = step.task.model().train()
+                self.model = step.task.model()
                 self.route = self.route_for(FEW)
         if not dry:
             self.model = without_weights(lambda: self.model)

@@ -206,7 +206,7 @@ def try_pipeline(division: TracedDivision, traits: Traits) -> None:
     tracer, part = division.tracer, Batch(np.arange(FEW), 0)
     seed, task = partial(part.seed, 0, 0), tracer.step.task
     with seeds.seeded(0):
-        state = ModelState(task.model().train())
+        state = ModelState(task.model())
     weights, stages, vectors = state.read(), [], []
     for rank in range(division.mesh.holders):
         chunks = division.part(state.module, rank)
