@@ -67,6 +67,7 @@ def _prepare_server(specification: Specification, given: Task) -> Experiment:
     """The experiment of a server of sites, which never looks at data. The checks that need samples are the sites'."""
     check_specification(specification)
     fidelity.check_own_update(specification, given)
+    fidelity.check_loss_mean(specification)
     task = _adapted(adopt(without_data(given)), specification)
     lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
     task = replace(task, traits=Traits(lr=lr))
@@ -94,11 +95,13 @@ def prepare_as(
     task = _with_data(task, specification)
     task = _for_other_processes(task) if backend.starts_processes else task
     fidelity.check_own_update(specification, task)
+    fidelity.check_loss_mean(specification)
     adopted = adopt(task)
     task = examine(
         _adapted(adopted, specification), adopted, batch_size=specification.batch_size, predicts=kind is Outline
     )
     task = with_classes_of_data(task, specification, adopted.task.classes)
+    task = fidelity.with_loss_weights(task) if specification.loss_mean == "global" else task
     specification = _for_task(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):

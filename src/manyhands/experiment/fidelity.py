@@ -1,14 +1,35 @@
 """Where a run could not train as the user's own loop does: what is refused, and what gets a warning."""
 
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
 import torch
 
-from manyhands.errors import UserError
+from manyhands.errors import RunError, UserError
 from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.record_privacy import record_privacy
+from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies import AllReduce
+from manyhands.strategies.fedsgd import FedSGD
+from manyhands.strategies.parameter_server import ParameterServer
 from manyhands.tasks.batches import is_flat
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.training.scheduler import rate_of
+from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.updates.aggregation import Mean, UniformMean
+from manyhands.updates.privacy import NoPrivacy
+
+UNEVEN = 1.5
+"""the ratio of the weights of two workers' losses from which a mean of their means gets a warning"""
+COMPARED_WORKERS, COMPARED_STEPS = 4, 8
+"""whose batches are weighed for it; only a quarter of the steps if each needs a forward pass"""
+MOST_RATES = 20_000
+"""steps of a scheduler that are computed before a run"""
 
 
 def check_own_update(spec: Specification, task: Task) -> None:
@@ -19,6 +40,8 @@ def check_own_update(spec: Specification, task: Task) -> None:
     own = f"update= of {task.name}" if task.update else f"the local step of {strategy.name}"
     if task.update and strategy.own_step:
         raise UserError(f"{strategy.name} has its own local step or loss, which would replace {own}: remove one")
+    if privacy := record_privacy(spec):
+        raise UserError(f"--strategy.privacy {privacy} computes the gradients itself, and so does {own}: remove one")
     if task.acting:
         raise UserError(f"{own} needs a dataset, but the workers of {task.name} make their own data")
     alone = spec.size == 1 and isinstance(strategy, AllReduce)
@@ -70,7 +93,94 @@ def check_synced_norms(experiment: Experiment) -> None:
     obstacles = {
         "--mesh": experiment.placement.divided,
         "--accumulate": spec.accumulate > 1 and uneven,
+        "--loss-mean global": spec.loss_mean == "global",
         "update=": experiment.task.update,
     }
     if option := next((option for option, applies in obstacles.items() if applies), None):
         raise UserError(f"{layer}, which cannot be synchronised here with {option}: remove that, {instead}")
+
+
+def check_loss_mean(spec: Specification) -> None:
+    """Raise UserError if a server could not weigh gradients as ``--loss-mean global`` says."""
+    if spec.loss_mean != "global" or not isinstance(strategy := spec.strategy, ParameterServer | FedSGD):
+        return
+    if strategy.aggregation != (Mean() if isinstance(strategy, FedSGD) else UniformMean()):
+        raise UserError(
+            f"--loss-mean global weighs the gradients: remove --strategy.aggregation {strategy.aggregation}"
+        )
+    if isinstance(strategy, FedSGD) and strategy.privacy != NoPrivacy():
+        raise UserError("--loss-mean global sends the weight of each loss, which --strategy.privacy cannot protect")
+
+
+def with_loss_weights(task: Task) -> Task:
+    """The task with a loss whose weight is observed in each step, also if the examination has seen no need."""
+    if (profile := task.profile) is None or profile.traits.per_sample or profile.traits.sums or task.acting:
+        return task
+    return replace(task, profile=replace(profile, traits=replace(profile.traits, weighs=True)))
+
+
+def warnings(runtime: Runtime) -> list[str]:
+    """A line for each way in which the run will probably not do what is meant."""
+    if not runtime.experiment.task.has_data:
+        return []
+    return [*_dropped(runtime.experiment), *_vanishing_rate(runtime.experiment), *_uneven_losses(runtime)]
+
+
+def _dropped(experiment: Experiment) -> Iterator[str]:
+    spec, drawings = experiment.specification, experiment.drawings
+    strategy, small = spec.strategy, sum(one.length > 0 == one.kept for one in drawings)
+    if small and strategy.steps_locally:
+        passes = strategy.unit == "round" and not getattr(strategy, "local_steps", 0)
+        result = "drop_last leaves them no step" if passes else "they train on smaller ones despite drop_last"
+        yield f"{small} of the {spec.size} workers have less than a batch, so {result}: lower --batch-size"
+
+
+def _vanishing_rate(experiment: Experiment) -> Iterator[str]:
+    """Compares the rates in the first epoch, or the first half of a single one, with those that follow."""
+    plan, optimizer, unit = experiment.plan, experiment.optimizer, experiment.specification.strategy.unit
+    own = optimizer.flat.scheduled if isinstance(optimizer, TorchOptimizer) and experiment.task.scheduler else None
+    steps = own.steps if own else min(100, plan.steps_per_epoch) if unit == "epoch" else 1
+    first, rates = min(steps, plan.total * steps // 2, MOST_RATES // 2), []
+    with suppress(RunError):  # the run reports this when it gets there
+        for step in range(2 * first):
+            rates.append(plan.lr_at(step / steps / plan.total) * (rate_of(own.at(step)) if own else 1.0))
+    if len(rates) <= first or not (peak := max(rates[:first])):
+        return
+    reaches_zero = min(rates[rates.index(peak) : first - 1], default=peak) < 1e-9 * peak
+    if reaches_zero or max(rates[first:]) < 0.01 * peak:
+        advice = "check the schedule"
+        if own and not own.by_epoch:
+            advice = f"the scheduler steps {steps:,} times in it; if it counts epochs, add scheduler_interval='epoch'"
+        yield f"the learning rate falls below 1 % of its peak within the first {unit}: {advice}"
+
+
+def _uneven_losses(runtime: Runtime) -> Iterator[str]:
+    experiment = runtime.experiment
+    spec, traits, strategy = experiment.specification, experiment.task.traits, experiment.specification.strategy
+    one_by_one = isinstance(strategy, ParameterServer) and not strategy.consistency.waits
+    if one_by_one or not (strategy.sends_gradients or strategy.averages_gradients):
+        if spec.loss_mean == "global" and spec.size > 1:
+            yield f"--loss-mean global changes nothing, because {strategy.name} does not average gradients"
+        return
+    if spec.loss_mean == "global" or not (traits and traits.weighs) or record_privacy(spec):
+        return
+    ranks = [rank for rank in range(0, spec.size, experiment.mesh.holders) if len(experiment.split.train[rank])]
+    ranks = ranks[:: -(-len(ranks) // COMPARED_WORKERS)]
+    if len(ranks) < 2:
+        return
+    learner, samplers = runtime.make_learner(), {rank: runtime.sampler_of(rank) for rank in ranks}
+    steps = range(COMPARED_STEPS if traits.direct else COMPARED_STEPS // 4)
+    with suppress(Exception):  # the run reports a batch that fails, with its worker and step
+        weights = np.array(
+            [
+                [learner.weigh(Batch(one.next_batch(), step), rank) for rank, one in samplers.items() if one]
+                for step in steps
+            ]
+        )
+        for row in weights if strategy.unit == "epoch" else [weights.mean(0)]:
+            if row.max() > UNEVEN * row.min():
+                yield (
+                    f"the losses of the workers' batches are means over {row.min():g} to {row.max():g} tokens or class "
+                    "weights, but count the same, as in DDP: --loss-mean global gives the step of one worker on them all"
+                )
+                return

@@ -166,7 +166,7 @@ class Runtime:
                 compression=spec.strategy.compression,
                 wire=torch.bfloat16 if spec.wire == "bf16" else None,
                 faults=experiment.faults.get(rank, ()),
-                sampler=self._sampler(rank),
+                sampler=self.sampler_of(rank),
                 samples_per_worker=samples,
                 decay_mask=mask,
                 shard=self._shard(rank, layout),
@@ -174,6 +174,9 @@ class Runtime:
                 uses_all=learner.traits.known,
                 own_update="task" if experiment.task.update else "strategy" if experiment.has_own_update else "",
                 warn=warn,
+                global_mean=spec.loss_mean == "global",
+                sums=learner.traits.sums,
+                weigh_batch=learner.weigh if learner.traits.weighs and not record_privacy(spec) else None,
                 reads_ahead=max(1, self._readers) if learner.loader.reader else 0,
                 activations=self.activations if works else 0,
                 evaluates_after=spec.evaluates_after,
@@ -220,7 +223,7 @@ class Runtime:
         )
         return stage, learner.initial_weights[division.all_places(node.rank).to(self.device)]
 
-    def _sampler(self, rank: int) -> Sampler | None:
+    def sampler_of(self, rank: int) -> Sampler | None:
         spec = self.experiment.specification
         if rank >= spec.size or not len(self.experiment.split.train[rank]):
             return None

@@ -103,6 +103,9 @@ class Training:
     optimizer: Optimizer | None = None
     """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
     loss: CrossEntropy = _CROSS_ENTROPY
+    loss_mean: Literal["workers", "global"] = "workers"
+    """how strategies that average gradients count the workers' batches. workers: all the same, as DDP does; global: by
+    their tokens or class weights, which gives the step of one worker on the total batch"""
     pretrained: str = ""
     """folder of a finished run with the same model: start with its final weights; default: random ones"""
     samples: Count | None = None

@@ -176,10 +176,11 @@ class NodeAccount:
     environment_steps: int = 0
     """that the node has taken, if it makes its own data"""
     loss_sum: float = 0.0
-    """training loss, summed over ``loss_samples`` samples since the last row"""
-    loss_samples: int = 0
-    unread: list[tuple[Any, int, int]] = field(default_factory=list)
-    """losses that are still on a GPU, each with its number of samples and its step; see `Node.note_loss`"""
+    """training loss, summed over ``loss_samples`` since the last row"""
+    loss_samples: float = 0
+    """samples, or what else the loss is a mean over: tokens, or a sum of class weights"""
+    unread: list[tuple[Any, float, int]] = field(default_factory=list)
+    """losses that are still on a GPU, each with its weight and its step; see `Node.note_loss`"""
     figures: dict[str, float] = field(default_factory=dict)
     """what the node has counted since the start, by name, such as late replies"""
     logged: dict[str, tuple[float, int]] = field(default_factory=dict)

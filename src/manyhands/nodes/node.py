@@ -368,6 +368,10 @@ class Node:
 
     optimizer: Optimizer
     """takes the steps of `step` and `train`"""
+    global_mean: bool = False
+    """whether gradients count by the weights of their losses: ``--loss-mean global``"""
+    sums: bool = False
+    """whether the loss is a sum over a batch, so that the gradient of all batches is the sum of theirs"""
     job: int = NOTHING
     """the number by which its next local steps can be halted; NOTHING: they cannot be halted"""
     vector_bytes: int = 0
@@ -377,6 +381,7 @@ class Node:
         """Take a step on a batch with the node's own optimizer: `step` with the `gradient`, or the task's update."""
         if self.own_update and scale == 1:
             self._note_optimizer()
+            self._expect_losses([batch])
             await self._train([batch], Objective(kept=self.state, optimizer_state=self.optimizer_state), None)
         else:
             (await self.prepare_step(batch))(scale)
@@ -402,6 +407,7 @@ class Node:
                 "call node.learn(batch) or node.train(batches)"
             )
         self._last_batch = batch
+        self._expect_losses([batch])
         await self._act_for(batch)
 
     async def gradient(self, batch: Batch) -> Tensor:
@@ -431,14 +437,43 @@ class Node:
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """The mean over all workers of their gradients on their batches, float32 [T].
 
-        The cluster's own collective overlaps with the computation; others, and compression, start after it.
+        The cluster's own collective overlaps with the computation; others, compression and `weighted` start after it.
         """
         await self._begin_gradient(batch)
         if self.groups:
-            return await self.clip(await self._mean_on_wire(await self.part_gradient(batch), collective))
-        if isinstance(collective, Native) and isinstance(self.compression, Uncompressed) and not self.synced:
+            gradient = await self.weighted(await self.part_gradient(batch), batch)
+            return await self.clip(await self._mean_on_wire(gradient, collective))
+        is_plain = isinstance(self.compression, Uncompressed) and not (self.synced or self.global_mean)
+        if isinstance(collective, Native) and is_plain:
             return await self._overlapped_mean_gradient(batch)
-        return await self._mean_on_wire(await self.gradient(batch), collective)
+        return await self._mean_on_wire(await self.weighted(await self.gradient(batch), batch), collective)
+
+    async def weighted(self, gradient: Tensor, batch: Batch) -> Tensor:
+        """The gradient of a batch as it counts in a mean of all workers, by ``--loss-mean``. All workers call this."""
+        if not self.global_mean or len(self.workers) == 1:
+            return gradient
+        if self.sums:
+            return gradient * len(self.workers)
+        weight, (*others, last) = self.loss_weight(batch), self.groups.get("pipeline", [self.rank])
+        if self.rank == last:  # only it has seen the loss
+            await self.broadcast(others, weight)
+        else:
+            (weight,) = await self.receive(last)
+        return gradient * self.relative(weight, await self.all_reduce(weight))
+
+    def loss_weight(self, batch: Batch) -> Tensor:
+        """What the loss of a computed batch is a mean over, float32 [1]: its samples, tokens or class weights."""
+        return self.initial_weights.new_full((1,), len(batch) if batch.weight is None else batch.weight)
+
+    def by_weight(self, gradients: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
+        """As `weighted`, for a node that has the gradients of all workers, each with its `loss_weight`."""
+        mean = self.average(weights)
+        return [gradient * self.relative(weight, mean) for gradient, weight in zip(gradients, weights, strict=True)]
+
+    @staticmethod
+    def relative(value: Tensor, weight: Tensor) -> Tensor:
+        """A value divided by a mean `loss_weight`. If nothing counts, both are 0, and so is the result."""
+        return value / weight.clamp(min=1e-30)
 
     async def _mean_on_wire(self, gradient: Tensor, collective: Collective = NATIVE) -> Tensor:
         if self.wire is None or len(self.workers) == 1 or not isinstance(self.compression, Uncompressed):
@@ -489,6 +524,7 @@ class Node:
         before = self.spill.hold(self.weights.clone()) if self.keeps_weights and self.job != NOTHING else None
         offset = None if offset is None else self.spill.hold(offset)
         objective = Objective(pull, anchor, offset, fixed, self.state if self.own_update else None)
+        self._expect_losses(batches)
         done = await self._train(batches, objective, Contrast(*contrast) if contrast else None)
         if not done and isinstance(self.sampler, TurnSampler):
             self.sampler.skip()
@@ -747,7 +783,8 @@ class Node:
     def micro_batches(self, batch: Batch, count: int | None = None) -> list[Batch]:
         """Cut a batch into ``count`` micro-batches (default: one per accumulated batch) of at least one sample each."""
         parts = batch.split(count or self.accumulated)
-        self.held.weighs = len(parts) > 1 and not self.held.traits.per_sample
+        traits = self.held.traits
+        self.held.weighs = traits.weighs or (len(parts) > 1 and not traits.per_sample)
         self.weighing = Weighing(len(batch), len(parts)) if self.held.weighs else None
         return parts
 
@@ -796,8 +833,11 @@ class Node:
                 self.note_loss(outcome.loss.detach(), len(part), part.number)
             return gradient(len(part) / len(whole))
         share, losses = self.weighing.share(part, outcome), self.weighing.losses
-        if notes and len(losses) == self.weighing.parts:
-            self.note_loss(torch.stack(losses).sum() * self.weighing.correction, len(whole), part.number)
+        if len(losses) == self.weighing.parts:
+            whole.weight = self.weighing.total if self.weigh_batch else None
+            self._expect_losses([whole])
+            if notes:
+                self.note_loss(torch.stack(losses).sum() * self.weighing.correction, len(whole), part.number)
         return gradient(share)
 
     def _compare(
@@ -1056,6 +1096,8 @@ class Node:
     """whose code takes the steps of `learn` and `train`, if any"""
     synced: SyncedGradient | None = None
     """computes the gradients if the model has SyncBatchNorm"""
+    weigh_batch: Callable[[Batch, int], float] | None = None
+    """`Learner.weigh`; None if all samples count the same in the loss"""
     warn: Callable[[str], None] = field(default=lambda warning: None)
     """tells the user something, once for all nodes of this process"""
     reads_ahead: int = 0
@@ -1127,6 +1169,13 @@ class Node:
     lap: Callable[[], object] = field(default=lambda: None)
     """on a real clock: book the time since the last call as arithmetic"""
 
+    _unweighed: Mapping[int, Batch] = field(default_factory=dict)
+
+    def _expect_losses(self, batches: Sequence[Batch]) -> None:
+        """Let `note_loss` find the weights of these batches by their numbers."""
+        if self.weigh_batch:
+            self._unweighed = {batch.number: batch for batch in batches}
+
     def note_loss(self, loss: Tensor | float, samples: int, step: int) -> None:
         """Record the loss of one batch; raises RunError if it is not finite.
 
@@ -1134,10 +1183,13 @@ class Node:
         together: after some dozens of steps, and by `read_losses` at the end of an epoch or round.
         """
         self.account.samples += samples
+        weight: float = samples
+        if self.weigh_batch and (batch := self._unweighed.get(step)):
+            weight = batch.weight = self.weigh_batch(batch, self.rank) if batch.weight is None else batch.weight
         if isinstance(loss, float) or loss.is_cpu:
-            self._add_loss(float(loss), samples, step)
+            self._add_loss(float(loss), weight, step)
             return
-        self.account.unread.append((loss, samples, step))
+        self.account.unread.append((loss, weight, step))
         if len(self.account.unread) == READ_TOGETHER:
             self.read_losses()
 
@@ -1149,7 +1201,7 @@ class Node:
             for loss, (_, samples, step) in zip(losses, unread, strict=True):
                 self._add_loss(loss, samples, step)
 
-    def _add_loss(self, loss: float, samples: int, step: int) -> None:
+    def _add_loss(self, loss: float, samples: float, step: int) -> None:
         if not isfinite(loss):
             raise RunError(
                 f"the loss is {loss} at step {step} of worker {self.rank}: the training diverged; "

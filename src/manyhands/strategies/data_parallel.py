@@ -14,8 +14,8 @@ class DataParallel(Strategy):
     """A root worker sends all others the weights and a part of each batch, collects their gradients, and takes a step.
 
     This is what torch's DataParallel does on one host. The root is the first worker. It holds all the data and also
-    computes a part of the batch. The result is the same as with all-reduce, but all traffic passes through the root.
-    Batch statistics come from the root alone.
+    computes a part of the batch. The step is that of one worker on the whole batch, as with all-reduce and
+    ``--loss-mean global``, but all traffic passes through the root. Batch statistics come from the root alone.
     """
 
     paper = "Paszke et al. 2019, PyTorch: An Imperative Style, High-Performance Deep Learning Library"
@@ -49,13 +49,20 @@ class DataParallel(Strategy):
             busy = [rank for rank in node.workers if len(slices[rank][-1])]
             for rank in busy[1:]:
                 await node.send(rank, node.weights, *slices[rank], tag=batch.number)
-            gradients = [await node.gradient(replace(batch, tensors=slices[node.rank]))]
+            gradients = [await node.gradient(own := replace(batch, tensors=slices[node.rank]))]
             replies = await node.gather(busy[1:])
-            gradients += [node.decompress(payload, node.layout.parameters) for (payload,) in replies]
-            node.step(node.average(gradients, [len(slices[rank][-1]) for rank in busy]))
+            gradients += [node.decompress(payload, node.layout.parameters) for payload, *_ in replies]
+            if node.sums:
+                node.step(node.average(gradients) * len(busy))
+            elif node.weigh_batch:
+                weights = [node.loss_weight(own), *(weight for _, weight in replies)]
+                node.step(node.average(node.by_weight(gradients, weights)))
+            else:
+                node.step(node.average(gradients, [len(slices[rank][-1]) for rank in busy]))
 
     async def replica(self, node: "Node") -> None:
         async for message in node.incoming(node.coordinators[0]):
             node.weights, *samples = message
-            gradient = await node.gradient(node.batch_of(samples, message.tag))
-            await node.send(message.source, node.compress(gradient))
+            gradient = await node.gradient(batch := node.batch_of(samples, message.tag))
+            weight = [node.loss_weight(batch)] if node.weigh_batch else []
+            await node.send(message.source, node.compress(gradient), *weight)

@@ -38,5 +38,5 @@ class DeMo(Strategy):
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
-            gradient = await node.gradient(batch)
+            gradient = await node.weighted(await node.gradient(batch), batch)
             node.step(await node.mean(gradient, decay=self.momentum_decay, over=self.mean_over))

@@ -28,17 +28,26 @@ class FedSGD(Federated):
     steps_locally = False
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        """The gradient [T], followed by the change of the batch statistics."""
+        """The gradient [T], followed by the change of the batch statistics; for a global mean, also its weight."""
         (weights,) = received
         node.weights = weights
-        gradient = await node.gradient(node.whole_batch())
+        gradient = await node.gradient(batch := node.whole_batch())
         reply = node.weights - weights
         reply[: len(gradient)] = gradient
-        return (reply,)
+        if not node.global_mean:
+            return (reply,)
+        # The server weighs replies by their samples, so these are per sample.
+        samples = node.samples_of(node.rank)
+        weight = (reply.new_ones(1) if node.sums else node.loss_weight(batch)) / samples
+        reply[: len(gradient)] *= weight
+        return reply, weight / self.cohort_size(len(node.workers)) if node.sums else weight
+
+    def reply_sizes(self, node: "Node") -> tuple[int, ...]:
+        return super().reply_sizes(node) + (1,) * node.global_mean
 
     def update(self, node: "Node", mean: Tensors, clients: Sequence[int]) -> None:
-        (reply,), size = mean, node.layout.parameters
-        node.step(reply[:size])
+        reply, size = mean[0], node.layout.parameters
+        node.step(node.relative(reply[:size], mean[1]) if node.global_mean else reply[:size])
         node.buffers.add_(reply[size:])
 
     def __post_init__(self) -> None:

@@ -23,7 +23,7 @@ class PeerGradients(Strategy):
     async def worker(self, node: "Node") -> None:
         peers = [rank for rank in node.workers if rank != node.rank]
         async for batch in node.batches():
-            payloads = {node.rank: node.compress(await node.gradient(batch))}
+            payloads = {node.rank: node.compress(await node.weighted(await node.gradient(batch), batch))}
             await node.broadcast(peers, payloads[node.rank])
             for rank in peers:
                 (payloads[rank],) = await node.receive(rank)

@@ -60,7 +60,7 @@ class Zero(DividedModel):
         own = node.no_gradient(len(node.parameters))
         for block in range(len(node.chunks)):
             await node.gather_weights(block)
-        for block, gradient in enumerate(node.by_chunk(await node.part_gradient(batch))):
+        for block, gradient in enumerate(node.by_chunk(await node.weighted(await node.part_gradient(batch), batch))):
             own[node.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
         return own
 
@@ -68,8 +68,10 @@ class Zero(DividedModel):
         """The same, block by block: no worker ever has all gradients or, in stage 3, all weights."""
         means, parts = Means(node, self.overlap), node.micro_batches(batch)
         if node.weighing:  # gradients cannot be weighed after they are averaged
-            for part in parts[1:]:
+            for part in parts if node.global_mean else parts[1:]:
                 await node.weigh(part, partial(self.outputs, node))
+            batch.weight = node.weighing.total if node.global_mean and node.weigh_batch else None
+        factor = await node.weighted(node.parameters.new_ones(1), batch) if node.global_mean else None
         for part in parts:
             values, targets = await self.outputs(node, part)
             gradient: Tensor | None = node.compare(part, values, targets, batch)
@@ -78,7 +80,7 @@ class Zero(DividedModel):
                 whole = node.collect(block, means.travelling)
                 gradient = await backward(node, node.chunks[block], part, gradient)
                 await node.add_up_norms({block: whole})
-                await means.add(block, whole)
+                await means.add(block, whole if factor is None else whole.mul_(factor))
                 if self.stage == 3:
                     node.free_weights(block)
             await means.wait()

@@ -40,6 +40,8 @@ class Batch:
     """the worker's next batches, if they can be read in the meantime"""
     places: int = 1
     """how many batches the worker has in that epoch or round"""
+    weight: float | None = None
+    """what its loss is a mean over, such as its tokens. Whoever computes the loss fills it in, if `Traits.weighs`"""
 
     @property
     def tick(self) -> Tick:

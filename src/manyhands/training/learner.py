@@ -109,6 +109,8 @@ class Learner:
         )
         self._reads = not isinstance(task.train, Samples)
         self._on_gpu = device.type != "cpu"
+        self._output_shapes: dict[tuple[torch.Size, ...], torch.Size] = {}
+        """by the shapes in a batch"""
         self._always_backward = False
         """whether other workers wait in each backward pass"""
         self.eager = False
@@ -196,7 +198,7 @@ class Learner:
         """
         parts = self.loader.micro_batches(batch)
         self.loader.read_ahead(parts, rank)
-        look = len(parts) > 1 and not self.traits.per_sample
+        look = self.traits.weighs or (len(parts) > 1 and not self.traits.per_sample)
         losses: list[Tensor] = []
         whole, weighed = float(len(batch)), 0.0
         for place, part in enumerate(parts, 1):
@@ -213,7 +215,8 @@ class Learner:
                     weight = len(part) if weight is None else weight
                     weighed += weight
                     if last and look and not summed and 0 < weighed != whole:  # only now is the whole known
-                        self.state.gradient.mul_(whole / weighed)
+                        if losses:
+                            self.state.gradient.mul_(whole / weighed)
                         losses, whole = [each * (whole / weighed) for each in losses], weighed
                     share = 1.0 if summed else weight / whole
                     # A mean over nothing is NaN, but its gradient is zero.
@@ -226,7 +229,25 @@ class Learner:
                 self.state.gather()
                 self.state.store()
                 self._constants.check()
+        batch.weight = weighed if self.traits.weighs else None
         return total_loss(losses) / len(batch) if self.traits.sums else total_loss(losses)
+
+    def weigh(self, batch: Batch, rank: int) -> float:
+        """`Batch.weight` without a backward pass, for kernels that do not report it. It changes no weights."""
+        total = 0.0
+        for part in self.loader.micro_batches(batch):
+            data = self.loader.inputs(part, rank)
+            shapes = tuple(tensor.shape for tensor in data) if self.traits.direct else ()
+            with self._seeded(part, rank), torch.set_grad_enabled(not shapes):
+                if (shape := self._output_shapes.get(shapes)) is not None:  # the weight depends only on the targets
+                    outcome = self.step.compare(torch.zeros(shape, device=self.device), data[-1])
+                else:
+                    self.bind(self.initial_weights.clone())
+                    outcome = self.step(self.module, data)
+            if shapes and isinstance(outcome.outputs, Tensor):
+                self._output_shapes[shapes] = outcome.outputs.shape
+            total += len(part) if outcome.weight is None else outcome.weight
+        return total
 
     def _data(self, part: Batch, rank: int) -> Any:
         return self.loader.inputs(part, rank)

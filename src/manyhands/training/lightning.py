@@ -67,7 +67,7 @@ def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
     training_mode(module)
     if changed := [path for path, layer in before.items() if layer.training]:
         changes["notes"] += (
-            f"unlike a Trainer, the run puts '{changed[0]}' of {name} into training mode: freeze it, or override train()",
+            f"unlike a Trainer, the run puts '{changed[0]}' of {name} into training mode, because it is not frozen",
         )
     return replace(task, **changes).with_model(_set_up), module
 

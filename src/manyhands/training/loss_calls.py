@@ -59,6 +59,14 @@ class LossCalls(TorchFunctionMode):
         """Whether a cross-entropy was computed."""
         return any(call.function in _OVER_CLASSES for call in self._losses)
 
+    @property
+    def counts_unevenly(self) -> bool:
+        """Whether a loss has class weights or ignores a class of its own, or a sum is divided by a computed count."""
+        options = [call.arguments for call in self._losses if call.function in _OVER_CLASSES]
+        divisors = [call.arguments.get("target") for call in self._scalars.values() if call.function in _DIVISIONS]
+        by_class = any(one.get("weight") is not None or one.get("ignore_index", -100) != -100 for one in options)
+        return by_class or any(isinstance(divisor, Tensor) for divisor in divisors)
+
     def compared(self, loss: Tensor, main: Any) -> tuple[Tensor | None, Tensor | None]:
         """The outputs and targets of the only call of a loss; None if there are several, or none.
 

@@ -32,6 +32,8 @@ class LocalRound:
 
     def __init__(self, learner: Learner, weights: Tensor, rank: int, kept: dict[str, Tensor]) -> None:
         self._learner, self._weights = learner, weights.clone()
+        self._weight: float | None = None
+        """of the last `task_loss`"""
         self.rank = rank
         """the number of the client"""
         self.number = 0
@@ -41,7 +43,9 @@ class LocalRound:
 
     def task_loss(self, model: nn.Module, batch: Any) -> Tensor:
         """The loss that the task defines for a batch."""
-        return self._learner.step(model, batch, look=False).loss
+        outcome = self._learner.step(model, batch, look=self._learner.traits.weighs)
+        self._weight = outcome.weight
+        return outcome.loss
 
     @cached_property
     def start(self) -> nn.Module:
@@ -91,7 +95,7 @@ class UpdatingLearner(Learner):
         local = LocalRound(self, weights, rank, {} if objective.kept is None else objective.kept)
         losses: list[Tensor] = []
         for batch in batches:
-            local.number = batch.epoch
+            local.number, local._weight = batch.epoch, None
             with optimizers.holding(state, batch, lr):
                 losses.append(self._update(optimizers.made, batch, local, contrast))
             objective.restore(parameters, before)
@@ -126,11 +130,14 @@ class UpdatingLearner(Learner):
         ):
             if torch.is_autocast_enabled(self.device.type):
                 torch.set_autocast_cache_enabled(False)  # a second pass would get the weights of the first
-            outcome = self.step.of_update(update, self.module, data, look=False)
+            outcome = self.step.of_update(update, self.module, data, look=self.traits.weighs)
         self.state.store(stepped=True)
         if self._constants:
             self._constants.check()
-        return outcome.loss.to(self.device) / (len(batch) if self.traits.sums else 1)
+        batch.weight = next(one for one in (local._weight, outcome.weight, len(batch)) if one is not None)
+        return (outcome.loss if batch.weight else outcome.loss.nan_to_num()).to(self.device) / (
+            len(batch) if self.traits.sums else 1
+        )
 
     @contextmanager
     def _contrasting(self, contrast: Contrast, data: Any) -> Iterator[None]:

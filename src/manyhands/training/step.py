@@ -38,6 +38,8 @@ class StepOutput(NamedTuple):
     """whether the model or the step has computed the loss"""
     over_classes: bool = False
     """whether the loss has a cross-entropy in it"""
+    stated: bool = False
+    """whether the step has returned the weight"""
 
 
 class TaskStep:
@@ -123,7 +125,7 @@ class TaskStep:
             StepOutput(loss, told.get("outputs", outputs), told.get("targets", targets), own=True), calls
         )
         if calls and "weight" in told:
-            outcome = outcome._replace(weight=float(told["weight"]), summed=False)
+            outcome = outcome._replace(weight=float(told["weight"]), summed=False, stated=True)
         return outcome._replace(loss=loss.reshape(()))
 
     def compare(self, outputs: Any, targets: Any, *, look: bool = True) -> StepOutput:

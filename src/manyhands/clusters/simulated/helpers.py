@@ -46,7 +46,7 @@ class Helper:
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         """As `Learner.gradient`."""
         self._places[0] = weights
-        count, loss = self._ask(_gradient, batch, rank)
+        count, loss, batch.weight = self._ask(_gradient, batch, rank)
         weights[count:] = self._places[0, count:]  # batch statistics
         return self._places[1, :count].clone(), loss
 
@@ -60,7 +60,9 @@ class Helper:
             places = self._places[: len(part)].unbind()  # a small model has room for thousands
             for place, client in zip(places, part, strict=True):
                 place.copy_(client.weights)
-            losses += self._ask(_train, [replace(client, weights=NOWHERE) for client in part], optimizer, mask)
+            own, weights = self._ask(_train, [replace(client, weights=NOWHERE) for client in part], optimizer, mask)
+            losses += own
+            set_loss_weights(part, weights)
             for place, client in zip(places, part, strict=True):
                 client.weights.copy_(place)
             rest()
@@ -83,19 +85,29 @@ class Helper:
         self._process.join()
 
 
-def _gradient(learner: Learner, places: Tensor, batch: Batch, rank: int) -> tuple[int, Tensor]:
-    """Put the gradient in the second place; returns its length, and the loss."""
+def _gradient(learner: Learner, places: Tensor, batch: Batch, rank: int) -> tuple[int, Tensor, float | None]:
+    """Put the gradient in the second place; returns its length, the loss and its weight."""
     gradient, loss = learner.gradient(places[0], batch, rank)
     places[1, : len(gradient)] = gradient
-    return len(gradient), loss
+    return len(gradient), loss, batch.weight
 
 
 def _train(
     learner: Learner, places: Tensor, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
-) -> list[list[float]]:
+) -> tuple[list[list[float]], list[float | None]]:
     """Train clients whose weights are in these places."""
     there = [replace(client, weights=places[number]) for number, client in enumerate(clients)]
-    return learner.train_many(there, optimizer, mask)
+    return learner.train_many(there, optimizer, mask), loss_weights(clients)
+
+
+def loss_weights(clients: Sequence[ClientSteps]) -> list[float | None]:
+    """Those of all their batches, for the process that has the originals."""
+    return [batch.weight for client in clients for batch in client.batches]
+
+
+def set_loss_weights(clients: Sequence[ClientSteps], weights: Sequence[float | None]) -> None:
+    for batch, weight in zip((batch for client in clients for batch in client.batches), weights, strict=True):
+        batch.weight = weight
 
 
 def _serve(pipe: Connection, learner: Learner, places: Tensor) -> None:

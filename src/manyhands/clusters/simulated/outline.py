@@ -186,8 +186,8 @@ class DryRuntime(Runtime):
         count = stage.shares[-1].stop + Layout.of(stage.modules).buffers
         return stage, as_meta(torch.empty(count, device="meta", dtype=self.experiment.numbers))
 
-    def _sampler(self, rank: int) -> Sampler | None:
-        sampler = super()._sampler(rank)
+    def sampler_of(self, rank: int) -> Sampler | None:
+        sampler = super().sampler_of(rank)
         if sampler is None or sampler.actor:
             return sampler
         return _Unshuffled(sampler.samples, sampler.batch_size, sampler.seed, rank)

@@ -16,6 +16,7 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
 from manyhands.clusters.shipment import check_sendable
+from manyhands.clusters.simulated.helpers import loss_weights, set_loss_weights
 from manyhands.config.own_code import own_modules
 from manyhands.errors import RunError
 from manyhands.experiment.runtime import Runtime
@@ -75,7 +76,7 @@ class RayHelper:
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         """As `Learner.gradient`."""
-        gradient, loss, after = self._ask("gradient", weights, batch, rank)
+        gradient, loss, after, batch.weight = self._ask("gradient", weights, batch, rank)
         weights[len(gradient) :] = after  # batch statistics
         return gradient.clone(), loss
 
@@ -83,7 +84,8 @@ class RayHelper:
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
         """As `Learner.train_many`."""
-        weights, losses = self._ask("train_many", list(clients), optimizer, mask)
+        weights, losses, weighed = self._ask("train_many", list(clients), optimizer, mask)
+        set_loss_weights(clients, weighed)
         for client, trained in zip(clients, weights, strict=True):
             client.weights.copy_(trained)
         found: list[list[float]] = losses
@@ -101,17 +103,17 @@ class _Computer:
         torch.set_num_threads(1)
         self._learner = runtime.make_learner()
 
-    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor, Tensor]:
+    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor, Tensor, float | None]:
         weights = weights.clone()  # what Ray delivers cannot be changed
         gradient, loss = self._learner.gradient(weights, batch, rank)
-        return gradient, loss, weights[len(gradient) :]
+        return gradient, loss, weights[len(gradient) :], batch.weight
 
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
-    ) -> tuple[list[Tensor], list[list[float]]]:
+    ) -> tuple[list[Tensor], list[list[float]], list[float | None]]:
         own = [replace(client, weights=client.weights.clone()) for client in clients]
         losses = self._learner.train_many(own, optimizer, mask)
-        return [client.weights for client in own], losses
+        return [client.weights for client in own], losses, loss_weights(own)
 
 
 def _to_numpy(tensor: Tensor) -> Any:

@@ -59,6 +59,9 @@ class ManyWorkers:
             results = self._compute(list(full.values())) if full else []
         for place, (gradient, loss, statistics) in zip(full, results, strict=True):
             weights, batch, rank = requests[place]
+            if learner.traits.weighs and loss.isnan():  # perhaps a mean over nothing
+                found[place] = learner.gradient(weights, batch, rank)
+                continue
             self.step.check_numbers(loss, batch, rank)
             weights[learner.parameters :] = statistics
             found[place] = gradient, loss

@@ -17,6 +17,7 @@ from manyhands.system.tensors import count_parameters, evaluation_mode, statisti
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.profile import EXAMPLES, FEW, Feature, State, Traits
+from manyhands.tasks.sources import Items, Samples, listed_labels
 from manyhands.tasks.task import Task
 from manyhands.training.adapters import Adapter
 from manyhands.training.evaluation_step import EvaluationStep
@@ -28,6 +29,7 @@ from manyhands.training.inspection.testing import is_sum
 from manyhands.training.inspection.watch import Watch, global_generators, variables
 from manyhands.training.known_layers import hooks_of, is_known, is_ordinary
 from manyhands.training.loss import loss_of
+from manyhands.training.loss_calls import LossCalls
 from manyhands.training.state import checksum, untrained
 from manyhands.training.step import TaskStep
 
@@ -195,6 +197,7 @@ class Behaviour:
             touches_gradients=touches,
             differentiates=differentiates,
             sums=sums,
+            weighs=not (sums or self._dry) and _weighs(step, module, features),
             evaluation_flops=None if task.test_step else count.total or None,
         )
 
@@ -274,6 +277,31 @@ def _in_evaluation(step: EvaluationStep, module: nn.Module) -> tuple[bool, bool]
         except RuntimeError:  # it has not failed with gradients
             return True, True
         return False, global_generators() != before
+
+
+def _weighs(step: TaskStep, module: nn.Module, features: set[Feature]) -> bool:
+    """See `Traits.weighs`. The first batches may happen to be alike, so this also looks at how the loss counts."""
+    task = step.task
+    assert task.traits
+    if (task.traits.per_sample and not task.update) or task.acting:
+        return False
+    each = set()
+    for samples in (FEW, EXAMPLES):
+        batch = task.example(samples)
+        with seeds.seeded(0), uncompiled(), LossCalls() as calls:
+            outcome = step(module, batch)
+        module.zero_grad()
+        if outcome.weight is None:
+            return False
+        if calls.counts_unevenly or outcome.stated:
+            return True
+        each.add(outcome.weight / samples)
+    if len(each) > 1 or (each != {1} and features & {Feature.COLLATE, Feature.READS_VALUES}):
+        return True
+    if isinstance(task.train, Samples):
+        return calls.over_classes and bool(task.train.targets.min() < 0)
+    labels = listed_labels(task.train.dataset) if isinstance(task.train, Items) else None
+    return calls.over_classes and (each != {1} or (labels is not None and bool(labels.min() < 0)))
 
 
 def _sums(step: TaskStep, module: nn.Module) -> bool:

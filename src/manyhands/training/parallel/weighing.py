@@ -29,14 +29,18 @@ class Weighing:
     def share(self, part: Batch, outcome: StepOutput) -> float:
         self.note(part, outcome)
         if self.whole is None:
-            self.whole = (len(self.weights) == self.parts and sum(self.weights.values())) or self.samples
+            self.whole = (len(self.weights) == self.parts and self.total) or self.samples
         share = 1.0 if outcome.summed else self.weights[part.part] / self.whole
         reported = 1 / self.samples if outcome.summed else share  # a mean, also of a loss that is a sum
         self.losses.append(outcome.loss.detach() * reported if share else outcome.loss.new_zeros(()))
         return share
 
     @property
+    def total(self) -> float | None:
+        """The weight of the batch, once all parts are noted; None if the loss is a sum."""
+        return sum(self.weights.values()) if self.weights else None
+
+    @property
     def correction(self) -> float:
         """The factor that makes the shares add up to 1."""
-        total = sum(self.weights.values())
-        return self.whole / total if self.whole and total else 1.0
+        return self.whole / self.total if self.whole and self.total else 1.0
