@@ -181,6 +181,6 @@ def _uneven_losses(runtime: Runtime) -> Iterator[str]:
             if row.max() > UNEVEN * row.min():
                 yield (
                     f"the losses of the workers' batches are means over {row.min():g} to {row.max():g} tokens or class "
-                    "weights, but count the same, as in DDP: --loss-mean global gives the step of one worker on them all"
+                    "weights, but count the same, as in DDP: --loss-mean global gives the step of a single worker"
                 )
                 return

@@ -1,0 +1,68 @@
+"""Frozen parts in evaluation mode, and SyncBatchNorm."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from own_loop import DATA, assert_same, sgd, specify, trained
+from torch import nn
+
+from manyhands import Processes, RunView, StartingPoint, Task, lab
+from manyhands.errors import UserError
+from manyhands.system.tensors import training_mode
+
+
+def backbone(width=6):
+    return nn.Sequential(nn.Linear(width, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Dropout(0.5))
+
+
+def probe():
+    return nn.Sequential(nn.Linear(6, 6), backbone().requires_grad_(False).eval(), nn.Linear(8, 3))
+
+
+def on_total_batches(model, task):
+    """The final state of a plain loop on the batches of two workers together."""
+    point, optimizer = StartingPoint(specify("all-reduce"), task), sgd(model)
+    model.load_state_dict(point.model.state_dict())
+    for _ in range(6):
+        inputs, targets = map(torch.cat, zip(point.batch(0), point.batch(1), strict=True))
+        optimizer.zero_grad()
+        F.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("way", ["all-reduce", "zero"])
+def test_a_frozen_part_stays_in_evaluation_mode(way, tmp_path):
+    task = Task(model=probe, **DATA)
+    assert_same(trained(specify(way), task, tmp_path), on_total_batches(probe(), task))
+
+
+def test_a_pretrained_part_that_learns_is_put_into_training_mode():
+    def evaluating(model):
+        return [name for name, layer in training_mode(model).named_modules() if not layer.training]
+
+    assert evaluating(probe().eval()) == evaluating(nn.Sequential(backbone().eval())) == []
+    partly = nn.Sequential(backbone().requires_grad_(False), backbone(8)).eval()
+    assert evaluating(nn.Sequential(partly)) == ["0.0.1"]
+
+
+def normed():
+    return nn.Sequential(*backbone()[:3], nn.Unflatten(1, (2, 4)), nn.BatchNorm1d(2), nn.Flatten(), nn.Linear(8, 3))
+
+
+SYNCED = Task(model=lambda: nn.SyncBatchNorm.convert_sync_batchnorm(normed()), **DATA)
+
+
+@pytest.mark.fast_cases("simulated")
+@pytest.mark.parametrize("options", [{}, {"cluster": Processes()}], ids=["simulated", "processes"])
+def test_sync_batch_norm_is_batch_norm_on_the_total_batch(options, tmp_path):
+    assert_same(trained(specify("all-reduce", **options), SYNCED, tmp_path), on_total_batches(normed(), SYNCED))
+    row, predicted = RunView.read(tmp_path).history[-1], lab.dry_run(specify("all-reduce"), task=SYNCED)
+    assert row["bytes"] == predicted.rows[-1].bytes_sent
+    assert options or row["seconds"] == predicted.seconds
+
+
+@pytest.mark.parametrize("way", ["fedavg", "zero"])
+def test_other_strategies_say_what_to_use(way):
+    with pytest.raises(UserError, match=f"'1' is a SyncBatchNorm, which {way} cannot synchronise: use all-reduce"):
+        lab.prepare(specify(way), SYNCED)
