@@ -146,7 +146,7 @@ def _vanishing_rate(experiment: Experiment) -> Iterator[str]:
             rates.append(plan.lr_at(step / steps / plan.total) * (rate_of(own.at(step)) if own else 1.0))
     if len(rates) <= first or not (peak := max(rates[:first])):
         return
-    reaches_zero = min(rates[rates.index(peak) : first - 1], default=peak) < 1e-9 * peak
+    reaches_zero = (np.array(rates) < 1e-9 * np.maximum.accumulate(rates))[: first - 1].any()
     if reaches_zero or max(rates[first:]) < 0.01 * peak:
         advice = "check the schedule"
         if own and not own.by_epoch:

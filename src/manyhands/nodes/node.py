@@ -830,7 +830,8 @@ class Node:
             return gradient(1.0)
         if self.weighing is None:
             if notes:
-                self.note_loss(outcome.loss.detach(), len(part), part.number)
+                loss = outcome.loss.detach()
+                self.note_loss(loss / len(part) if self.sums else loss, len(part), part.number)
             return gradient(len(part) / len(whole))
         share, losses = self.weighing.share(part, outcome), self.weighing.losses
         if len(losses) == self.weighing.parts:

@@ -82,7 +82,7 @@ class Strategy(Component):
     steps of their own before they communicate, each has the noise of one worker's batch"""
     averages_gradients: ClassVar[bool] = False
     """whether N workers with batch size b take the same steps as one worker with batch size N · b, without compression,
-    batch statistics and skewed data"""
+    batch statistics, skewed data and losses of uneven weight"""
     sends_gradients: ClassVar[bool] = False
     """whether workers send gradients, which a task with its own ``update`` does not give"""
     local_passes: ClassVar[float] = 1.0
