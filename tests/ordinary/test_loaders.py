@@ -11,6 +11,8 @@ from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, Tens
 
 from manyhands import RunView, StartingPoint, Task, lab, train
 from manyhands.errors import UserError
+from manyhands.experiment.fidelity import warnings
+from manyhands.experiment.runtime import Runtime
 
 
 def rows(count):
@@ -55,8 +57,9 @@ def test_each_client_has_the_batches_of_its_own_loader():
 @pytest.mark.fast_cases("scaffold")
 @pytest.mark.parametrize("way", ["fedavg", "scaffold", "fednova", "local-sgd"])
 def test_a_client_without_a_full_batch_gets_a_warning(way, tmp_path):
-    run = RunView.read(train(specify(way, drop_last=True), task=task_of([rows(17), rows(3)]), out=tmp_path))
-    assert "1 of the 2 workers have less than a batch" in run.record["warnings"][0]
+    specification, task = specify(way, drop_last=True), task_of([rows(17), rows(3)])
+    assert "1 of the 2 workers have less than a batch" in warnings(Runtime(lab.prepare(specification, task)))[0]
+    run = RunView.read(train(specification, task=task, out=tmp_path))
     assert run.history[-1]["samples"] == (22 if way == "local-sgd" else 32)
     assert run.history[-1]["test_loss"] < 10
 
@@ -81,7 +84,6 @@ def test_weighted_draws_go_on_after_a_stop(tmp_path):
     ("loader", "message"),
     [
         (DataLoader(rows(5), 8, drop_last=True), "drop_last leaves no batch"),
-        (DataLoader(rows(9), 8), "--drop-last"),
         (DataLoader(rows(8), 8, sampler=WeightedRandomSampler([1, 9], 8)), "2 weights for 8 samples"),
         (DataLoader(rows(2), 8, sampler=WeightedRandomSampler([1, -1], 8)), "at least 0"),
     ],

@@ -204,10 +204,13 @@ class CompiledLearner(VectorLearner):
         tensors = [self.loader.inputs(part, rank) for part in parts]
         if not all(map(step.takes, tensors)):
             return self._add_eagerly(gradient, weights, batch, rank)
-        losses = []
+        losses, statistics = [], weights[self.parameters :].clone()
         for part, data in zip(parts, tensors, strict=True):
             with step.naming_faults([(weights, part, rank)]):
                 own, loss, weights[self.parameters :] = self.compiled(weights, data)
+            if self.traits.weighs and loss.isnan():  # perhaps a mean over nothing
+                weights[self.parameters :] = statistics
+                return self._add_eagerly(self.clear(gradient), weights, batch, rank)
             step.check_numbers(loss, part, rank)
             gradient.add_(own, alpha=1 / len(parts))
             losses.append(loss / len(parts))
@@ -234,13 +237,17 @@ class GraphLearner(FastLearner):
         assert weights is not None
         if len(parts) > 1 and not self._accumulates:
             return self.autograd(batch, rank)
-        losses = []
+        losses, statistics = [], weights[self.parameters :].clone() if self.traits.weighs else None
         for part in parts:
             share = len(part) / len(batch)
             gradient, loss = self._recorded(weights, *self.loader.inputs(part, rank))
             total.add_(gradient, alpha=share)
             losses.append(loss * share)
             self.bind(weights)  # a recording has its own
+            if statistics is not None and loss.isnan():  # perhaps a mean over nothing
+                weights[self.parameters :] = statistics
+                self.clear(total)
+                return self.autograd(batch, rank)
         return total_loss(losses)
 
     def _compute(self, weights: Tensor, *data: Tensor) -> tuple[Tensor, Tensor]:
