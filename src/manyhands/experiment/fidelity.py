@@ -75,6 +75,9 @@ def check_drawing(experiment: Experiment) -> None:
             f"drop_last leaves no batch of {drawings[0].batch_size} samples, because no worker has more than "
             f"{max(one.length for one in drawings)}: lower --batch-size"
         )
+    loaders = experiment.task.loader.each if experiment.task.loader else ()
+    if (privacy := record_privacy(spec)) and any(one.weighted or one.draws != 1 for one in loaders):
+        raise UserError(f"--strategy.privacy {privacy} draws all records alike: remove the sampler of the DataLoader")
     for rank, drawing in enumerate(drawings):
         if drawing.chances is not None and not drawing.chances.any():
             raise UserError(f"the sampler gives all samples of worker {rank} the weight 0: remove them from the data")
