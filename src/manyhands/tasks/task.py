@@ -294,7 +294,7 @@ class Task:
             self._set(notes=(*self.notes, f"{numbered}, and classes= only renames the numbers: change its targets"))
         tensors = {name: part for name, part in self._parts.items() if isinstance(part, Samples)}
         if "train" in tensors and self.loss is None and self.step is None:
-            classes = self._classes_in(tensors, classes)
+            classes = self._classes_in({"train": tensors["train"]} if self.test_step else tensors, classes)
         metrics = () if isinstance(self.metrics, Guess) else as_measures(self.metrics)
         usual = ACCURACY if classes or (self.loss is None and self.step is None and not tensors) else LOSS
         self._set(classes=classes, metrics=metrics or Guess([usual]))

@@ -377,11 +377,12 @@ class Learner:
         tallies: Tallies | None = None,
     ) -> Evaluation:
         """Evaluate the model with these weights on the samples, as `training.evaluation.evaluate` does."""
-        self.state.bind(weights, protect=not self.traits.known and self.buffers > 0)
+        is_own = not self.traits.known or self.task.test_step is not None
+        self.state.bind(weights, protect=is_own and self.buffers > 0)
         if self._trainer:
             self._trainer.move_to(None)
         seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
-        draws = self.stochastic and (not self.traits.known or self.task.test_step is not None)
+        draws = self.stochastic and is_own
         with seeds.seeded(seed, self.device) if draws else nullcontext(), self._computing():
             return evaluate(
                 self.module,
