@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from hypothesis import settings
 
 from manyhands.experiment.cluster import CLUSTERS
@@ -25,6 +26,7 @@ from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.training.inspection import behaviour
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # two test processes would wait for each other's threads
+torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))  # this process has imported torch already
 sys.path.insert(0, str(Path(__file__).parent))
 settings.register_profile("patient", deadline=None, max_examples=50)
 settings.load_profile("patient")
