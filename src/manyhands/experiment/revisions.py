@@ -160,6 +160,10 @@ def _split_changed_layers(specification: Specification, task: "Task", model: "nn
     return not all(map(can_split, blocks)) or any(map(hooks_of, model.parameters()))
 
 
+def _misread_table(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(task.encoding and task.encoding.corrected)
+
+
 def _has(feature: str) -> Callable[[Specification, "Task", "nn.Module"], bool]:
     """Concerns the tasks with the `Feature` of this name."""
     return lambda _, task, __: bool(task.traits and any(one.name == feature for one in task.traits.features))
@@ -261,6 +265,7 @@ REVISIONS: dict[int, Revision] = {
     15: Revision("combines the metrics of clients that are not alike correctly", _averaged_metrics),
     16: Revision("sees that a lower first metric is better", _selects_by_an_error, was_right=_knew_the_direction),
     17: Revision("computes ε for the rounds and clients that a run had", _planned_privacy),
+    18: Revision("tells identifiers, codes, missing labels and totals in a table from its data", _misread_table),
 }
 
 

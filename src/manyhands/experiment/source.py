@@ -108,6 +108,8 @@ def _settings(task: "Task") -> dict[str, str]:
     }
     settings |= {"reduction": task.reduction, "scale_inputs": task.scale_inputs is not None and str(task.scale_inputs)}
     settings |= {"test_batch_size": task.test_batch_size}
+    if task.schema and "schema=" in task.name:  # its scaling is in the model, and so not in the digest of the data
+        settings["the schema"] = task.schema.digest
     return {name: _digest(repr(value)) for name, value in settings.items() if value}
 
 

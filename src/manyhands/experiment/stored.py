@@ -6,10 +6,12 @@ from pathlib import Path
 from manyhands.config.json_files import Json
 from manyhands.config.own_code import file_of
 from manyhands.experiment.beginning import Beginning
+from manyhands.experiment.cluster import Sites
 from manyhands.experiment.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.revisions import IN_BLOCKS, OBSERVED_SCALING, REVISIONS, TESTS_ALL_CLIENTS
 from manyhands.experiment.specification import Specification
+from manyhands.experiment.stored_tables import stored_table
 from manyhands.measures import headline_of
 from manyhands.system import terminal
 from manyhands.tasks.registry import load_task
@@ -18,6 +20,8 @@ from manyhands.tasks.task import Metric, Task
 
 def task_as_begun(record: Json, specification: Specification, task: Task | None, data_dir: Path | None) -> Task | None:
     """The task with the test samples of a stored run, and with the direction that it has assumed for its metric."""
+    if task is None and not isinstance(specification.cluster, Sites):  # a server of sites reads no table
+        task = stored_table(record, specification.task)
     count, selects = specification.test_samples, specification.may_stop_early or specification.keep == "best"
     if task is None and (count or selects) and file_of(specification.task):
         task = load_task(specification.task, data_dir, augment=specification.augment)

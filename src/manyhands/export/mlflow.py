@@ -27,7 +27,10 @@ from manyhands.system import shell
 
 STORE, ARTIFACTS = "mlflow.db", "mlflow-artifacts"  # next to the runs
 FOLDER = "manyhands.folder"  # the tag that identifies a run
-FILES = ("run.json", "evaluation.json", "ledger.json", "partition.json", "report.html", "model.safetensors")
+FILES = (
+    *("run.json", "evaluation.json", "ledger.json", "partition.json", "report.html"),
+    *("model.safetensors", "model.json", "schema.json"),
+)
 AT_ONCE = 1000  # metrics in one request
 LONGEST_KEY = 240  # MLflow takes 250 characters
 STATUS = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED", "running": "RUNNING"}

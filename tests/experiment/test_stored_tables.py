@@ -1,0 +1,57 @@
+"""A stored run reads its table as it did when it began."""
+
+from pathlib import Path
+
+import pytest
+
+from manyhands import Specification, lab
+from manyhands.errors import UserError
+from manyhands.experiment.stored_tables import check_pretrained, stored_table
+from manyhands.runs.folder import RunFolder
+from manyhands.tasks.registry import load_task
+
+NAME = "a.csv/logistic:missing=mean"
+SPECIFICATION = Specification(task=NAME, workers=1, epochs=3, batch_size=8)
+ROWS = [
+    ["patient_id", "dose", "", "smoker", "label", "cost"],
+    *(
+        [1000 + row**2, row % 7 / 2 or "", row % 3, row % 5 == 0, ["no", "yes", "NA"][row % 3], row * 1.5]
+        for row in range(40)
+    ),
+]
+
+
+def write(order=range(6)):
+    Path("a.csv").write_text("\n".join(",".join(str(row[place]) for place in order) for row in ROWS))
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write()
+
+
+def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(capsys):
+    def stop(row):
+        if row["completed"] == 2:
+            raise KeyboardInterrupt
+
+    task = stored_table({"specification": {"task": NAME}}, NAME)
+    assert (task.train.digest, task.test.digest) == ("7bd5f1e1ead1987d", "f757974dc66e2b34")  # from that release
+    whole, stopped = lab.train(SPECIFICATION, task=task, out="whole"), RunFolder(Path("stopped"))
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(SPECIFICATION, task=task, out=stopped.path, observer=stop)
+    record = stopped.read_run()
+    del record["understood"]["schema"]
+    stopped.update_run(understood=record["understood"], source=record["source"] | {"revisions": []})
+    assert (lab.resume(stopped.path) / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
+    assert "tells identifiers" in capsys.readouterr().err
+
+
+def test_columns_can_change_places_after_a_run():
+    run = lab.train(SPECIFICATION, out="run")
+    check_pretrained(run, load_task(NAME))
+    write([0, 5, 2, 3, 4, 1])
+    assert lab.evaluate(run).loss == RunFolder(run).read_last_row()["test_loss"]
+    with pytest.raises(UserError, match="give the task schema="):
+        check_pretrained(run, load_task(NAME))
