@@ -179,7 +179,8 @@ class Scores(TypedDict):
 
     samples: Annotated[int, Bounds(least=1, most=10**12)]
     loss_sum: Sum
-    loss_weight: Annotated[float, Bounds(least=1e-9, most=1e60)] | None
+    loss_weight: Annotated[float, Bounds(least=0, most=1e60)] | None
+    """0 if it has no loss"""
     right: Number
     classified: Number
     sums: dict[str, Sum]

@@ -1,7 +1,8 @@
 """Evaluations on their way from the sites to the server: only sums leave a site."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from math import isfinite, nan
 
 import numpy as np
@@ -21,7 +22,7 @@ def scores_of(evaluation: Evaluation) -> Scores:
     return {
         "samples": evaluation.samples,
         "loss_sum": evaluation.loss_sum or 0.0,
-        "loss_weight": evaluation.loss_weight,
+        "loss_weight": 0.0 if evaluation.loss_sum is None else evaluation.loss_weight,
         "right": evaluation.right,
         "classified": int(evaluation.confusion.sum()),
         "sums": {name: total for name, total in evaluation.sums.items() if isfinite(total)},
@@ -32,7 +33,7 @@ def check_tested(tested: Packet, classes: int) -> None:
     """Raise BadMessageError if the numbers in a site's answer cannot be those of an evaluation."""
     head = tested.head
     for scores in filter(None, (head["test"], head["validation"], head["own"])):
-        if not scores["right"] <= scores["classified"] <= scores["samples"]:
+        if not scores["right"] <= scores["classified"] <= scores["samples"] or 0 < (scores["loss_weight"] or 0) < 1e-9:
             raise BadMessageError("the numbers of its evaluation contradict each other")
     if head["own"] and not (head["test"] and head["own"]["samples"] == head["test"]["samples"]):
         raise BadMessageError("its two evaluations have different samples")
@@ -76,6 +77,19 @@ def _alike(
     }
 
 
+def caveats(answers: Mapping[str, Packet], metrics: tuple[Measure, ...]) -> Iterator[str]:
+    """How the run's metrics differ from those of the pooled samples, from the answers of the sites by name."""
+    for metric in (metric for metric in metrics if isinstance(metric, Metric)):
+        if metric.whole:
+            yield (
+                f"'{metric.name}' is the mean of the sites' values, because their outputs may not leave them; "
+                "what a site's samples do not define, such as the AUC of a missing class, is left out"
+            )
+        for site, part in product(answers, ("test", "validation")):
+            if (scores := answers[site].head[part]) and metric.name not in scores["sums"]:
+                yield f"'{metric.name}' has no value for the {part} samples of {site}, so they are left out"
+
+
 def record_of(evaluation: Evaluation, sent: Scores, completed: int) -> SiteTestRecord:
     """A site's entry in ``sites.json``, with only the metrics that it has sent."""
     own = [metric for metric in evaluation.metrics if not isinstance(metric, Metric) or metric.name in sent["sums"]]
@@ -89,7 +103,7 @@ def evaluation_of(scores: Scores, has_classes: bool) -> Evaluation:
     pooled = [[scores["right"], scores["classified"] - scores["right"]]]
     return Evaluation(
         samples=scores["samples"],
-        loss_sum=scores["loss_sum"],
+        loss_sum=None if scores["loss_weight"] == 0 else scores["loss_sum"],
         loss_weight=scores["loss_weight"],
         confusion=np.array(pooled, np.int64) if has_classes else np.zeros((0, 0), np.int64),
     )

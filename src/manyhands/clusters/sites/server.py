@@ -25,7 +25,14 @@ from manyhands.clusters.sites.messages import (
     Work,
 )
 from manyhands.clusters.sites.privacy import enforcing
-from manyhands.clusters.sites.scores import NOTHING_TESTED, check_tested, evaluation_of, evaluations_of, record_of
+from manyhands.clusters.sites.scores import (
+    NOTHING_TESTED,
+    caveats,
+    check_tested,
+    evaluation_of,
+    evaluations_of,
+    record_of,
+)
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError
 from manyhands.experiment.checkpoint import Checkpoint
@@ -451,6 +458,8 @@ class Server:
         self.wait(lambda: self._hub.is_idle)
 
         metrics = self._runtime.experiment.task.metrics
+        for caveat in caveats({self._hub.members[rank].name: answers[rank] for rank in sorted(answers)}, metrics):
+            self._writer.recorder.warn(caveat)
         given = evaluations_of(answers, metrics, self._classes)
         for rank, evaluation in given.items():
             self._hub.members[rank].record["test"] = record_of(evaluation, answers[rank].head["test"], completed)
@@ -459,7 +468,7 @@ class Server:
         for worker in self._workers:
             scores = answers[worker.rank].head["own"] if worker.rank in answers else None
             own = evaluation_of(scores, bool(self._classes)) if scores else None
-            clients[worker.rank] = AtClient(worker.account.mean_loss, own, given.get(worker.rank))
+            clients[worker.rank] = AtClient(worker.account.mean_loss, own)
         by_client = ByClient.gather(given, len(self._workers))
         return replace(Evaluation.merge(list(given.values())), by_client=by_client), clients
 

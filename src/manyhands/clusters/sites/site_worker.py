@@ -156,13 +156,13 @@ class SiteWorker:
         if self._shared == "none" or not order.tensors or not len(places := split.test[self._rank]):
             return Packet(Tested, head), None
         weights, samples = self._weights_in(order), task.test.select(places)
-        test = self._learner.evaluate(weights, samples)
+        test = self._evaluator.at_site(self._learner, weights, "test", self._rank)
         found = {"test": test}
-        if task.validation is not None and len(places := split.validation[self._rank]):
-            found["validation"] = self._learner.evaluate(weights, task.validation.select(places))
+        if task.validation is not None and len(split.validation[self._rank]):
+            found["validation"] = self._evaluator.at_site(self._learner, weights, "validation", self._rank)
         if order.head["own"] and self._node.holds_weights:
             found["own"] = self._learner.evaluate(self._node.weights, samples, measured=False)
-        if not all(isfinite(one.loss or 0.0) for one in found.values()):
+        if not all(isfinite(one.loss_sum or 0.0) for one in found.values()):
             raise DivergedError("the test loss at this site is not finite: check its data, or the training diverged")
         confusion = (torch.from_numpy(test.confusion),) if self._shared == "confusion" and test.classes else ()
         return Packet(Tested, head | {part: scores_of(one) for part, one in found.items()}, confusion), test
@@ -180,4 +180,4 @@ class SiteWorker:
         weights, personal = order.tensors[0].to(self._runtime.device), self._evaluator.personal
         if not self._reach(order) and personal is not None:
             raise RunError("the server asks for personal weights that this site has not saved")
-        return weights if personal is None else self._evaluator.given(self._node, weights, personal)
+        return self._evaluator.with_own(weights, self._node.state.get("personal"), self._node.initial_weights)
