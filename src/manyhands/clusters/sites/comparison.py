@@ -28,7 +28,7 @@ from manyhands.runs.format import TaskPart
 from manyhands.system.tensors import statistics_of
 from manyhands.tasks.sources import digest_of
 from manyhands.tasks.task import Guess, Task
-from manyhands.training.torch_optimizer import optimizer_for
+from manyhands.training.torch_optimizer import optimizers_for
 
 TOLERANCE = 1e-4
 """for constant buffers, such as a table of sines, which machines round differently"""
@@ -140,7 +140,7 @@ def _texts(experiment: Experiment, module: nn.Module) -> dict[TaskPart, list[str
     steps_itself = isinstance(specification.chosen_optimizer, FromTask) and callable(task.optimizer)
     return {
         "model": list(_of_layers(module)),
-        "loss": [*_of_code(task.loss), *_of_code(task.step)],
+        "loss": [*_of_code(task.loss), *_of_code(task.step), *_of_code(task.update), *_of_code(task.test_step)],
         "optimizer": [*_of_optimizer(task, module), *_of_code(task.scheduler)] if steps_itself else [],
         "metrics": sorted({metric.name for metric in metrics} - {ACCURACY.name, LOSS.name}),
         "normalisation": [f"{number:.4g}" for number in (*(task.mean or ()), *(task.std or ()))],
@@ -160,10 +160,10 @@ def _of_layers(module: nn.Module) -> Iterator[str]:
 
 
 def _of_optimizer(task: Task, module: nn.Module) -> Iterator[str]:
-    optimizer = optimizer_for(task, module)
-    yield f"{type(optimizer).__name__} {task.scheduler_interval}"
-    for group in optimizer.param_groups:
-        yield f"{len(group['params'])} {[group.get(name) for name in _SETTINGS]}"
+    for optimizer in optimizers_for(task, module):
+        yield f"{type(optimizer).__name__} {task.scheduler_interval}"
+        for group in optimizer.param_groups:
+            yield f"{len(group['params'])} {[group.get(name) for name in _SETTINGS]}"
 
 
 def _of_code(code: Any) -> Iterator[str]:

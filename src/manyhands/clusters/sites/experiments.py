@@ -94,6 +94,8 @@ def of_client(task: Task, name: str) -> Task:
             if not len(places := np.flatnonzero(groups == clients.index(name))):
                 raise UserError(f"{task.name} has no samples for {name} in {part}=")
             own[part] = getattr(task, part).select(places)
+            if part == "train":
+                own["loader"] = task.loader_of(places)
     return replace(task, **own, clients=(), groups=None, test_groups=None, validation_groups=None)
 
 
@@ -116,9 +118,10 @@ def with_stand_ins(task: Task, absent: Sequence[str]) -> Task:
     if not (task.clients and missing):
         return task
     first, count = np.flatnonzero(task.groups == 0), len(task.clients)
-    train = task.train.select(np.concatenate([np.arange(len(task.train)), np.tile(first, len(missing))]))
+    places = np.concatenate([np.arange(len(task.train)), np.tile(first, len(missing))])
+    train, loader = task.train.select(places), task.loader_of(places)
     groups = np.concatenate([task.groups, np.repeat(np.arange(count, count + len(missing)), len(first))])
-    return replace(task, train=train, groups=groups, clients=(*task.clients, *missing))
+    return replace(task, train=train, loader=loader, groups=groups, clients=(*task.clients, *missing))
 
 
 def in_order_of(task: Task, names: Sequence[str]) -> Task:

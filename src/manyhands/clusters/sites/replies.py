@@ -61,6 +61,11 @@ def check_replies(strategy: Strategy, server: Node, messages: Sequence[Message],
     payloads = messages[0].tensors
     if isinstance(strategy, Federated) and not payloads:
         return  # it drops out of this round
+    if isinstance(strategy, ParameterServer) and strategy.sends_weight(server) and payloads:
+        check_vector(payloads[-1], 1)
+        if payloads[-1] < 0:
+            raise BadMessageError("the weight of its loss is negative")
+        payloads = payloads[:-1]
     if isinstance(strategy, ParameterServer) and payloads:
         check_vector(payloads[-1], layout.buffers)
         payloads = payloads[:-1]

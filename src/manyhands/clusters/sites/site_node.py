@@ -57,7 +57,7 @@ class SiteNode(Node):
             self.note_loss(loss, len(batch), batch.number)
         return True
 
-    def _add_loss(self, loss: float, samples: int, step: int) -> None:
+    def _add_loss(self, loss: float, samples: float, step: int) -> None:
         try:
             super()._add_loss(loss, samples, step)
         except RunError as error:

@@ -57,7 +57,7 @@ class SiteWorker:
         self.close()
         self._node = node = self._make_node(self._rank)
         if numbers := position["numbers"]:
-            if node.sampler and numbers["offset"] > len(node.sampler.samples):
+            if node.sampler and numbers["offset"] > max(len(node.sampler.samples), node.sampler.length):
                 raise BadMessageError("the server has a state of this site that does not fit its samples")
             node.restore({**numbers, "sampler": numbers, **NodeAccount().state(), "drawn": 0}, tensors)
         self._last_order = position["order"] or None
