@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.backend import Backend
+from manyhands.clusters.backend import Backend, backend_of
 from manyhands.config.json_files import Json, flatten
 from manyhands.errors import LateChange, RunError, UserError
 from manyhands.experiment import checks
@@ -238,6 +238,7 @@ def check_same(folder: Path, experiment: Experiment) -> None:
 
 def check_source(folder: Path, experiment: Experiment) -> None:
     """Raise UserError if the run in the folder has begun with other data, or with other code of yours."""
+    experiment = backend_of(experiment.specification.cluster).as_stored(experiment, RunFolder(folder))
     now = _source(experiment)
     before = updated(RunFolder(folder).read_run().get("source"), now, experiment.task)
     if before and (changes := own_changes(before, now)):
