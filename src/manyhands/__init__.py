@@ -32,8 +32,10 @@ if TYPE_CHECKING:
     from manyhands.tasks.acting.environments import Environment as Environment
     from manyhands.tasks.acting.task import acting_task as acting_task
     from manyhands.tasks.registry import load_task as load_task
+    from manyhands.tasks.tables.schema import Schema as Schema
     from manyhands.tasks.task import Metric as Metric
     from manyhands.tasks.task import Task as Task
+    from manyhands.trained.model import load_model as load_model
 
 _HOMES = {
     "Backend": "manyhands.clusters.backend",
@@ -44,6 +46,7 @@ _HOMES = {
     "Node": "manyhands.nodes.node",
     "Processes": "manyhands.experiment.cluster",
     "RunView": "manyhands.runs.reading",
+    "Schema": "manyhands.tasks.tables.schema",
     "Simulated": "manyhands.experiment.cluster",
     "Sites": "manyhands.experiment.cluster",
     "Specification": "manyhands.experiment.specification",
@@ -54,6 +57,7 @@ _HOMES = {
     "compare": "manyhands.comparison",
     "distribute": "manyhands.own_loop.run",
     "join": "manyhands.lab",
+    "load_model": "manyhands.trained.model",
     "load_task": "manyhands.tasks.registry",
     "register": "manyhands.strategies.base",
     "replay": "manyhands.lab",
