@@ -27,6 +27,7 @@ class FedSAM(FedAvg):
         norm = torch.nn.utils.get_total_norm([one.grad for one in before])
         for one in before:
             one.data += self.rho * one.grad / (norm + 1e-12)
+        before |= {one: one.clone() for one in model.buffers()}  # batch statistics see only the first pass
         optimizer.zero_grad()
         self.local_loss(model, batch, local).backward()
         for one, values in before.items():

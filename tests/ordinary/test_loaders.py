@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 import torch
-from own_loop import DATA, X, Y, assert_same, mlp, specify, stop_after, trained
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, TensorDataset, WeightedRandomSampler
 
@@ -13,6 +12,7 @@ from manyhands import RunView, StartingPoint, Task, lab, train
 from manyhands.errors import UserError
 from manyhands.experiment.fidelity import warnings
 from manyhands.experiment.runtime import Runtime
+from own_loop import DATA, X, Y, assert_same, mlp, specify, stop_after, trained
 
 
 def rows(count):
@@ -71,6 +71,10 @@ def only_odd(count=64):
 def test_weights_stay_with_their_samples():
     point = StartingPoint(specify("fedavg", samples=48, validation=0.25), task_of(only_odd()))
     assert [row % 2 for client in range(2) for batch in one_pass(point, client) for row in batch] == [1] * 36
+
+
+def test_a_prediction_draws_as_many_samples():
+    assert lab.dry_run(specify("fedavg", drop_last=True), task=task_of(only_odd(60))).samples == 96
 
 
 def test_weighted_draws_go_on_after_a_stop(tmp_path):

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, X, Y, assert_same, mlp, specify, trained
 from torch import nn
 
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
@@ -14,6 +13,7 @@ from manyhands.experiment import fidelity
 from manyhands.experiment.runtime import Runtime
 from manyhands.optim.optimizers import SGD
 from manyhands.training.mesh import Mesh
+from own_loop import DATA, X, Y, assert_same, mlp, own_loop, specify, trained
 
 WORDS = torch.randint(12, (8, 20), generator=torch.Generator().manual_seed(0))
 TAGS = (WORDS % 3).masked_fill(torch.arange(20) >= torch.tensor([0, 0, 0, 0, 0, 1, 4, 20])[:, None], -100)
@@ -103,6 +103,21 @@ def test_the_training_loss_is_the_mean_over_the_tokens(way, executor, tmp_path):
     specification = specify(way, batch_size=2, lr=1e-9, cluster=Simulated(executor=executor))
     row = RunView.read(train(specification, task=task_with("tokens"), out=tmp_path)).history[-1]
     assert (row["train_loss"], row["samples"]) == pytest.approx((plain_step("tokens")[1], 16), rel=1e-5)
+
+
+@pytest.mark.fast_cases("simulated")
+@pytest.mark.parametrize("cluster", [Simulated(), Processes()], ids=["simulated", "processes"])
+def test_a_batch_in_which_nothing_counts_has_the_gradient_zero(cluster, tmp_path):
+    specification = specify("all-reduce", batch_size=1, optimizer=SGD(momentum=0.9), lr=0.01, cluster=cluster)
+    wanted = own_loop(
+        specification,
+        task_with("mask"),
+        tagger,
+        lambda model, rows: masked(model(WORDS[rows]), TAGS[rows]) if rows > 4 else 0 * model(WORDS).sum(),
+        lambda model: torch.optim.SGD(model.parameters(), 0.01, 0.9),
+        samples=8,
+    )
+    assert_same(trained(specification, task_with("mask"), tmp_path), wanted)
 
 
 def warnings_of(task, way, **options):

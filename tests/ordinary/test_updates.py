@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, X, Y, assert_same, loop_of_updates, mlp, sgd, specify, stop_after, trained
 from torch import nn, optim
 
 from manyhands import Processes, RunView, Task, lab, train
 from manyhands.errors import RunError, UserError
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
 from manyhands.strategies import STRATEGIES, FedAvg
+from own_loop import DATA, X, Y, assert_same, loop_of_updates, mlp, sgd, specify, stop_after, trained
 
 EXAMPLES = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "local_steps.py"))
 
@@ -216,7 +216,7 @@ def federated(strategy, **options):
 
 @pytest.mark.parametrize("method", [EXAMPLES["FedSAM"](rho=0), EXAMPLES["Distilling"](strength=0)])
 def test_a_method_that_changes_nothing_is_fedavg(method, tmp_path):
-    task, optimizer = Task(model=mlp, **DATA), SGD(momentum=0.9)
+    task, optimizer = Task(model=lambda: mlp().insert(1, nn.BatchNorm1d(8)), **DATA), SGD(momentum=0.9)
     wanted = trained(specify("fedavg", optimizer=optimizer), task, tmp_path / "fedavg")
     assert_same(trained(federated(method, optimizer=optimizer), task, tmp_path / "own"), wanted)
     own, baseline = (RunView.read(tmp_path / name).history[-1] for name in ("own", "fedavg"))
@@ -273,6 +273,24 @@ def test_an_own_loop_keeps_its_momentum_with_a_warning(optimizer, tmp_path, caps
     task = Task(model=mlp, optimizer=optimizer, **DATA)
     assert_same(trained(federated(Looping()), task, tmp_path), loop_of_updates(specify("local-sgd"), task, usual))
     assert capsys.readouterr().err.count("define local_step") == (optimizer is momentum)
+
+
+def test_an_own_loop_that_counts_samples_twice_gets_a_warning(tmp_path, capsys):
+    class Twice(Looping):
+        async def local_step(self, node, batch):
+            node.step(await node.gradient(batch) + await node.gradient(batch))
+
+    train(federated(Twice()), task=Task(model=mlp, **DATA), out=tmp_path)
+    assert capsys.readouterr().err.count("count the samples of a batch again") == 1
+
+
+def test_a_hook_with_other_parameters_is_refused():
+    class Short(FedAvg):
+        def local_loss(self, model, batch):
+            return model(batch[0]).sum()
+
+    with pytest.raises(UserError, match=r"local_loss of Short must take \(self, model, batch, local\)"):
+        lab.prepare(federated(Short()), Task(model=mlp, **DATA))
 
 
 def test_a_strategy_cannot_bypass_an_update(tmp_path):

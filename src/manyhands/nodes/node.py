@@ -412,6 +412,7 @@ class Node:
 
     async def gradient(self, batch: Batch) -> Tensor:
         """The gradient of the loss on a batch at the node's weights, float32 [T]."""
+        self.repeats_batches |= batch is self._last_batch and self.rank not in self.coordinators
         await self._begin_gradient(batch)
         if self.groups:
             return await self.clip(await self.part_gradient(batch))
@@ -1144,6 +1145,8 @@ class Node:
     """whether the training has ended, perhaps before the last planned epoch or round; coordinators know it first"""
     restored: bool = False
     """whether it continues from a checkpoint"""
+    repeats_batches: bool = False
+    """whether a client has computed several gradients of one batch, each of which counts its samples"""
     _reached: int = 0
     _last_batch: Batch | None = None
 

@@ -1,7 +1,7 @@
 """One worker's computing: gradients, local steps and evaluations of a task's model, at any vector of weights."""
 
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from math import isfinite
 from typing import TYPE_CHECKING, Any
@@ -218,10 +218,11 @@ class Learner:
                         if losses:
                             self.state.gradient.mul_(whole / weighed)
                         losses, whole = [each * (whole / weighed) for each in losses], weighed
-                    share = 1.0 if summed else weight / whole
-                    # A mean over nothing is NaN, but its gradient is zero.
-                    if weight or (last and module) or self._always_backward:
+                    share = 1.0 if summed or (len(parts) == 1 and (weight or loss.isfinite())) else weight / whole
+                    if share or self._always_backward:
                         (loss * share if term is None else (loss + term) * share).backward()  # type: ignore[no-untyped-call]
+                    elif last and (module or not weighed):
+                        self._backward_of_nothing(loss)
                 losses.append((loss.detach() if weight else loss.detach().nan_to_num()) * share)
             if self._reads and loss.is_cpu and weight and not loss.isfinite():
                 self.loader.check_numbers(part, rank)
@@ -231,6 +232,14 @@ class Learner:
                 self._constants.check()
         batch.weight = weighed if self.traits.weighs else None
         return total_loss(losses) / len(batch) if self.traits.sums else total_loss(losses)
+
+    def _backward_of_nothing(self, loss: Tensor) -> None:
+        """Give the parameters of a mean over nothing the gradient 0, also where torch would give NaN."""
+        with ExitStack() as hooks:
+            for parameter in self.state.parameters:
+                hooks.enter_context(parameter.register_hook(torch.zeros_like))  # type: ignore[no-untyped-call]
+            if loss.requires_grad:
+                (loss * 0).backward()  # type: ignore[no-untyped-call]
 
     def weigh(self, batch: Batch, rank: int) -> float:
         """`Batch.weight` without a backward pass, for kernels that do not report it. It changes no weights."""

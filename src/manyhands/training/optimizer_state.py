@@ -97,9 +97,13 @@ class OptimizerState:
             group.clear()
             group.update(_copied(own) | owners.get(f"group {place}", {}), params=parameters)
         for prefix, optimizer in self._optimizers.items():
-            for name in _attributes(optimizer).keys() - self._attributes[prefix].keys():
-                delattr(optimizer, name)
-            vars(optimizer).update(_copied(self._attributes[prefix]) | owners.get(f"{prefix}attributes", {}))
+            initial = _copied(self._attributes[prefix])
+            for name in _attributes(optimizer):  # one that has become another object, such as a cache, stays
+                if name in initial:
+                    vars(optimizer)[name] = initial[name]
+                else:
+                    del vars(optimizer)[name]
+            vars(optimizer).update(owners.get(f"{prefix}attributes", {}))
             if prefix in self._with_state:
                 optimizer.state.clear()
                 optimizer.state.update(owners.get(f"{prefix}state", {}))
@@ -114,6 +118,7 @@ def _attributes(optimizer: Optimizer) -> dict[str, Any]:
         name: value
         for name, value in vars(optimizer).items()
         if isinstance(value, int | float | Tensor | random.Random | None)
+        and not isinstance(value, torch.nn.Parameter)
         and not (isinstance(value, bool) and name.startswith("_"))
     }
 

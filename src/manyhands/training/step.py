@@ -91,8 +91,11 @@ class TaskStep:
     def of_update(self, update: Callable[[Any, Any], Any], model: nn.Module, batch: Any, *, look: bool) -> StepOutput:
         """The outcome of a function that takes a whole step. Its loss has no gradient."""
         calls, flags = LossCalls() if look else None, {one: one.requires_grad for one in model.parameters()}
+        modes = {layer: layer.training for layer in model.modules()}
         with calls or nullcontext(), torch.enable_grad():
             returned = update(model, batch)
+        for layer, training in modes.items():  # the next step may be that of another worker
+            layer.training = training
         for parameter, flag in flags.items():  # the loop of a GAN freezes each network in turn
             parameter.requires_grad_(flag)
         told = returned if isinstance(returned, Mapping) else {"loss": returned}

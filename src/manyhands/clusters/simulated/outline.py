@@ -72,7 +72,8 @@ class Outline(Experiment):
     def split(self) -> DataSplit:
         """For each worker, an array as long as its number of samples."""
         spec, samples, holders = self.specification, len(self.task.train), self.mesh.holders
-        if spec.strategy.pools_data or not isinstance(spec.partition, Iid) or spec.size > samples:
+        has_sampler = self.task.loader and self.task.loader.digest
+        if has_sampler or spec.strategy.pools_data or not isinstance(spec.partition, Iid) or spec.size > samples:
             return split_data(spec, self.task, self.mesh)
         each, longer = divmod(samples, spec.size // holders)
         sizes = [each + (rank // holders < longer) for rank in range(spec.size)]
