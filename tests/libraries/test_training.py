@@ -14,7 +14,7 @@ optim, schedulers = pytest.importorskip("timm.optim"), pytest.importorskip("timm
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("name", ["adan", "lamb", "lookahead_adamw", "madgrad", "adafactor", "nvnovograd", "mars"])
+@pytest.mark.parametrize("name", ["adan", "lamb", "lookahead_adamw", "madgrad", "adafactor", "novograd", "mars"])
 def test_an_optimizer_of_timm_also_after_a_stop(name, tmp_path):
     task = Task(model=mlp, optimizer=lambda model: optim.create_optimizer_v2(model, name, 0.01, 0.1), **DATA)
     specification = specify("all-reduce", batch_size=3)

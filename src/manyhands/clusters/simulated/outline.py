@@ -191,18 +191,15 @@ class DryRuntime(Runtime):
         sampler = super().sampler_of(rank)
         if sampler is None or sampler.actor:
             return sampler
-        return _Unshuffled(sampler.samples, sampler.batch_size, sampler.seed, rank)
+        return _Unshuffled(sampler.samples, sampler.batch_size, sampler.seed, rank, sampler.drawing)
 
 
 class _Unshuffled(Sampler):
     """Batches of the right sizes, always in the same order."""
 
-    def _take(self, count: int) -> np.ndarray:
-        if self.offset == len(self.samples):
-            self.passes, self.offset = self.passes + 1, 0
-        taken = self.samples[self.offset : self.offset + count]
-        self.offset += len(taken)
-        return taken
+    def _current_pass(self) -> np.ndarray:
+        length = self.drawing.length
+        return self.samples if length == len(self.samples) else np.resize(self.samples, length)
 
 
 class _DryStage(Stage):
