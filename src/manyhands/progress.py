@@ -168,6 +168,8 @@ class _OfRun:
 
     def start(self, record: Json, *, resumed: bool) -> None:
         self._headline = headline_of(record)
+        if self._line.unit == "epochs" and (epochs := record.get("specification", {}).get("epochs")):
+            self._line.move(total=epochs)  # the default for a table depends on its rows
         warnings = [] if resumed else record["warnings"]
         self.warned = bool(warnings)
         if self._warns:

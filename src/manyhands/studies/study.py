@@ -20,6 +20,7 @@ from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.system.capacity import most_processes
 from manyhands.tasks.registry import load_task, plain_name
+from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.task import Task
 
 
@@ -153,6 +154,8 @@ class _Planned:
     @classmethod
     def of(cls, specification: Specification, task: Task) -> "_Planned":
         """Raises UserError if the specification is impossible."""
+        if isinstance(task.original_model, TableModel) and not task.optimizer:
+            specification = specification.resolved()  # the defaults for a table would favour some strategies
         experiment = lab.prepare(specification, task)
         source = source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
         content = json.loads(json.dumps(experiment.specification.to_json()))

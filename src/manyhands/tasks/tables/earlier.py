@@ -72,7 +72,7 @@ def earlier_task(name: str) -> Task:
         groups=groups[0],
         test_groups=groups[1],
     )
-    return replace(task, encoding=Encoding(corrected=not _is_read_alike(task)))
+    return replace(task, encoding=Encoding(earlier=True, corrected=not _is_read_alike(task)))
 
 
 def _numbers(files: Sequence[Rows], options: Mapping[str, str], names: Sequence[str]) -> tuple[Numbers, set[str]]:

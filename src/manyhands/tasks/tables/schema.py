@@ -187,8 +187,10 @@ class Encoding:
     """whether the model takes whole numbers, such as tokens"""
     inferred: Schema | None = None
     """the schema, if it came from the task's DataFrames: other training data then get another"""
+    earlier: bool = False
+    """whether they were made as in the releases without schemas, for a stored run"""
     corrected: bool = False
-    """whether the releases without schemas would have made other samples"""
+    """whether those releases and this one make different samples"""
 
 
 def _check_keys(record: Mapping[str, Any], kind: type, owner: str) -> None:

@@ -1,0 +1,39 @@
+"""How a table is trained if the user has not said. The usual ten epochs would be ten steps on a small one."""
+
+from dataclasses import replace
+from math import ceil
+
+from manyhands.experiment.specification import DEFAULT_EPOCHS, Specification
+from manyhands.optim.optimizers import SGD
+from manyhands.tasks.tables.model import TableModel
+from manyhands.tasks.task import Task
+
+STEPS = {"logistic": 4000, "mlp": 500}
+"""of SGD without momentum, by model; the larger one would go on to learn its rows by heart"""
+MOST_EPOCHS = 200
+LARGE_BATCH, MOMENTUM = 128, 0.9
+"""steps on so many samples have little noise, so this momentum can make each as long as ten"""
+
+
+def with_table_defaults(specification: Specification, task: Task) -> Specification:
+    """The specification with enough steps for a built-in model of a table, if its workers average their gradients.
+
+    It stays as it is if it has a length, an optimizer or a learning rate, as that of every stored run has.
+    """
+    model, strategy = task.original_model, specification.strategy
+    if specification.epochs or specification.rounds or specification.lr or specification.optimizer or task.optimizer:
+        return specification
+    if not (
+        isinstance(model, TableModel) and task.has_data and strategy.averages_gradients and strategy.unit == "epoch"
+    ):
+        return specification
+    if not model.schema.normalise or (task.encoding and task.encoding.earlier):
+        return specification
+    is_large = specification.size * specification.samples_per_step >= LARGE_BATCH
+    momentum = MOMENTUM if is_large and specification.lr_scaling == "none" else 0.0
+    epochs = ceil(STEPS[model.name] * (1 - momentum) / specification.steps_per_epoch(len(task.train)))
+    if epochs <= DEFAULT_EPOCHS * (1 - momentum):
+        return specification
+    return replace(
+        specification, epochs=min(max(epochs, DEFAULT_EPOCHS), MOST_EPOCHS), optimizer=SGD(momentum=momentum)
+    )
