@@ -217,6 +217,7 @@ def test_each_step_has_one_row(tmp_path):
     view = RunView.read(tmp_path)
     assert [(row["epoch"], row["samples"], row["test_loss"]) for row in view.history] == [(0, 0, 2), (1.5, 48, 0.5)]
     assert (view.history[1]["logged"], view.headline.name, view.problems) == ({"rate": 2.5}, "loss", ())
+    assert "after 6 of its 12 steps" in view.warnings[0]
 
 
 def test_a_new_run_keeps_the_earlier_one(tmp_path):

@@ -13,14 +13,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from manyhands.config.own_code import is_of_package
 from manyhands.errors import UserError
 from manyhands.measures import ACCURACY
 from manyhands.nodes.calls import CALLS
 from manyhands.strategies import Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
-from manyhands.strategies.demo import DeMo
-from manyhands.strategies.peer_gradients import PeerGradients
 from manyhands.system.tensors import trainable
 
 NEAREST = {
@@ -61,12 +58,6 @@ def obstacle(strategy: Strategy) -> str:
     if strategy.unit == "round":
         return "it counts rounds, not steps"
     return f"it must {CALLS[min(strategy.needs)]}" if strategy.needs else ""
-
-
-def reads_gradients(strategy: Strategy) -> bool:
-    """Whether its own code may do more with a gradient than pass it on to `Node.step`."""
-    author = next(kind for kind in type(strategy).__mro__ if "worker" in vars(kind))
-    return not is_of_package(author) or author in (DeMo, PeerGradients)
 
 
 def whole(name: str, value: object, least: int = 1) -> int:

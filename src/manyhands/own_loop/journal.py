@@ -67,7 +67,8 @@ class Journal:
     """Locks the folder at once, but changes it only when it is clear whether the script resumes."""
 
     def __init__(self, path: Path, node: ScriptNode, record: Json) -> None:
-        self._folder, self._record = RunFolder(path), {"name": path.name} | record
+        self._folder = RunFolder(path)
+        self._record: Json = {"name": path.name, **record}
         self._steps_per_epoch, self._workers = node.plan.steps_per_epoch, len(node.workers)
         self._exchanges = node.strategy.exchanges(node.plan)
         self._is_begun = False

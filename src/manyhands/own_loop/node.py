@@ -1,9 +1,10 @@
 """A node whose gradients and steps come from a script's loop."""
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple
 
@@ -14,7 +15,7 @@ from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.errors import UserError
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Tensors
-from manyhands.strategies.base import Strategy
+from manyhands.strategies import AllReduce, PostLocalSGD, Strategy
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import MeanOver
 
@@ -46,14 +47,11 @@ class ScriptNode(ConnectedNode):
     """
 
     strategy: Strategy
-    reads_gradients: bool
-    """whether the strategy may do more with a gradient than pass it on"""
     request: Request = field(default_factory=lambda: Request("epoch"))
     rate: float = 0.0
     """of the script's optimizer, in the current step"""
     void: Tensor | None = None
     """zeros in the place of a gradient that has overflowed, for a step that all workers skip"""
-    _averages: bool = False
     _used: Batch | None = None
 
     def __post_init__(self) -> None:
@@ -110,21 +108,20 @@ class ScriptNode(ConnectedNode):
     def lr(self) -> float:
         return self.rate
 
-    async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
-        self._averages = True
-        mean = await super().mean_gradient(batch, collective)
-        self._averages = False
-        return mean
+    async def prepare_step(self, batch: Batch) -> Callable[..., None]:
+        self._use(batch)
+        return partial(self.step, self._ask(Request("gradient")))
 
     async def _gradient(self, batch: Batch) -> Tensor:
         self._use(batch)
-        return self._ask(Request("gradient", reads=self.reads_gradients or self._averages))
+        return self._ask(Request("gradient", reads=True))
 
     async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
         if self.initial_weights.is_mps:  # DDP cannot reach such gradients
             return await super()._overlapped_mean_gradient(batch)
         self._use(batch)
-        return self._ask(Request("mean gradient", reads=self.reads_gradients))
+        passes_on = type(self.strategy).worker in (AllReduce.worker, PostLocalSGD.worker)
+        return self._ask(Request("mean gradient", reads=not passes_on))
 
     def _use(self, batch: Batch) -> None:
         if batch is self._used:
@@ -162,6 +159,6 @@ class ScriptNode(ConnectedNode):
     def cannot(self, what: str) -> UserError:
         """The error for a strategy that does this."""
         return UserError(
-            f"{self.strategy.name} {what}, but your loop only gives it one node.gradient and one node.step for each "
-            "batch: use these, or train a Task"
+            f"{self.strategy.name} {what}, but your loop only gives it one gradient and one step for each "
+            "batch: use node.learn(batch), or train a Task"
         )

@@ -27,7 +27,7 @@ from manyhands.own_loop.journal import Journal, describe
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.steps import Steps
 from manyhands.own_loop.weights import SharedWeights
-from manyhands.own_loop.worker import Worker, finite_only
+from manyhands.own_loop.worker import Worker, finite_only, uncompiled
 from manyhands.strategies.base import Strategy
 from manyhands.system.tensors import bytes_of
 from manyhands.tasks.sampler import Sampler
@@ -117,7 +117,6 @@ def _node(job: Job, strategy: Strategy, weights: SharedWeights, plan: Plan, seed
     ledger = Ledger(measured_why="the script may use the network, too")
     return ScriptNode(
         strategy=strategy,
-        reads_gradients=checks.reads_gradients(strategy),
         links=Connections(workers, (), weights.vector.device, rank, job.store, job.place.one_host),
         watch=Stopwatch(Meter(Processes(), len(workers))),
         rank=rank,
@@ -161,7 +160,7 @@ class DistributedModel(nn.Module):
         super().__init__()
         self.module, self.training = module, module.training
         self.require_backward_grad_sync = True
-        self._before_forward: Callable[[], None] | None = torch.compiler.disable(before_forward)
+        self._before_forward: Callable[[], None] | None = uncompiled(before_forward)
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
         if self._before_forward and torch.is_grad_enabled():

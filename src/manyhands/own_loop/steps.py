@@ -167,7 +167,7 @@ class Steps:
 
     def _skip(self) -> None:
         if not self.scaler and not self.node.account.figures.get("overflows"):
-            self._warn(self._overflow())
+            self.warn(self._overflow())
         self.node.count(overflows=1)
         self._end_step()
         self.phase = "skipped"
@@ -269,12 +269,13 @@ class Steps:
         decides = all(0 < norm < inf for norm in norms)
         self._own_norms = None if decides or self.done >= COMPARED else {}
         if decides and len(set(norms)) == 1 and self.node.rank == 0:
-            self._warn(
+            self.warn(
                 "all ranks have the same gradient, so they probably train on the same samples: "
                 "use a DistributedSampler, or give each rank its own seed"
             )
 
-    def _warn(self, warning: str) -> None:
+    def warn(self, warning: str) -> None:
+        """Print it, and keep it for ``run.json``."""
         self.warnings.append(warning)
         notify(warning)
 

@@ -1,6 +1,6 @@
 """One rank's part in the training of one model: its start, its clock, the workers' mean, and its checkpoints."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from math import isfinite, sqrt
 from statistics import fmean
@@ -27,6 +27,8 @@ from manyhands.training.state import checksum
 
 PIECE = 2**20
 """numbers that are averaged at a time, so that the mean needs little memory"""
+uncompiled: Callable[[Callable[..., None]], Callable[..., None]] = torch.compiler.disable
+"""for hooks, which a script may call from compiled code"""
 
 
 class Worker:
@@ -47,8 +49,8 @@ class Worker:
         self._moved_at: int | None = None
         """the last step after which the strategy has begun an epoch with something that cannot be repeated"""
         self._hooks = ExitStack()
-        self._hooks.enter_context(steps.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-        self._hooks.enter_context(steps.optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+        self._hooks.enter_context(steps.optimizer.register_step_pre_hook(uncompiled(self._before_step)))
+        self._hooks.enter_context(steps.optimizer.register_step_post_hook(uncompiled(self._after_step)))
         self._set_clock()
         self.job.parts.append(self)
 
@@ -241,6 +243,11 @@ class Worker:
             raise UserError("call run.finish() after `with run.averaged():`, not in it")
         with self._together("run.finish()"):
             self._record(self._average(), traced=True)
+            if self.node.rank == 0 and 0 < self.steps.done < self.node.plan.steps:
+                self.steps.warn(
+                    f"the run has finished after {self.steps.done:,} of its {self.node.plan.steps:,} steps: unless you "
+                    "have stopped it early, correct `epochs` and `steps_per_epoch`"
+                )
             if self._journal:
                 self._journal.close("finished", None, self.steps.warnings)
             self._hooks.close()
