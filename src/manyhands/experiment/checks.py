@@ -221,4 +221,6 @@ def check_batches(experiment: Experiment) -> None:
     try:
         try_model(experiment.task, 1)
     except UserError as error:
-        raise UserError(f"{error}. Some batches have a single sample: change --batch-size or --samples") from None
+        raise UserError(
+            f"{error}. Some batches have a single sample: change --batch-size or --samples, or add --drop-last"
+        ) from None

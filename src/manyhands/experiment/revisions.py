@@ -240,6 +240,39 @@ def _planned_privacy(specification: Specification, task: "Task", model: "nn.Modu
     return is_private and task.has_data and (crashes or specification.may_stop_early)
 
 
+def _ignored_sampling(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(task.loader and task.loader.digest)
+
+
+def _changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from torch import nn
+
+    from manyhands.system.tensors import evaluation_mode
+
+    if specification.size > 1 and any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules()):
+        return True
+    evaluating = [layer for layer in model.modules() if model.training and not layer.training]
+    with evaluation_mode(model):  # restores the modes
+        model.train()
+        return any(layer.training for layer in evaluating)
+
+
+def _weighed_by_samples(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Of a summed loss, data-parallel took the mean step, and divided models reported the sum."""
+    strategy = specification.strategy
+    divides = strategy.pools_data or strategy.shares_weights or strategy.divided_axis or specification.mesh
+    return bool(task.traits and (task.traits.weighs or (task.traits.sums and divides)))
+
+
+def _counted_own_steps(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """That was right if all workers take every step."""
+    from manyhands.training.lightning import is_lightning
+
+    strategy = specification.strategy
+    counts = (task.scheduler and task.scheduler_interval == "step") or is_lightning(model)
+    return bool(counts and (strategy.unit == "round" or strategy.order_matters or specification.faults))
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -266,6 +299,10 @@ REVISIONS: dict[int, Revision] = {
     16: Revision("sees that a lower first metric is better", _selects_by_an_error, was_right=_knew_the_direction),
     17: Revision("computes ε for the rounds and clients that a run had", _planned_privacy),
     18: Revision("tells identifiers, codes, missing labels and totals in a table from its data", _misread_table),
+    19: Revision("keeps drop_last and the sampler of a DataLoader", _ignored_sampling),
+    20: Revision("keeps frozen parts in evaluation mode and synchronises SyncBatchNorm", _changed_layers),
+    21: Revision("counts training losses by their tokens or class weights", _weighed_by_samples),
+    22: Revision("lets schedulers follow the progress of the run", _counted_own_steps),
 }
 
 

@@ -60,7 +60,7 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
     functions = [task.model, task.loss, *(getattr(metric, "of", None) for metric in task.metrics)]
     given: dict[str, Any] = {"step": task.step, "scheduler": task.scheduler, "optimizer": task.optimizer}
     given |= {"collate": getattr(task.train, "collate", None), "test batches": getattr(task.test, "collate", None)}
-    given |= {"test_step": task.test_step}
+    given |= {"test_step": task.test_step, "update": task.update}
     functions += filter(callable, given.values())
     codes += [_code(function) for function in functions if function is not None]
     codes = [code for code in codes if code.__module__.partition(".")[0] not in _NOT_COUNTED]
@@ -69,6 +69,7 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
         "revisions": revisions_of(specification, task, model),
         "files": _digests(codes) | _lambdas(given) | _settings(task),
         "data": _data(task, task.train.digest, task.test.digest),
+        "sampling": task.loader.digest if task.loader else "",
         "model": _digest(str(model), *_weights(specification, task)),
         "own": [name for part in parts if (name := _own_name(part))],
     }
@@ -158,6 +159,7 @@ def own_changes(before: Json, now: Json) -> str:
     if not files and sorted(old.values()) != sorted(new.values()):
         files = ["its code"]
     parts = [*files, *(f"the {part}" for part in ("data", "model") if before[part] != now[part])]
+    parts += ["the DataLoader"] * ("sampling" in before and before["sampling"] != now.get("sampling"))
     return f"{' and '.join(parts)} changed" if parts else ""
 
 

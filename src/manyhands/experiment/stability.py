@@ -63,8 +63,10 @@ def warnings(runtime: "Runtime") -> list[str]:
     """A line for each option that will probably make the training diverge, with its largest safe value.
 
     The curvature is estimated only where it is needed: for SGD without clipping, if gradients are old, or if the
-    learning rate is scaled up without a warm-up.
+    learning rate is scaled up without a warm-up. The lines of `fidelity.warnings` follow.
     """
+    from manyhands.experiment import fidelity  # with torch
+
     experiment = runtime.experiment
     specification, plan = experiment.specification, experiment.plan
     strategy, optimizer, workers = specification.strategy, specification.chosen_optimizer, specification.size
@@ -76,13 +78,14 @@ def warnings(runtime: "Runtime") -> list[str]:
     lr, delay = specification.chosen_lr, strategy.delay(workers)
     rate = plan.lr if delay else plan.lr_at(0)
     is_clipped = optimizer.clip_norm or record_privacy(specification)
-    if isinstance(optimizer, SGD) and not is_clipped and (delay or rate > lr) and experiment.task.has_data:
+    is_sgd = isinstance(optimizer, SGD) and not experiment.has_own_update
+    if is_sgd and not is_clipped and (delay or rate > lr) and experiment.task.has_data:
         times = rate * curvature(runtime.make_learner()) / largest_step(delay, optimizer.momentum)  # of the limit
         if times > LR_MARGIN:
             old = f" for gradients that are {delay:g} updates old" if delay else ""
             scaled = f" with --lr-scaling {specification.lr_scaling}" if rate > lr else ""
             found.append(_warning("--lr", lr, lr / times, old + scaled))
-    return found
+    return found + fidelity.warnings(runtime)
 
 
 def _warning(flag: str, value: float, limit: float, reason: str = "") -> str:

@@ -51,8 +51,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
     example = task.example(samples)  # a step may change its own batch
     with taking(task, example), _largest_output(module) as sizes:
         outcome = step(module, on_device(task.example(samples), device_of(module)))
-    updates = getattr(task, "update", None)
-    if not (outcome.loss.requires_grad or updates) and any(
+    if not (outcome.loss.requires_grad or task.update) and any(
         parameter.requires_grad for parameter in module.parameters()
     ):
         raise UserError(
@@ -67,13 +66,13 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
     trained, tested = outcome, Tested(outcome, samples)
     are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
     is_pointwise = outcome.each is not None or task.loss is None or is_of_torch(task.loss)
-    if not (are_alike and is_pointwise and is_ordinary(module)) or task.step or task.test_step or updates:
+    if not (are_alike and is_pointwise and is_ordinary(module)) or task.step or task.test_step or task.update:
         tested = try_evaluation(EvaluationStep(step.task, step.loss), module, samples)
     outcome = trained if task.test_step else tested.outcome
     classes, classifies = _classes(task, tested)
     direct = (
         is_flat(example)
-        and not (outcome.own or updates)
+        and not (outcome.own or task.update)
         and traits.input_type == torch.float32
         and (isinstance(trained.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
     )

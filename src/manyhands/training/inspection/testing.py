@@ -37,7 +37,7 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> Tested
     samples = min(most, task.batch_size_of("test") or most)
     example = task.example if task.acting else task.test_example  # its test samples are only seeds
     who = "test_step" if task.test_step else "step" if task.step else "model"
-    lacks_one = who != "test_step" and bool(task.step or getattr(task, "update", None))
+    lacks_one = who != "test_step" and bool(task.step or task.update)
     batch, advice = example(samples), "; for another step in evaluations, give the task test_step=" * lacks_one
     problem = f"in evaluation mode, the {who} of {task.name} does not take a test batch of {describe(batch)}"
     with evaluation_mode(module), blaming(problem, advice=advice):

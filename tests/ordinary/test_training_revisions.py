@@ -1,0 +1,44 @@
+"""Which runs the corrections of loaders, layers, losses and schedulers concern, and what a run records of them."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from manyhands import RunView, Task, lab, train
+from manyhands.experiment.revisions import revised
+from manyhands.experiment.source import own_changes, source_of
+from own_loop import DATA, mlp, sgd, specify
+
+ROWS = TensorDataset(*DATA["train"])
+STEPPED = {"optimizer": sgd, "scheduler": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 1)}
+
+
+def source(way="fedavg", **fields):
+    run = lab.prepare(specify(way), Task(**{"model": mlp, **DATA, **fields}))
+    return source_of(run.specification, run.task, run.architecture.meta_module)
+
+
+@pytest.mark.parametrize(
+    ("words", "concerned", "spared"),
+    [
+        ("drop_last", {"train": DataLoader(ROWS, 8, drop_last=True)}, {"train": DataLoader(ROWS, 8, shuffle=True)}),
+        ("frozen", {"model": lambda: mlp().append(nn.BatchNorm1d(3).eval())}, {"model": lambda: mlp().eval()}),
+        ("class weights", {"loss": nn.CrossEntropyLoss(torch.arange(1.0, 4))}, {"loss": nn.CrossEntropyLoss()}),
+        ("schedulers", STEPPED, STEPPED | {"way": "all-reduce"}),
+    ],
+)
+def test_a_correction_concerns_only_its_runs(words, concerned, spared):
+    assert [words in revised({}, source(**fields)["revisions"]) for fields in (concerned, spared)] == [True, False]
+
+
+def test_other_sampling_is_a_change_unless_the_run_has_not_recorded_it():
+    before, now = (source(train=DataLoader(ROWS, 8, drop_last=drops)) for drops in (False, True))
+    assert own_changes(before, now) == "the DataLoader changed"
+    del before["sampling"]
+    assert not own_changes(before, now)
+
+
+def test_a_run_records_that_its_rate_vanishes(tmp_path):
+    run = RunView.read(train(specify(), task=Task(model=mlp, **STEPPED, **DATA), out=tmp_path))
+    assert "scheduler_interval='epoch'" in run.record["warnings"][0]
