@@ -196,3 +196,14 @@ def test_a_function_gets_batches_of_different_lengths_as_one(tmp_path):
     items = list(zip(X[48:].split([4, 2, 9, 1]), Y[48:].split([4, 2, 9, 1]), strict=True))
     row, model = result(Task(model=mlp, train=items, test=DataLoader(items, 2), collate=pad, metrics=right), tmp_path)
     assert row["test_right"] == accuracy(model)
+
+
+def test_a_test_step_cannot_change_the_model_and_can_have_other_targets(tmp_path):
+    def normed():
+        return nn.Sequential(nn.BatchNorm1d(6), mlp())
+
+    def adapting(model, batch):
+        return F.mse_loss(model.train()(batch[0]), batch[1])
+
+    tasks = Task(model=normed, **DATA), Task(model=normed, train=DATA["train"], test=(X, X[:, :3]), test_step=adapting)
+    torch.testing.assert_close(*(trained(specify("fedavg"), one, tmp_path / str(id(one))) for one in tasks))

@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torchmetrics import MeanAbsoluteError
 
-from manyhands import Metric, RunView, Task, lab, train
+from manyhands import Metric, RunView, Task, lab, load_model, train
 from manyhands.errors import UserError
 from manyhands.evaluating import final_state
 from manyhands.measures import LOSS
@@ -26,13 +26,13 @@ WARDS = {"north": (X[:40], Y[:40]), "south": (X[40:], 2 - Y[40:])}
 TASK = Task(model=mlp, train=WARDS, test=WARDS, metrics=LOSS)
 
 
-def losses(run, client, data=WARDS, **options):
-    (model := mlp()).load_state_dict(final_state(run, client, **options))
+def losses(run, client, data=WARDS):
+    model = load_model(run, client=client, task=TASK).module
     return F.cross_entropy(model(data[client][0]), data[client][1], reduction="none").detach()
 
 
-def pooled(run, data=WARDS, **options):
-    return pytest.approx(torch.cat([losses(run, client, data, **options) for client in data]).mean().item())
+def pooled(run, data=WARDS):
+    return pytest.approx(torch.cat([losses(run, client, data) for client in data]).mean().item())
 
 
 def test_a_client_is_saved_with_only_its_own_layers(tmp_path, capsys):
@@ -76,7 +76,7 @@ def test_a_stored_run_has_the_clients_in_its_checkpoint(tmp_path, capsys):
     run = train(specify("fedper"), task=TASK, out=tmp_path)
     shutil.rmtree(run / "clients")
     reported = RunView.read(run).evaluation["loss"]
-    assert lab.evaluate(run, task=TASK).loss == reported == pooled(run, task=TASK)
+    assert lab.evaluate(run, task=TASK).loss == reported == pooled(run)
     shutil.rmtree(RunFolder(run).checkpoints()[-1])
     assert lab.evaluate(run, task=TASK).loss > reported
     assert "only the shared part" in capsys.readouterr().err

@@ -51,8 +51,6 @@ class AtClient(NamedTuple):
     """mean over the samples it trained on since the last evaluation; None if it did not train"""
     own: Evaluation | None
     """of its weights after its local steps, on its test samples; None if it lacks one of them"""
-    given: Evaluation | None = None
-    """at sites: of the run's weights, combined with any personal ones, on its test samples"""
 
     def state(self) -> list[Any]:
         """Plain values for JSON."""
@@ -254,12 +252,6 @@ class Evaluator:
             self._strategy.steps_locally and not self._strategy.evaluates_while_training
         )  # there it may have begun new steps
         return bool(node.account.loss_samples) and node.holds_weights and meant
-
-    def given(self, node: Node, weights: Tensor, mask: Tensor) -> Tensor:
-        """The run's weights combined with the personal weights of a client."""
-        kept, mixed = node.state.get("personal"), weights.clone()
-        mixed[mask] = node.initial_weights[mask] if kept is None else kept
-        return mixed
 
     def at_site(self, learner: Learner, weights: Tensor, data: Data, rank: int) -> Evaluation:
         """The evaluation of a site's samples, whose outputs may not leave it. What they do not define is NaN."""
