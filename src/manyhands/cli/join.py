@@ -27,7 +27,7 @@ class Join:
     invitation: Path
     """file from manyhands invite"""
     task: str = ""
-    """the model with this site's data, as FILE.py:NAME; or a built-in task, with --part"""
+    """the model with this site's data, as FILE.csv/MODEL or FILE.py:NAME; or a built-in task, with --part"""
     site: SiteOptions = field(default_factory=SiteOptions, metadata=FLAT)
     code: tuple[str, ...] = ()
     """classes of your own that the run may use, such as its strategy, each as FILE.py:NAME"""
@@ -44,7 +44,7 @@ class Join:
 def run(argv: Sequence[str]) -> int:
     options = parse(Join, argv, "manyhands join", DESCRIPTION)
     if not options.task:
-        raise UserError("name the model and the data of this site with --task, e.g. --task mine.py:task")
+        raise UserError("name the model and the data of this site with --task, e.g. --task north.csv/logistic")
     import_torch()
 
     import torch

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,6 @@ from manyhands.nvflare.background import TICK, run_unless
 from manyhands.nvflare.job import SERVER, TASK, Job, Settings
 from manyhands.nvflare.pipe import PATIENCE, TOPIC, Pipe, ended
 from manyhands.runs.folder import RunFolder
-from manyhands.tasks.registry import outline_task
 
 
 class Pipes:
@@ -97,7 +97,7 @@ class SitesController(Controller):  # type: ignore[misc]
         job = Job.read(Path(workspace.get_app_config_dir(job_id)))
         settings = Settings.load(Path(workspace.get_site_config_dir()), SERVER)
         folder = Path(workspace.get_root_dir()) / TASK / job.name
-        experiment = lab.prepare(job.specification(), outline_task(settings.task))
+        experiment = lab.prepare(replace(job.specification(), task=settings.task))
         if RunFolder(folder).is_begun():
             check_same(folder, experiment)
         pipes = Pipes(fl_ctx.get_engine(), job.sites, lambda site, ticket: self._invite(site, ticket, fl_ctx))

@@ -20,7 +20,7 @@ from manyhands.clusters.run import run_experiment
 from manyhands.clusters.sites import messages
 from manyhands.clusters.sites.backend import SitesBackend
 from manyhands.clusters.sites.hub import Hub
-from manyhands.clusters.sites.messages import Done, Finished, Hello, Packet, Ready, Tested
+from manyhands.clusters.sites.messages import Done, Finished, Hello, Offer, Packet, Ready, Tested
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.transport import Connection, LostError, RefusedError
 from manyhands.runs.folder import RunFolder
@@ -148,7 +148,9 @@ class Tampered:
         sender, reader = pipe()
         while self._parts:
             sender.send(self._parts.pop(0))
-        for packet in self._tamper(messages.receive(reader, [Hello, Ready, Done, Tested, Finished], lambda _: 2**30)):
+        for packet in self._tamper(
+            messages.receive(reader, [Hello, Offer, Ready, Done, Tested, Finished], lambda _: 2**30)
+        ):
             messages.send(self._connection, packet)
 
     def receive(self) -> bytes:

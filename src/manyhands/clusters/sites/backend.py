@@ -9,12 +9,22 @@ from pathlib import Path
 
 from manyhands import seeds
 from manyhands.clusters.backend import Backend
-from manyhands.clusters.sites import checks, comparison, delivery
+from manyhands.clusters.sites import agreement, checks, comparison, delivery
 from manyhands.clusters.sites.experiments import SitesExperiment, as_tried
 from manyhands.clusters.sites.hub import Hub, Member, new_record
-from manyhands.clusters.sites.messages import DELIVERED, BadMessageError, Job, Ready
+from manyhands.clusters.sites.messages import (
+    DELIVERED,
+    OTHER_SCHEMA,
+    BadMessageError,
+    Job,
+    Packet,
+    Ready,
+    Survey,
+    Terms,
+)
 from manyhands.clusters.sites.privacy import check_privacy
 from manyhands.clusters.sites.server import Server
+from manyhands.clusters.sites.server_task import TableExperiment
 from manyhands.clusters.sites.transport import Transport, require_libraries
 from manyhands.config.json_files import Json, read_json
 from manyhands.errors import RunError, UserError
@@ -23,11 +33,13 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU, Hardware
 from manyhands.experiment.records import ALL_SAMPLES
 from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.stored_tables import stored_schema
 from manyhands.experiment.writer import Run
 from manyhands.runs.folder import SITES, RunFolder
 from manyhands.runs.format import SitesModelRecord, SitesRecord, timestamp
 from manyhands.runs.migrations import stamped
 from manyhands.system import terminal
+from manyhands.tasks.registry import is_table
 
 
 def transport_of(options: Sites) -> Transport:
@@ -46,6 +58,10 @@ class SitesBackend(Backend):
         self._transport = transport
         self._model: SitesModelRecord | None = None
         """as the first site has found it"""
+        self._schema = ""
+        """the digest of the server's, or else of the first site's"""
+        self._job: Json | None = None
+        """what it adds to the terms; None until the sites have agreed on a schema"""
         self._server: Server | None = None
 
     def check(self, experiment: Experiment) -> None:
@@ -60,6 +76,9 @@ class SitesBackend(Backend):
             raise UserError(f"no site can join late, because {why}: remove --cluster.quorum")
         checks.fewest_sites(specification)
 
+    def as_stored(self, experiment: Experiment, folder: RunFolder) -> Experiment:
+        return experiment.as_stored(folder) if isinstance(experiment, TableExperiment) else experiment
+
     @contextmanager
     def opened(self, experiment: Experiment, folder: RunFolder) -> Iterator[Experiment]:
         """Listen for the sites. A new run waits for them, because only they know their samples."""
@@ -67,6 +86,12 @@ class SitesBackend(Backend):
         self._experiment, self._folder, specification = experiment, folder, experiment.specification
         options = specification.cluster.require(Sites)
         is_new = not (folder.is_begun() and folder.has_progress())
+        if not isinstance(experiment, TableExperiment):
+            self._settle(experiment)
+        elif folder.is_finished() or not is_new:
+            self._settle(experiment.as_stored(folder), before_schemas=not stored_schema(folder.read_run()))
+        elif experiment.given:
+            self._settle(experiment.with_schema(experiment.given))
         if folder.is_finished():
             yield self._completed(read_json(folder.path / SITES, SitesRecord))
             return
@@ -77,6 +102,8 @@ class SitesBackend(Backend):
             quorum, names = options.quorum or specification.size, ", ".join(one.name for one in hub.members)
             some = f"{quorum} of " if is_new and quorum < specification.size else ""
             terminal.tell(terminal.one_line(f"waiting for {some}{names} on {address}"))
+            if isinstance(self._experiment, TableExperiment):
+                self._agree(self._experiment, quorum)
             if is_new:
                 hub.wait(lambda: sum(member.has_joined for member in hub.members) >= quorum)
             else:
@@ -106,12 +133,12 @@ class SitesBackend(Backend):
     def _make_hub(self, transport: Transport, record: SitesRecord) -> Hub:
         specification = self._experiment.specification
         self._run, self._model = record["run"], record["model"]
-        job = self._job()
+        terms = self._terms()
         self._hub = Hub(
             transport,
             specification.cluster.require(Sites),
             record["sites"],
-            job_for=lambda rank: {**job, "rank": rank},
+            job_for=lambda rank: Packet(Job if (job := self._job) else Survey, {**terms, **(job or {}), "rank": rank}),
             welcome=self._welcome,
             needs_all=not checks.are_independent(specification.strategy),
         )
@@ -148,16 +175,41 @@ class SitesBackend(Backend):
                 site["why"] = ""
         return record
 
-    def _job(self) -> Job:
-        specification = self._experiment.specification
-        with seeds.seeded(seeds.of_weights(specification.seed)):
-            module = self._experiment.task.model()
+    def _terms(self) -> Terms:
+        specification, table = self._experiment.specification, {}
+        if is_table(specification.task):
+            from manyhands.tasks.tables.task import shared_options
+
+            table = shared_options(specification.task)
         return {
             "run": self._run,
             "rank": 0,
             "specification": checks.job_of(specification),
             "fewest_sites": checks.fewest_sites(specification),
-            "task": comparison.describe(self._experiment, module),
+            "table": table,
+        }
+
+    def _agree(self, experiment: TableExperiment, quorum: int) -> None:
+        try:
+            self._settle(experiment.with_schema(agreement.agree(self._hub, quorum, experiment.specification.task)))
+        except UserError as error:
+            for member in self._hub.offers:
+                self._hub.decline(member, str(error), quietly=True)
+            raise
+        self._hub.answer_offers()
+
+    def _settle(self, experiment: Experiment, *, before_schemas: bool = False) -> None:
+        """Take on the experiment with its final task. A schema from the server's own DataFrames stays here."""
+        assert isinstance(experiment, SitesExperiment)
+        self._experiment, task = experiment, experiment.task
+        schema = None if before_schemas else task.schema
+        with seeds.seeded(seeds.of_weights(experiment.specification.seed)):
+            module = task.model()
+        self._schema = schema.digest if schema else ""
+        self._job = {
+            "task": comparison.describe(experiment, module),
+            "schema": schema.to_json() if schema and not (task.encoding and task.encoding.inferred) else None,
+            "before_schemas": before_schemas,
         }
 
     def _welcome(self, member: Member, ready: Ready) -> None:
@@ -165,6 +217,8 @@ class SitesBackend(Backend):
         model, record = ready["model"], member.record
         if not delivery.lacks_model(record) and self._folder.is_finished():
             raise BadMessageError(DELIVERED if member.has_joined else "the run has finished without it")
+        if self._schema and ready["schema"] not in ("", self._schema):
+            raise BadMessageError(OTHER_SCHEMA)
         if self._model is None:
             self._check_first(model)
             self._model = model
@@ -174,7 +228,7 @@ class SitesBackend(Backend):
             raise BadMessageError("its model changes other buffers than those of the other sites")
         if record["samples"] not in (None, ready["samples"]):
             raise BadMessageError(f"it has {ready['samples']:,} samples, but it has joined with {record['samples']:,}")
-        is_late = not member.has_joined
+        is_late, self._schema = not member.has_joined, self._schema or ready["schema"]
         record["samples"], record["test_samples"] = ready["samples"], ready["test_samples"]
         known, record["differences"] = record.get("differences"), list(dict.fromkeys(ready["differences"]))
         if record["differences"] not in ([], known):

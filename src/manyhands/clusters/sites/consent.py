@@ -19,7 +19,7 @@ class Objection(UserError):
 
 def code_of(terms: Terms) -> str:
     """What ``--job`` takes. It stays the same if the server begins again with the same options."""
-    asked = [terms["specification"], terms["fewest_sites"]]
+    asked = [terms["specification"], terms["fewest_sites"], terms["table"]]
     return hashlib.sha256(json.dumps(asked, sort_keys=True).encode()).hexdigest()[:24]
 
 

@@ -1,11 +1,12 @@
 """What a site tells its user about a job before it takes part, in lines of text."""
 
 from collections.abc import Iterator
+from typing import cast
 
 from manyhands.clusters.sites import checks
 from manyhands.clusters.sites.account import Account
 from manyhands.clusters.sites.consent import code_of
-from manyhands.clusters.sites.messages import Terms
+from manyhands.clusters.sites.messages import Offer, Terms
 from manyhands.clusters.sites.options import Shared
 from manyhands.config.json_files import flatten
 from manyhands.experiment.experiment import Experiment
@@ -13,6 +14,7 @@ from manyhands.experiment.record_privacy import record_privacy
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, LOSS
 from manyhands.strategies.federated import Federated
+from manyhands.tasks.tables.summary import Summary, summary_lines
 
 
 def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iterator[str]:
@@ -27,12 +29,28 @@ def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iter
     sites = f"{specification.size} sites, at least {terms['fewest_sites']} in each {strategy.unit}"
     yield f"the server asks {site} for {length} of {strategy} with {sites}"
     yield f"options: {', '.join(options)}"
+    if terms["table"]:
+        yield f"table: {', '.join(f'{name}={value}' for name, value in terms['table'].items())}"
     if privacy := record_privacy(specification):
         yield (
             f"privacy: this site's updates have ε = {privacy.epsilon:g} at δ = {privacy.delta:g} for each training "
             "record; all else that leaves it has no noise"
         )
     yield f"to accept only these options, join with --job {code_of(terms)}"
+
+
+def what_is_offered(offer: Offer) -> Iterator[str]:
+    if offer["summary"] is None:
+        yield "for the schema, this site sends no statistics" + ", only a checksum of its own" * bool(offer["schema"])
+    else:
+        yield "for the schema, this site sends:"
+        yield from (f"  {line}" for line in summary_lines(cast(Summary, offer["summary"])))
+
+
+def what_leaves_later(specification: Specification, shared: Shared) -> str:
+    """As `what_leaves`, while there is no schema, and so no model."""
+    results = _results(specification, shared, "the loss, and the accuracy or error, on its test rows", classifies=True)
+    return f"what leaves this site after that: updates of the model; the numbers of samples; {'; '.join(results)}"
 
 
 def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies: bool) -> str:
@@ -47,6 +65,7 @@ def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies
         *[f"{statistics:,} statistics that it collects from the data, as batch norm does"] * bool(statistics),
         f"the number of samples ({len(split.train[rank]):,})",
         *["the names of the classes"] * classifies,
+        *["a checksum of the schema"] * bool(task.schema),
         *_results(specification, shared, f"{' and '.join(metrics)} on {samples}", classifies),
     ]
     return f"what leaves this site: {'; '.join(parts)}"

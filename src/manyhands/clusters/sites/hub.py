@@ -18,7 +18,17 @@ from typing import Any
 
 from manyhands import limits
 from manyhands.clusters.sites import messages
-from manyhands.clusters.sites.messages import DIVERGED, VERSION, BadMessageError, Hello, Job, Packet, Ready
+from manyhands.clusters.sites.messages import (
+    DIVERGED,
+    VERSION,
+    BadMessageError,
+    Declined,
+    Hello,
+    Offer,
+    Packet,
+    Ready,
+    Survey,
+)
 from manyhands.clusters.sites.transport import Connection, LostError, RefusedError, Transport
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError
@@ -65,7 +75,7 @@ class _Link:
         self.expected: int | None = None
         """the order whose answer is due; any other message ends the connection"""
         self.largest = 0
-        self.begun = False
+        self.has_job = self.begun = False
         self.greets: Member | None = None
         """the site, while it prepares its job"""
         self.has_ended = False
@@ -152,8 +162,9 @@ def new_record(rank: int, name: str) -> SiteRecord:
 class Hub:
     """Passes orders to the sites, one at a time to each, and repeats an order if its site reconnects.
 
-    ``job_for`` gives the job of a rank. ``welcome`` sees what a site says about itself, and raises BadMessageError if
-    it does not fit. With ``needs_all``, the run waits for a site however long it is away.
+    ``job_for`` gives the job of a rank, or a survey while there is none. ``welcome`` sees what a site says about
+    itself, and raises BadMessageError if it does not fit. With ``needs_all``, the run waits for a site however long it
+    is away.
     """
 
     def __init__(
@@ -162,7 +173,7 @@ class Hub:
         options: Sites,
         records: Sequence[SiteRecord],
         *,
-        job_for: Callable[[int], Job],
+        job_for: Callable[[int], Packet],
         welcome: Callable[[Member, Ready], None],
         needs_all: bool,
     ) -> None:
@@ -178,6 +189,7 @@ class Hub:
         """called when the state of a site has changed"""
         self._seating = threading.Lock()
         self._happened: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._offers: dict[Member, tuple[_Link, Offer]] = {}
         self._links: set[_Link] = set()
         self._answers, self._reviewed, self._is_closed = 0, -inf, False
         self._told: dict[str, float] = {}
@@ -200,6 +212,30 @@ class Hub:
     @property
     def connected(self) -> list[Member]:
         return [member for member in self.members if member.link]
+
+    @property
+    def offers(self) -> dict[Member, Offer]:
+        """Of the sites that have answered the survey, and wait for the job."""
+        return {member: offer for member, (_, offer) in self._offers.items()}
+
+    def answer_offers(self) -> None:
+        """Send these sites the job, if there is one now."""
+        for member, (link, _) in list(self._offers.items()):
+            if (job := self._job_for(member.rank)).kind is not Survey:
+                del self._offers[member]
+                link.has_job = True
+                link.send(job)
+
+    def decline(self, member: Member, why: str, *, quietly: bool = False) -> None:
+        """Tell one of them why it gets no job. It may come back."""
+        link, _ = self._offers.pop(member)
+        link.has_ended, why = True, terminal.one_line(why)
+        with suppress(LostError, RefusedError):  # not through its thread, which the end could overtake
+            messages.send(link.connection, Packet(Declined, {"why": why}))
+        link.close(why, refused=True)
+        member.record.update({"state": "refused", "why": why, "since": timestamp()})
+        if not quietly:
+            self.note(member.name, f"{member.name} was refused: {why}", always=True)
 
     def ask(self, rank: int, request: Request) -> None:
         """Give a site an order. It leaves at once if the site is there and has no other."""
@@ -307,8 +343,15 @@ class Hub:
             version = messages.receive(link.connection, [Hello]).head["version"]
             if version != VERSION:
                 raise BadMessageError(f"it has manyhands {version:.30}, but the server has {VERSION}")
-            link.send(Packet(Job, self._job_for(member.rank)))
+            link.send(opening := self._job_for(member.rank))
+            link.has_job = opening.kind is not Survey
+            if not link.has_job:
+                offer = messages.receive(link.connection, [Offer]).head
+                limit.cancel()  # now it waits for the other sites
+                self._happened.put(partial(self._offered, member, link, offer))
             ready: Ready = messages.receive(link.connection, [Ready]).head
+            if not link.has_job:
+                raise BadMessageError("it is ready for a job that it has not got")
             return ready
         finally:
             limit.cancel()
@@ -318,6 +361,13 @@ class Hub:
         self._happened.put(partial(self._answered, member, link, answer))
 
     # ---- in the thread of the run
+
+    def _offered(self, member: Member, link: _Link, offer: Offer) -> None:
+        if member in self._offers:
+            self.decline(member, "another program has joined with the same invitation", quietly=True)
+        self._offers[member] = link, offer
+        self.note(member.name, f"{member.name} has sent {'the' if offer['summary'] else 'no'} summary of its table")
+        self.answer_offers()
 
     def _arrive(self, member: Member, link: _Link, ready: Ready) -> None:
         link.greets = None
@@ -363,6 +413,8 @@ class Hub:
         name, why = member.name, terminal.one_line(f"{error!s:.200}")
         verb = {BadMessageError: "was refused", RefusedError: "has stopped"}.get(type(error), "has left")
         state: SiteState = "away" if isinstance(error, LostError) else "refused"
+        if member in self._offers and link is self._offers[member][0]:
+            del self._offers[member]
         if link is member.link:
             self._part(member, state, why, f"{name} {verb}: {why}")
         elif not link.has_ended and state == "refused":  # it has not come as far as joining
@@ -400,6 +452,9 @@ class Hub:
             for member in self.connected:
                 if objection := self._transport.objection(member.name):
                     self.refuse(member, objection)
+            for member in self.offers:
+                if objection := self._transport.objection(member.name):
+                    self.decline(member, objection)
 
     def _apply_limits(self) -> None:
         now = time.monotonic()

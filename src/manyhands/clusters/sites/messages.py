@@ -3,7 +3,8 @@
 A message is a head in JSON, which lists the types and shapes of its tensors, followed by their bytes in parts. The
 receiver checks the head before it reserves any memory. Nothing is unpickled.
 
-1. The site sends `Hello`, the server a `Job`, and the site `Ready`.
+1. The site sends `Hello`, the server a `Job`, and the site `Ready`. If the server still needs the schema of the
+   tables, its `Survey` and the site's `Offer` come before the job, and it may end there with `Declined`.
 2. The server sends `Begin`, and then orders: `Work`, `Evaluate`, and at last `Finish`.
 3. The site answers each with `Done`, `Tested` or `Finished`.
 """
@@ -35,6 +36,7 @@ DIVERGED = "its loss or its update is not finite"
 """the reason with which a site leaves if its training has diverged"""
 DELIVERED = "the run has finished, and it has got the model"
 """the reason with which the server sends away a site that comes once more"""
+OTHER_SCHEMA = "its table differs in its columns, their order, categories or scaling: give all tasks the same schema="
 MOST_DIMENSIONS = 8
 MOST_TENSORS = 10_000
 
@@ -65,10 +67,32 @@ class Terms(TypedDict):
     specification: dict[str, Any]
     fewest_sites: Whole
     """in a round, as the server promises"""
+    table: dict[str, str]
+    """the options of the server's table, such as its target; a site's own come first"""
+
+
+class Survey(Terms):
+    """Asks for what the schema needs to know of the site's table."""
+
+
+class Offer(TypedDict):
+    summary: dict[str, Any] | None
+    """a `Summary`; None if the site has a schema already, or no table"""
+    schema: str
+    """the digest of that schema, if any"""
+
+
+class Declined(TypedDict):
+    """The reason with which a connection ends would be too short to name all columns."""
+
+    why: str
 
 
 class Job(Terms):
     task: Description
+    schema: dict[str, Any] | None
+    before_schemas: bool
+    """whether a release without schemas has begun this run on a table"""
 
 
 class Ready(TypedDict):
@@ -80,6 +104,8 @@ class Ready(TypedDict):
     """see `comparison.differences`"""
     start: str
     """a digest of its initial weights"""
+    schema: str
+    """the digest of its schema, if it has one"""
 
 
 class Begin(TypedDict):

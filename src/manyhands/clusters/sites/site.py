@@ -1,14 +1,13 @@
 """A site: it connects to the server, checks and shows the job, and answers orders until the run is over."""
 
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from manyhands.clusters.sites import checks, comparison, disclosure, messages
 from manyhands.clusters.sites.account import Account
-from manyhands.clusters.sites.consent import Consent, Objection, specification_of
+from manyhands.clusters.sites.consent import Consent, Objection, code_of, specification_of
 from manyhands.clusters.sites.experiments import SitesExperiment, found_by_trial
 from manyhands.clusters.sites.messages import (
     DELIVERED,
@@ -16,18 +15,23 @@ from manyhands.clusters.sites.messages import (
     VERSION,
     BadMessageError,
     Begin,
+    Declined,
     Evaluate,
     Finish,
     Hello,
     Job,
+    Offer,
     Packet,
     Ready,
+    Survey,
+    Terms,
     Work,
 )
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.replies import check_finite, check_vector
 from manyhands.clusters.sites.site_folder import SENT, SiteFolder
 from manyhands.clusters.sites.site_node import DivergedError
+from manyhands.clusters.sites.site_task import SiteTask
 from manyhands.clusters.sites.site_worker import SiteWorker
 from manyhands.clusters.sites.transport import Connect, Connection, LostError, RefusedError
 from manyhands.config.units import format_size
@@ -50,8 +54,6 @@ from manyhands.training.learner import Learner
 
 PAUSES = 0.05, 5.0
 """the first and the longest pause between two attempts to connect, in seconds"""
-Prepare = Callable[[Specification, int], Experiment]
-"""makes the experiment of a rank with the site's own task"""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -74,9 +76,11 @@ class _Accepted:
 class Site:
     """One site, with its folder."""
 
-    def __init__(self, name: str, prepare: Prepare, folder: Path, options: SiteOptions) -> None:
-        self._name, self._prepare, self._folder, self._options = name, prepare, folder, options
+    def __init__(self, name: str, task: SiteTask, folder: Path, options: SiteOptions) -> None:
+        self._name, self._task, self._folder, self._options = name, task, folder, options
         self._accepted: _Accepted | None = None
+        self._shown = ""
+        """the code of the last job that was shown"""
         self._consent, self._account_lock = Consent(options), ExitStack()
         self._pause, self._bytes_sent = PAUSES[0], 0
 
@@ -126,7 +130,9 @@ class Site:
 
     def _follow(self, connection: Connection) -> Path | None:
         messages.send(connection, Packet(Hello, {"version": VERSION}))
-        job: Job = messages.receive(connection, [Job]).head
+        opening = messages.receive(connection, [Survey, Job])
+        if not (job := self._offer(connection, opening.head) if opening.kind is Survey else opening.head):
+            return None
         if self._accepted and self._accepted.job == job:
             _tell(f"{self._name} is connected again")
         else:
@@ -158,12 +164,36 @@ class Site:
 
     # ---- the job
 
+    def _consent_to(self, terms: Terms) -> Specification:
+        specification = specification_of(terms)
+        if self._shown != (code := code_of(terms)):
+            _tell(*disclosure.what_is_asked(self._name, terms, specification))
+            self._shown = code
+        self._consent.check(terms, specification)
+        return specification
+
+    def _offer(self, connection: Connection, survey: Survey) -> Job | None:
+        """Tell the server what the schema needs, and wait for the job; None if the site should only show that."""
+        specification = self._consent_to(survey)
+        offer = Packet(Offer, self._task.offer(survey))
+        for line in disclosure.what_is_offered(offer.head):
+            terminal.tell(line)  # in full, however long it is
+        if self._options.show:
+            _tell(disclosure.what_leaves_later(specification, self._options.metrics))
+            return None
+        SiteFolder(self._folder, survey["run"]).note_sent(offer)
+        messages.send(connection, offer)
+        _tell(f"{self._name} waits for the other sites")
+        answer = messages.receive(connection, [Job, Declined])
+        if answer.kind is Declined:
+            raise RefusedError(answer.head["why"])
+        job: Job = answer.head
+        return job
+
     def _accept(self, job: Job) -> _Accepted | None:
         """Check the job, and show it; None if that is all that the site should do."""
-        specification = specification_of(job)
-        _tell(*disclosure.what_is_asked(self._name, job, specification))
-        self._consent.check(job, specification)
-        experiment = self._prepare(replace(specification, device=self._options.device), job["rank"])
+        specification = self._consent_to(job)
+        experiment = self._task.experiment(replace(specification, device=self._options.device), job)
         runtime = Runtime(experiment, choose_hardware(experiment, threads=self._options.threads))
         learner = runtime.make_learner()
         differences = self._compare(job, experiment, learner)
@@ -202,12 +232,14 @@ class Site:
 
     def _ready(self, accepted: _Accepted) -> Packet:
         split, rank = accepted.runtime.experiment.split, accepted.job["rank"]
+        schema = None if accepted.job["before_schemas"] else accepted.runtime.experiment.task.schema
         ready: Ready = {
             "samples": len(split.train[rank]),
             "test_samples": 0 if self._options.metrics == "none" else len(split.test[rank]),
             "model": found_by_trial(accepted.learner, accepted.runtime.hardware.kernels.name),
             "differences": accepted.differences,
             "start": digest_of(accepted.learner.initial_weights),
+            "schema": schema.digest if schema else "",
         }
         return Packet(Ready, ready)
 
