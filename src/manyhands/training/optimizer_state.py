@@ -67,7 +67,7 @@ class OptimizerState:
         for prefix, optimizer in self._optimizers.items():
             yield f"{prefix}attributes", _changed(_attributes(optimizer), self._attributes[prefix])
             if prefix in self._with_state:
-                yield f"{prefix}state", {key: one for key, one in optimizer.state.items() if isinstance(key, str)}
+                yield f"{prefix}state", {str(key): one for key, one in optimizer.state.items() if isinstance(key, str)}
                 for place, parameter in enumerate(self._parameters):
                     yield f"{prefix}{place}", optimizer.state.get(parameter, {})
         for place, (group, settings) in enumerate(zip(self._groups, self._settings, strict=True)):

@@ -27,7 +27,8 @@ class SyncBatchNorm(nn.SyncBatchNorm):
         self._track(mean, variance * (sums[-1] / (sums[-1] - 1)).to(values))
         values = (values - mean.view(shape)) * (variance + self.eps).rsqrt().view(shape)
         values = values if self.weight is None else values * self.weight.view(shape)
-        return (values if self.bias is None else values + self.bias.view(shape)).to(input.dtype)
+        values = values if self.bias is None else values + self.bias.view(shape)
+        return values.to(input.dtype)
 
     @torch.no_grad()
     def _track(self, mean: Tensor, variance: Tensor) -> None:
