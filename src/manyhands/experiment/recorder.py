@@ -364,7 +364,7 @@ def _finite(value: float) -> float | None:
     return value if isfinite(value) else None
 
 
-def _mean(total: float, count: int) -> float | None:
+def _mean(total: float, count: float) -> float | None:
     return total / count if count else None
 
 

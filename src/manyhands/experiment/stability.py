@@ -78,8 +78,8 @@ def warnings(runtime: "Runtime") -> list[str]:
     lr, delay = specification.chosen_lr, strategy.delay(workers)
     rate = plan.lr if delay else plan.lr_at(0)
     is_clipped = optimizer.clip_norm or record_privacy(specification)
-    is_sgd = isinstance(optimizer, SGD) and not experiment.has_own_update
-    if is_sgd and not is_clipped and (delay or rate > lr) and experiment.task.has_data:
+    is_plain = not (is_clipped or experiment.has_own_update)
+    if isinstance(optimizer, SGD) and is_plain and (delay or rate > lr) and experiment.task.has_data:
         times = rate * curvature(runtime.make_learner()) / largest_step(delay, optimizer.momentum)  # of the limit
         if times > LR_MARGIN:
             old = f" for gradients that are {delay:g} updates old" if delay else ""
