@@ -235,7 +235,8 @@ def test_report_and_live_page_compare_such_runs(tmp_path):
     run.finish()
     assert main(["report", str(tmp_path)]) == 0
     page = (tmp_path / "report.html").read_text("utf-8")
-    assert ("75.0" in page, "fp32" in page, "iid data" in page) == (True, False, False)
+    assert "75.0" in page
+    assert not [unknown for unknown in ("fp32", "iid data", "skewed data") if unknown in page]
     index = Index(tmp_path)
     index.refresh()
     views = Views(index)

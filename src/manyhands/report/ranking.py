@@ -182,6 +182,8 @@ def _data(run: RunView) -> str:
     text = run.partition_text
     if run.acts:
         return ""
+    if "script" in run.record:
+        return "the script’s data"
     if run.sites:
         return "each with its own data"
     return "iid data" if text == UNDISTURBED else f"skewed data ({text})"

@@ -104,17 +104,20 @@ def missed(series: Series, target: float | None) -> str:
 
 def too_far_apart(series: Iterable[Series], target: float | None) -> str:
     """A sentence that names the series whose time to the target is only an interval; empty if there are none."""
+    series = list(series)
     names = [in_text(one.label) for one in series if (time := time_needed(one, target)) and time.value is None]
     if not names:
         return ""
+    how = "in your script" if _are_scripts(series) else "with --evaluate-every"
     return (
         f"The evaluations of {_few(names)} are too far apart for more than an interval, which gives no speedup. "
-        "Choose a harder target, or evaluate more often with --evaluate-every."
+        f"Choose a harder target, or evaluate more often {how}."
     )
 
 
 def too_noisy(series: Iterable[Series], target: float | None) -> str:
     """A sentence that names the series that may have touched the target much sooner; empty if there are none."""
+    series = list(series)
     names = [
         in_text(one.label)
         for one in series
@@ -122,7 +125,12 @@ def too_noisy(series: Iterable[Series], target: float | None) -> str:
     ]
     if not names:
         return ""
-    return f"Noisy near the target: {_few(names)} may have touched it sooner. --evaluate-every 1step gives exact times."
+    how = "An evaluation after each step" if _are_scripts(series) else "--evaluate-every 1step"
+    return f"Noisy near the target: {_few(names)} may have touched it sooner. {how} gives exact times."
+
+
+def _are_scripts(series: Sequence[Series]) -> bool:
+    return all("script" in one.runs[0].record for one in series)
 
 
 def _few(names: Sequence[str]) -> str:
