@@ -81,12 +81,14 @@ def contend(name: str, model: str, cores: int, folder: str, pipe: Connection) ->
 
 
 def compare(model: str, cores: int, loops: list[str], repeats: int, seconds: float) -> dict[str, object]:
-    context, pipes, processes = multiprocessing.get_context("fork"), {}, []
+    pipes, processes = {}, []
     rates: dict[str, list[float]] = {name: [] for name in ("manyhands", *loops)}
     peaks = {}
     with tempfile.TemporaryDirectory() as folder:
         try:
             for name in rates:
+                # Copies start sooner, but a simulation uses its threads differently in them.
+                context = multiprocessing.get_context("spawn" if name == "manyhands" else "fork")
                 pipes[name], theirs = context.Pipe()
                 processes.append(context.Process(target=contend, args=(name, model, cores, f"{folder}/run", theirs)))
                 processes[-1].start()

@@ -12,6 +12,7 @@ from contextlib import suppress
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -23,6 +24,20 @@ from manyhands.system.cores import confine_to
 def can_fork() -> bool:
     """Whether this system copies processes safely. Windows cannot, and the libraries of macOS may crash in a copy."""
     return sys.platform == "linux"
+
+
+def is_fork() -> bool:
+    """Whether Linux has made this process as a copy of another one.
+
+    In the main thread of a copy, GNU OpenMP would wait forever for the threads of the original.
+    """
+    if sys.platform != "linux":
+        return False
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+    except OSError:
+        return True
+    return not flags or bool(flags & 0x40)  # PF_FORKNOEXEC; some sandboxes report no flags at all
 
 
 def why_no_fork() -> str:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from manyhands.system.forks import is_fork
 from manyhands.system.machine_memory import prefer_huge_pages
 from manyhands.training.fast.native import chosen_library
 
@@ -60,7 +61,8 @@ def dismiss_idle_threads() -> None:
 
     If GNU OpenMP has more threads than cores, even idle ones, all of them go to sleep between two kernels.
     """
-    if _openmp("acc_init") and (pause := _openmp("omp_pause_resource_all")):  # only GNU's has the first
+    is_gnu, pause = _openmp("acc_init"), _openmp("omp_pause_resource_all")
+    if is_gnu and pause and not is_fork():
         ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int)(pause)(1)  # omp_pause_soft
 
 
