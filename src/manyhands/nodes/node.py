@@ -368,6 +368,14 @@ class Node:
 
     optimizer: Optimizer
     """takes the steps of `step` and `train`"""
+    optimizer_state: dict[str, Tensor] = field(default_factory=dict)
+    """that of `step` and `learn`, such as the momentum; assign {} to begin anew"""
+    own_update: Literal["", "task", "strategy"] = ""
+    """whose code takes the steps of `learn` and `train`, if any"""
+    weigh_batch: Callable[[Batch, int], float] | None = None
+    """finds the `loss_weight` of a batch for a rank; None if all samples count the same in the loss"""
+    repeats_batches: bool = False
+    """whether a client has computed several gradients of one batch, each of which counts its samples"""
     global_mean: bool = False
     """whether gradients count by the weights of their losses: ``--loss-mean global``"""
     sums: bool = False
@@ -940,6 +948,8 @@ class Node:
 
     faults: tuple[Fault, ...] = ()
     """what it does wrong on purpose"""
+    warn: Callable[[str], None] = field(default=lambda warning: None)
+    """tells the user something, once for all nodes of this process"""
 
     def corrupt(self, reply: Tensors) -> Tensors:
         """What this worker sends instead of a reply: the reply itself, unless the worker attacks."""
@@ -1094,14 +1104,8 @@ class Node:
     """whether the weights belong to this node and go into checkpoints; a client that only answers a server has none"""
     uses_all: bool = True
     """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
-    own_update: Literal["", "task", "strategy"] = ""
-    """whose code takes the steps of `learn` and `train`, if any"""
     synced: SyncedGradient | None = None
     """computes the gradients if the model has SyncBatchNorm"""
-    weigh_batch: Callable[[Batch, int], float] | None = None
-    """`Learner.weigh`; None if all samples count the same in the loss"""
-    warn: Callable[[str], None] = field(default=lambda warning: None)
-    """tells the user something, once for all nodes of this process"""
     reads_ahead: int = 0
     """how many of the following ones each batch names, so that a Dataset can be read in the meantime"""
     wire: torch.dtype | None = None
@@ -1145,8 +1149,6 @@ class Node:
     """whether the training has ended, perhaps before the last planned epoch or round; coordinators know it first"""
     restored: bool = False
     """whether it continues from a checkpoint"""
-    repeats_batches: bool = False
-    """whether a client has computed several gradients of one batch, each of which counts its samples"""
     _reached: int = 0
     _last_batch: Batch | None = None
 
@@ -1239,7 +1241,6 @@ class Node:
 
     # ---- checkpoints
 
-    optimizer_state: dict[str, Tensor] = field(default_factory=dict)
     _weights: Tensor | None = None
     _pending: PendingAllReduce | None = None
     _prefetched: dict[int, Started[list[Tensor]]] = field(default_factory=dict)
