@@ -14,6 +14,8 @@ from manyhands import Processes, Simulated, Task, lab
 from manyhands.experiment import kernel_choice
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
+from manyhands.system.device import torch_threads
+from manyhands.system.forks import fork, is_fork
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
 
@@ -131,3 +133,20 @@ def test_awkward_models_give_the_plain_loop(name, tmp_path):
     task = Task(model=(model := partial(Awkward, MODELS[name][0])), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path), own_loop(specify("fedavg"), task, model, classify))
     assert kernels_of(tmp_path)["chosen"] == "winograd" or "gradients" in kernels_of(tmp_path)["why"]
+
+
+@pytest.mark.linux
+def test_a_forked_process_does_not_wait_for_the_threads_of_its_original(tmp_path):
+    expected = trained(specify("single"), TASK, tmp_path / "original")
+    with torch_threads(2):
+        torch.ones(2**20).sum()  # OpenMP starts its threads
+
+    def train(pipe):
+        torch.set_num_threads(1)
+        assert_same(trained(specify("single"), TASK, tmp_path / "copy"), expected)
+        pipe.send(is_fork())
+
+    process, pipe = fork(train, others=[], daemon=True)
+    with pipe:
+        assert pipe.recv()
+    process.join()
