@@ -93,7 +93,9 @@ def test_a_metric_that_is_no_share_needs_a_target_and_can_be_negative(capsys: py
     assert main(argv) == 2
     assert "--target is missing: write the score that lines.py:lines should reach" in capsys.readouterr().err
     assert main([*argv, "--target", "-0.5", "--json"]) == 0
-    content = json.loads(capsys.readouterr().out)
+    printed = capsys.readouterr()
+    assert "assume that a higher 'score' is better" in printed.err
+    content = json.loads(printed.out)
     assert content["target"] == -0.5
     assert content["reference"]["reached"]
 

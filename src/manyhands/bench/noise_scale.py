@@ -31,6 +31,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, Measure
 from manyhands.strategies import Single
+from manyhands.system import terminal
 from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.tasks.task import Task
 
@@ -165,6 +166,7 @@ def train_reference(
     experiment = lab.prepare(replace(specification, strategy=Single(), workers=1, device="cpu"), task)
     headline = experiment.task.metrics[0]
     headline.check_target(target, "--target")
+    terminal.warn(experiment.task.notes, always=True)  # such as the direction that is assumed for the metric
     runtime = Runtime(experiment)
     learner = runtime.make_learner()
     node = runtime.make_nodes(learner)(0)
