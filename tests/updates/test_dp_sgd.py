@@ -45,6 +45,13 @@ class Recurrent(nn.Module):
         return self.lstm(x.reshape(-1, 2, 2))[0][:, -1]
 
 
+def update(model, optimizer, batch):
+    optimizer.zero_grad()
+    (loss := nn.functional.cross_entropy(model(batch[0]), batch[1])).backward()
+    optimizer.step()
+    return loss
+
+
 def task(**changes):
     return Task(**{"model": network, "train": DATA, "test": DATA} | changes)
 
@@ -138,6 +145,20 @@ def test_what_the_bound_would_not_cover_is_refused():
         lab.prepare(private(), task(model=lambda: nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))))
     with pytest.raises(UserError, match="remove --kernels native"):
         lab.prepare(replace(private(), kernels="native"), task())
+    with pytest.raises(UserError, match="computes the gradients itself"):
+        lab.prepare(private(), task(update=update, optimizer=lambda model: torch.optim.SGD(model.parameters())))
     for name in ("ditto", "moon", "fedrep", "fedasync"):
         with pytest.raises(UserError, match=f"cannot count the steps of {name}"):
             lab.prepare(private(name), task())
+
+
+def test_a_run_with_dropout_resumes_bit_for_bit(tmp_path):
+    def stop(row):
+        if row["completed"] == 1:
+            raise KeyboardInterrupt
+
+    dropping = task(model=lambda: nn.Sequential(nn.Linear(4, 5), nn.ReLU(inplace=True), nn.Dropout(), nn.Linear(5, 3)))
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(private("scaffold"), task=dropping, out=tmp_path / "stopped", observer=stop)
+    stopped, whole = (lab.train(private("scaffold"), task=dropping, out=tmp_path / out) for out in ("stopped", "whole"))
+    assert (stopped / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()

@@ -132,13 +132,10 @@ class PrivateLearner(Learner):
     def _alone(self, record: Batch, rank: int) -> tuple[Tensor, Tensor]:
         weights, gradient = self.state.weights, self.state.gradient.zero_()
         assert weights is not None
-        before, weight = weights.clone(), None
-        if not (self.traits.per_sample or self.traits.touches_gradients):  # a mean over one record loses its weight
-            with self._seeded(record, rank), self.precision.autocast(self.device):
-                weight = self.step(self.module, self.loader.inputs(record, rank)).weight
+        before = weights.clone()
         loss = self.autograd(record, rank)
         weights.copy_(before)  # a layer may change them where the record has used them, as max_norm does
-        return gradient * (1.0 if weight is None else weight), loss
+        return gradient * (1.0 if record.weight is None else record.weight), loss  # a mean over one cancels it
 
 
 def clipped_sum(gradients: Tensor, clip: float) -> Tensor:
