@@ -94,7 +94,7 @@ class PrivateLearner(Learner):
         total = torch.zeros_like(gradient)
         size = max(1, min(AT_ONCE // self.parameters, 2 * (self.loader.micro_batch or len(records))))
         for start in range(0, len(drawn), size):
-            part = replace(batch, indices=drawn[start : start + size], number=chance.number, part=start, upcoming=None)
+            part = replace(batch, indices=drawn[start : start + size], number=chance.number, part=start, upcoming=())
             # A failure must not show that a certain record was drawn.
             gradients, losses = (each.nan_to_num(0.0, 0.0, 0.0) for each in self._of_records(part, rank))
             total += clipped_sum(gradients, clip)
