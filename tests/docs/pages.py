@@ -2,7 +2,7 @@
 
 Of the fenced blocks of a page, in order and in one new folder:
 
-- ``bash``: commands, which are run; a server and its sites run at the same time, until the next other block;
+- ``bash``: commands, which are run; a server and its sites run at the same time, until another block runs;
 - ``python``: a file, saved under the name in its first line (``# mine.py``); without one it is run;
 - ``output``: what the block before printed, as far as processors agree (see `agree`);
 - ``text`` and ``shell``: what differs from machine to machine, and commands for machines that are not here; shown only.
@@ -74,6 +74,8 @@ def _run_blocks(found: list[Block], folder: Path, stack: ExitStack) -> Iterator[
         if block.language == "bash" and re.search("^manyhands join|--cluster sites", block.content):
             running += [_start(words, folder, stack) for words in commands(block)]
             continue
+        if block.language in ("shell", "text"):
+            continue
         _finish(running)
         if block.language == "output":
             yield Printed(block=block, command=last, text=printed)
@@ -84,6 +86,7 @@ def _run_blocks(found: list[Block], folder: Path, stack: ExitStack) -> Iterator[
                 (folder / name[1]).write_text(block.content)
             else:
                 printed, last = _python(["-c", block.content], folder), block.content
+    _finish(running)
 
 
 def _start(words: list[str], folder: Path, stack: ExitStack) -> subprocess.Popen[str]:
