@@ -112,7 +112,7 @@ class Snapshot(NamedTuple):
     """that it has sent"""
     loss_sum: float
     """since the epoch began"""
-    loss_samples: int
+    loss_samples: float
 
     @classmethod
     def of(cls, node: Node, step: int, now: int) -> Self:
