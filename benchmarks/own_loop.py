@@ -37,7 +37,7 @@ EXAMPLE = Path(__file__).parents[1] / "examples" / "own_loop.py"
 
 
 @contextlib.contextmanager
-def training(strategy: str) -> Iterator[Callable[[], float]]:
+def training(strategy: str, count: int) -> Iterator[Callable[[], float]]:
     """Yields a function that takes a step, and returns its seconds. "plain" and "ddp" use only torch."""
     torch.manual_seed(dist.get_rank())
     model, inputs, targets = resnet18(), torch.randn(BATCH, 3, 32, 32), torch.randint(10, (BATCH,))
@@ -45,7 +45,7 @@ def training(strategy: str) -> Iterator[Callable[[], float]]:
     if strategy == "ddp":
         model = torch.nn.parallel.DistributedDataParallel(model)
     elif strategy != "plain":
-        run = distribute(model, optimizer, strategy, epochs=1, steps_per_epoch=10_000)
+        run = distribute(model, optimizer, strategy, epochs=1, steps_per_epoch=count)
         model, backward = run.model, run.backward
 
     def step() -> float:
@@ -62,12 +62,14 @@ def training(strategy: str) -> Iterator[Callable[[], float]]:
 
 
 def steps(place: ProcessRank, repeats: int) -> None:
+    count = 2 + repeats + 1
     for strategy, other in (("diloco", "plain"), ("all-reduce", "ddp")):
         output = io.StringIO() if place.rank else sys.stdout
-        with training(strategy) as ours, training(other) as theirs, contextlib.redirect_stdout(output):
+        with training(strategy, count) as ours, training(other, count) as theirs, contextlib.redirect_stdout(output):
             for step in (ours, theirs) * 2:
                 step()
             compare(f"{strategy} against {other}", ours, theirs, repeats, "s")
+            ours()  # the last step of a training always has an exchange
     sys.stdout.flush()
 
 
@@ -78,7 +80,7 @@ def peak(_: ProcessRank, strategy: str) -> int:
     return_freed_memory()
     Path("/proc/self/clear_refs").write_text("5")
     before = used_memory()
-    with training(strategy) as step:
+    with training(strategy, 3) as step:
         for _ in range(3):
             step()
     return 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) - before
