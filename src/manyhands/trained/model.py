@@ -188,7 +188,7 @@ class TrainedModel:
             for batch in (on_device(one, device) for one in new.batches):
                 with blaming(f"the model of {self._task.name} does not take the samples of {new.rows.file}"):
                     outputs = logits_of(self.module(**batch) if isinstance(batch, Mapping) else self.module(batch))
-                    parts.append(torch.atleast_1d(outputs).float().cpu())
+                    parts.append(outputs.reshape(outputs.shape or 1).float().cpu())
                 bar.move(done := done + len(parts[-1]))
         return torch.cat(parts)
 

@@ -65,7 +65,7 @@ def of_table(data: Any, schema: Schema, record: TableRecord) -> NewData:
             values = table.values(table.rows.column("inputs", [column.name]), "number")
             if (np.abs(values - column.mean) > _FAR * column.std).mean() > 0.5:
                 warn([f"{rows.file}: '{column.name}' was near {column.mean:.3g} in training: check its unit"])
-    batches = torch.from_numpy(inputs).split(_ROWS)
+    batches = torch.split(torch.from_numpy(inputs), _ROWS)
     if not table.rows.find([schema.target.name]) or np.prod(record["target_shape"]) != 1:
         return NewData(table.rows, batches, places, np.zeros(len(places), bool))
     targets, labelled = targets_of(table, schema, places)
@@ -159,7 +159,7 @@ def _labels(rows: Rows, options: Mapping[str, str]) -> list[str]:
 def _classes(source: Path, names: Sequence[str], classes: Sequence[str]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
     """The number of each class, and which samples have one."""
     places = np.array(places_among(classes, names), np.int64)
-    if unknown := {names[row] for row in np.flatnonzero(places < 0) if names[row].lower() not in NO_NAME}:
+    if unknown := {names[row] for row in np.flatnonzero(places < 0).tolist() if names[row].lower() not in NO_NAME}:
         warn(
             [f"{source}: the model has no class {listed(sorted(unknown))}, so these samples do not count in the score"]
         )

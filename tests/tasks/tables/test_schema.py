@@ -128,6 +128,12 @@ def test_one_message_has_all_columns_that_need_a_decision():
         task_of(table)
 
 
+@pytest.mark.parametrize("form", ["{} kg", "({})", "<{}"])
+def test_measurements_with_signs_are_not_taken_for_identifiers(form):
+    with pytest.raises(UserError, match=r"line 2: .* in 'x' is not a number"):
+        task_of(with_column("x", list(map(form.format, ROWS / 4))))
+
+
 def test_rows_without_a_label_are_skipped_unless_that_is_a_class(capsys):
     table = with_column("label", ["EU", "NA", "none", ""])
     assert (task_of(table).classes, len(task_of(table).train)) == (("EU", "none"), 20)
@@ -136,7 +142,8 @@ def test_rows_without_a_label_are_skipped_unless_that_is_a_class(capsys):
 
 
 @pytest.mark.parametrize(
-    ("last", "rows"), [(["", 390, 1170], 40), (["Average", 9.75, 29.25], 40), (["", 380, 1100], 41)]
+    ("last", "rows"),
+    [(["", 390, 1170], 40), (["Average", 9.75, 29.25], 40), (["", 380, 1100], 41), (["Max", 3, 4], 41)],
 )
 def test_a_row_of_sums_is_no_sample(last, rows):
     table = pd.DataFrame([*([f"P{row}", row / 2, row * 1.5] for row in ROWS), last], columns=["id", "x", "label"])

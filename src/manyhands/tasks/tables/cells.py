@@ -68,7 +68,11 @@ def numbers(cells: Cells, decimal: str) -> Numbers:
 
 
 def _floats(cells: Cells) -> Numbers:
-    return np.asarray(cells.cast(pa.float64(), safe=False).to_numpy())
+    values, start = np.empty(len(cells)), 0
+    for chunk in cells.chunks:  # one at a time, so that the column is not in memory twice
+        values[start : start + len(chunk)] = chunk.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
+        start += len(chunk)
+    return values
 
 
 def _with_points(texts: Any) -> Any:

@@ -22,6 +22,9 @@ from manyhands.tasks.tables.words import MISSING, TRUTHS, doubts, is_number, lis
 FEW = 20
 """so many different whole numbers can be classes or codes"""
 
+_AMOUNT = re.compile(r"[-(<>~≤≥ ]*[\d.,]+([-)]| ?[a-zµ°][\w/]{0,5})?")
+"""a number that cannot be used as it is, such as 72 kg, <0.5 or (12.50)"""
+
 # These match the name of a column, as in patient_id.
 _ID = re.compile(r"(^|_)(id|identifier|uuid|mrn|ssn)$|^id_|^(patient|subject|user|record|case|customer|pat|p)id$")
 _PERSON = re.compile(r"^(patient|subject|person|participant|user|customer)_?(id|name|no|nr|number)$|^(mrn|ssn)$")
@@ -118,6 +121,8 @@ def _of_input(table: Table, column: str, roles: Roles) -> Kind:
         different, rows = len(counts), counts.total()
     is_varied = different > max(10, rows / 2) or different == rows > 4
     is_id = _PERSON.search(name) or (_ID.search(name) and different > FEW)
+    if is_varied and not (is_id or has_numbers) and all(map(_AMOUNT.fullmatch, sample)):
+        return "number"  # so that its cells are reported
     if is_varied and roles.are_chosen:
         raise UserError(f"{table.rows.file}, '{column}' has {different:,} different texts")
     if is_varied or (is_id and not roles.are_chosen):
@@ -186,7 +191,7 @@ def _are_mostly_dates(sample: Sequence[str]) -> bool:
 
 
 def _are_whole(values: Numbers) -> bool:
-    return bool((values == np.rint(values)).all())
+    return all((some == np.rint(some)).all() for some in (values[:SNIFFED], values))
 
 
 def _words_of(column: str) -> str:
@@ -219,4 +224,6 @@ def _sums(values: Numbers, least: int) -> Sums | None:
             values = values[values == different[counts.argmax()]]
     if len(values) < least:
         return None
-    return Sums(count=len(values), sum=float(values.sum()), squares=float(np.square(values - values.mean()).sum()))
+    total = float(values.sum())
+    values -= total / len(values)
+    return Sums(count=len(values), sum=total, squares=float(np.square(values, out=values).sum()))

@@ -115,7 +115,7 @@ class Table:
     def checked(self, column: str, kind: Type) -> Numbers:
         """As `values`, but raises UserError for a wrong cell."""
         values = self.values(column, kind)
-        if len(wrong := np.flatnonzero(np.abs(values) > LARGEST)):
+        if len(wrong := np.flatnonzero((values > LARGEST) | (values < -LARGEST))):
             problem = f"is not {_WANTED[kind]}" if np.isinf(values[wrong[0]]) else "is too large"
             raise UserError(f"{self.cell(column, wrong[0])} {problem}" + f" ({len(wrong):,} cells)" * (len(wrong) > 1))
         return values

@@ -43,6 +43,8 @@ def _is_title(cells: Cells, cell: str) -> bool:
     word, above = loose(cell).rstrip(":."), as_text(cells[:-1]) if is_text(cells) else None
     if above is None or word not in (*_SUMS, *_STATISTICS) or pc.any(pc.equal(above, cell)).as_py():
         return False
+    if word in ("min", "max"):  # also the names of people
+        return any(loose(one) in (*_SUMS, *_STATISTICS) for one in above[-1:].to_pylist())
     return word in _SUMS or len(above) >= 10 or is_number(str(above[0]))
 
 

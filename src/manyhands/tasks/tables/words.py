@@ -82,7 +82,7 @@ def meaning(name: str) -> str:
         return str(number)
     if re.fullmatch(r"-?\d+[.,]\d+", name):
         return name.replace(",", ".").rstrip("0")
-    return name[:1].casefold() + loose(name[1:]).rstrip(".")
+    return "-" * name.startswith("-") + loose(name).rstrip(".")
 
 
 def places_among(known: Sequence[str], names: Iterable[str]) -> list[int]:
