@@ -3,7 +3,6 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, mlp, specify, trained
 from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
@@ -14,6 +13,7 @@ from manyhands import Metric, RunView, Task, lab
 from manyhands.cli.main import main
 from manyhands.errors import UserError
 from manyhands.tasks.partition import Dirichlet
+from own_loop import DATA, WAYS, X, Y, mlp, specify, trained
 
 ITEMS = list(zip(X, Y.tolist(), strict=True))
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, X, Y, mlp, specify, stop_after
 from safetensors.torch import load_file
 from torch import nn
 from torchmetrics import MeanAbsoluteError
@@ -21,6 +20,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.tasks.metrics import as_measures
 from manyhands.tasks.partition import Dirichlet
 from manyhands.training.lora import Lora
+from own_loop import DATA, X, Y, mlp, specify, stop_after
 
 WARDS = {"north": (X[:40], Y[:40]), "south": (X[40:], 2 - Y[40:])}
 TASK = Task(model=mlp, train=WARDS, test=WARDS, metrics=LOSS)
