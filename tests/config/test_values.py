@@ -30,6 +30,7 @@ from manyhands.strategies.topology import TOPOLOGIES
 from manyhands.tasks.partition import PARTITIONS, Groups, Portions
 from manyhands.updates.aggregation import AGGREGATIONS, TrimmedMean
 from manyhands.updates.compression import COMPRESSIONS
+from manyhands.updates.dp_sgd import RecordPrivacy
 from manyhands.updates.privacy import PRIVACIES
 from manyhands.updates.quantisation import QSGD
 
@@ -73,6 +74,7 @@ SPECIAL: dict[type, st.SearchStrategy[Any]] = {
     DropOut: st.builds(DropOut, st.floats(1e-6, 1), NAMED | st.just("")),
     Edges: st.lists(st.from_regex("[0-4][->][5-9]", fullmatch=True), min_size=1).map(lambda edges: Edges(tuple(edges))),
     Gaussian: attacks(Gaussian, std=AMOUNTS),
+    RecordPrivacy: st.builds(RecordPrivacy, st.floats(0.05, 1000), AMOUNTS, st.floats(1e-15, 0.5)),
     Groups: st.builds(Groups, st.sampled_from(["", "writers.txt", "/data/a+b.npy"])),
     LabelFlip: attacks(LabelFlip),
     Networkx: st.builds(

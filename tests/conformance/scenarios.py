@@ -31,6 +31,7 @@ VALUES = {
     "block-top-k": "0.1",
     "clipped": "0.1",
     "dp": "1,0.1",
+    "dp-sgd": "8",
     "drop-out": "0.3",
     "krum": "1",
     "multi-krum": "1,2",
@@ -109,7 +110,7 @@ def scenarios() -> dict[str, dict[str, Any]]:
     for name, kind in BUILT_IN.items():
         runs[f"optimizer {name}"] = {"optimizer": kind(clip_norm=0.5)}
         runs[f"optimizer {name}, dense"] = {"optimizer": kind(), "model": dense}
-    runs["fedavg privacy dp"]["model"] = dense  # it refuses batch statistics
+    runs["fedavg privacy dp"]["model"] = runs["fedavg privacy dp-sgd"]["model"] = dense  # they refuse batch statistics
     return runs | {
         "fault crash": {"strategy": "all-reduce", "faults": "crash:1@step:1,rejoin@step:3", "partition": "iid"},
         "adasum": {"strategy": "all-reduce:combine=adasum", "workers": 4},
