@@ -64,6 +64,13 @@ def test_a_client_without_a_full_batch_gets_a_warning(way, tmp_path):
     assert run.history[-1]["test_loss"] < 10
 
 
+@pytest.mark.parametrize("kind", [RandomSampler, torch.utils.data.SequentialSampler])
+def test_a_sampler_of_fewer_samples_draws_only_the_first(kind):
+    loader = DataLoader(rows(20), 8, sampler=kind(range(6)))
+    (batch,) = one_pass(StartingPoint(specify("fedavg", workers=1), task_of(loader)), 0)
+    assert sorted(batch) == sorted(loader.sampler)
+
+
 def only_odd(count=64):
     return DataLoader(rows(count), 8, sampler=WeightedRandomSampler(torch.arange(count) % 2, count))
 
@@ -122,11 +129,11 @@ def pairs(count, *shape):
 @pytest.mark.parametrize(
     ("data", "test", "clients", "note"),
     [
-        (pairs(4, 20, 3), pairs(4, 20, 3), 4, ""),
-        (pairs(4, 20, 3), pairs(4, 5, 3), 4, ""),
+        (pairs(4, 20, 3), pairs(4, 20, 3), 4, "taken as 4 clients"),
+        (pairs(30, 20, 3), pairs(30, 5, 3), 30, "taken as 30 clients"),
         (pairs(1, 9, 3) + pairs(3, 20, 3), pairs(4, 5, 3), 4, ""),
         (pairs(4, 20, 3), TensorDataset(*pairs(1, 9, 3)[0]), 4, ""),
-        (pairs(30, 5, 3), pairs(30, 5, 3), 30, "taken as 30 clients"),
+        (pairs(30, 5, 3), pairs(30, 5, 3), 0, "taken as 30 samples"),
         (pairs(30, 5, 3), pairs(10, 5, 3), 0, ""),
         (pairs(4, 20, 3), pairs(2, 20, 3), 0, "taken as 4 samples"),
         (pairs(8, 3, 6, 6), pairs(8, 3, 6, 6), 0, ""),
@@ -136,3 +143,36 @@ def test_a_list_of_pairs_has_clients_or_samples(data, test, clients, note):
     task = Task(model=partial(nn.Linear, 3, 3), train=data, test=test, loss=nn.MSELoss())
     assert len(task.clients) == clients
     assert [note in one for one in task.notes] == [True] * bool(note)
+
+
+class Recurrent(nn.LSTM):
+    def forward(self, inputs):
+        return 0 * super().forward(inputs)[0]  # like a last layer that starts at zero
+
+
+@pytest.mark.parametrize(
+    "model",
+    [Recurrent(3, 3, batch_first=True), nn.TransformerEncoderLayer(3, 1, 4, batch_first=True), nn.Conv1d(20, 20, 1)],
+)
+def test_the_pairs_for_a_model_of_sequences_are_samples(model):
+    task = Task(model=model, train=pairs(8, 20, 3), test=pairs(8, 20, 3), loss=nn.MSELoss())
+    assert (len(task.train), task.clients) == (8, ())
+
+
+def test_many_small_clients_with_classes_are_clients():
+    clients = [(x.double().numpy(), y.numpy()) for x, y in zip(X.split(4), Y.split(4), strict=True)]
+    task = Task(model=lambda: mlp().append(nn.BatchNorm1d(3)), train=clients, test=clients)
+    assert (len(task.train), len(task.clients)) == (64, 16)
+
+
+@pytest.mark.parametrize(
+    ("data", "sizes"),
+    [
+        ([DataLoader(rows(count), 2, drop_last=True) for count in (6, 17)], [[6], [8, 8]]),
+        (DataLoader(rows(12), 8, drop_last=True), [[6], [6]]),
+    ],
+)
+def test_the_options_of_a_run_do_not_make_a_loader_drop_everything(data, sizes):
+    point = StartingPoint(specify("fedavg"), task_of(data))
+    assert [list(map(len, one_pass(point, client))) for client in range(2)] == sizes
+    assert "despite drop_last" in warnings(Runtime(lab.prepare(specify("fedavg"), task_of(data))))[0]

@@ -91,7 +91,8 @@ class Experiment:
     @cached_property
     def synced_norms(self) -> dict[str, int]:
         """The layers that normalise over the batches of all workers, with their numbers of channels."""
-        layers = self.architecture.meta_module.named_modules() if self.specification.size > 1 else ()
+        syncs = self.specification.size > 1 and self.task.syncs_norms
+        layers = self.architecture.meta_module.named_modules() if syncs else ()
         return {name: one.num_features for name, one in layers if isinstance(one, SyncBatchNorm) and one.training}
 
     # ---- who takes part
@@ -153,10 +154,13 @@ class Experiment:
             size: Drawing(length=size, drops_last=spec.drop_last, batch_size=batch_size) for size in {*split.sizes}
         }
         drawings = [plain[size] for size in split.sizes]
+        is_small = max(split.sizes) < batch_size and spec.size > 1
         for rank, places in enumerate(split.train):
             if loader and len(places):
                 own = loader.drawing(places)
-                drawings[rank] = replace(own, drops_last=own.drops_last or spec.drop_last, batch_size=batch_size)
+                # A worker keeps its only batch if it is the run's batch size or many workers that make it too small.
+                drops = own.drops_last and not (own.length < batch_size and (is_small or own.kept))
+                drawings[rank] = replace(own, drops_last=drops or spec.drop_last, batch_size=batch_size)
         return drawings
 
     @property

@@ -124,14 +124,24 @@ def with_loss_weights(task: Task) -> Task:
 
 def warnings(runtime: Runtime) -> list[str]:
     """A line for each way in which the run will probably not do what is meant."""
-    if not runtime.experiment.task.has_data:
+    if not (experiment := runtime.experiment).task.has_data:
         return []
-    return [*_dropped(runtime.experiment), *_vanishing_rate(runtime.experiment), *_uneven_losses(runtime)]
+    return [*_dropped(experiment), *_untracked(experiment), *_vanishing_rate(experiment), *_uneven_losses(runtime)]
+
+
+def _untracked(experiment: Experiment) -> Iterator[str]:
+    if isinstance(optimizer := experiment.optimizer, TorchOptimizer) and (names := optimizer.flat.untracked):
+        shared = "" if experiment.has_own_update else ", and the trial and all simulated workers share it"
+        yield f"checkpoints lack {names[0]}{shared}: keep tensors that outlive a step in the optimizer's state"
 
 
 def _dropped(experiment: Experiment) -> Iterator[str]:
     spec, drawings = experiment.specification, experiment.drawings
     strategy, small = spec.strategy, sum(one.length > 0 == one.kept for one in drawings)
+    if (loader := experiment.task.loader) and strategy.steps_locally:
+        held = [places for places, one in zip(experiment.split.train, drawings, strict=True) if not one.drops_last]
+        if spared := sum(loader.drawing(places).drops_last for places in held if len(places)):
+            yield f"{spared} of the {spec.size} workers have less than a batch, and train on it despite drop_last"
     if small and strategy.steps_locally:
         passes = strategy.unit == "round" and not getattr(strategy, "local_steps", 0)
         result = "drop_last leaves them no step" if passes else "they train on smaller ones despite drop_last"

@@ -55,9 +55,11 @@ class Conversion:
     """the classes, if the targets of tables are words"""
     tables: Tables = field(default_factory=Tables)
 
-    def all(self, given: Mapping[str, Any], classes: Sequence[str]) -> dict[str, DataPart]:
-        """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things."""
-        listed, notes = self._lists_of_clients(given)
+    def all(self, given: Mapping[str, Any], classes: Sequence[str], listed: Sequence[str] = ()) -> dict[str, DataPart]:
+        """The parts of a task's data by name: train, test and perhaps validation. Raises UserError for other things.
+
+        ``listed``: the parts that are lists with a pair of tensors for each client.
+        """
         clients = {name: _clients(data, name in listed) for name, data in given.items()}
         opened = {
             name: {client: _open(data, client) for client, data in (clients[name] or {name: given[name]}).items()}
@@ -72,7 +74,7 @@ class Conversion:
             name: conversion._joined(name, clients[name], own) if clients[name] else conversion._one(own[name], name)
             for name, own in opened.items()
         }
-        return parts | {"train": replace(parts["train"], tables=tables, notes=parts["train"].notes + notes)}
+        return parts | {"train": replace(parts["train"], tables=tables)}
 
     # ---- one dataset
 
@@ -185,36 +187,6 @@ class Conversion:
 
     # ---- one dataset for each client
 
-    def _lists_of_clients(self, given: Mapping[str, Any]) -> tuple[set[str], tuple[str, ...]]:
-        """The parts in which each pair of tensors is a dataset, and a note if that is not certain.
-
-        Pairs could also be items, such as a sentence and the tags of its words, or two images.
-        """
-        rows = {name: found for name, data in given.items() if (found := _rows_of_pairs(data))}
-        first = {name: given[name][0][0] for name in rows}
-        ranks = {
-            np.ndim(one[0]) for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")
-        }
-        certain = {name for name, inputs in first.items() if _is_table(inputs) or inputs.ndim in ranks}
-        if certain or ranks or self.collate or "train" not in rows or first["train"].ndim < 2:
-            return certain, ()
-        if len(set(rows["train"])) > 1:
-            return set(rows), ()
-        count, each = len(rows["train"]), rows["train"][0]
-        if first["train"].ndim > 2 and each <= 4:  # the channels of an image
-            return set(), ()
-        if "test" in rows:
-            are_clients = len(rows["test"]) == count
-        else:
-            are_clients = _rank_of_items(given["test"]) == first["train"].ndim - 1
-        if are_clients:
-            note = (
-                f"train= is taken as {count} clients with {each} samples each; if these pairs are samples, stack them"
-            )
-            return set(rows), (note,) * (count > each)
-        note = f"train= is taken as {count} samples; if these pairs are clients, put them into a dict"
-        return set(), (note,) * (count < each)
-
     def _joined(self, name: str, given: Mapping[str, Any], opened: Mapping[str, Any]) -> DataPart:
         parts = {client: self._one(data, f"{name}[{client!r}]") for client, data in opened.items()}
         sources = {client: part.source.first(len(part.source)) for client, part in parts.items()}
@@ -266,26 +238,6 @@ def _clients(data: Any, are_pairs_of_clients: bool) -> dict[str, Any]:
         isinstance(data, list) and (all(map(_is_table, data)) or are_pairs_of_clients)
     )
     return {str(number): own for number, own in enumerate(data)} if several else {}
-
-
-def _rows_of_pairs(data: Any) -> list[int]:
-    """For a list of tuples, each with equally long tensors: these lengths. Empty for anything else."""
-    rows = []
-    for pair in data if isinstance(data, list) else ():
-        if not isinstance(pair, tuple) or not all(getattr(part, "ndim", 0) for part in pair):
-            return []
-        if len(set(map(len, pair))) != 1:
-            return []
-        rows.append(len(pair[0]))
-    return rows
-
-
-def _rank_of_items(data: Any) -> int | None:
-    """The dimensions of one input in a dataset of pairs; None if it is none."""
-    with suppress(Exception), seeds.seeded(0):
-        dataset = data.dataset if isinstance(data, torch_data.DataLoader) else data
-        return int((dataset.example(1)[0] if isinstance(dataset, Source) else dataset[0])[0].ndim)
-    return None
 
 
 def _open(data: Any, client: str) -> Any:

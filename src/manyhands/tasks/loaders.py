@@ -53,13 +53,16 @@ class Loaders:
         weighted = order is torch_data.WeightedRandomSampler.__iter__
         if type(batches) is not torch_data.BatchSampler:
             unknown = "list of batches" if isinstance(batches, Sequence) else type(batches).__name__
-        elif weighted or order is torch_data.RandomSampler.__iter__:
+        elif weighted or order in (torch_data.RandomSampler.__iter__, torch_data.SequentialSampler.__iter__):
             size = len(dataset)  # type: ignore[arg-type]
-            draws = sampler.num_samples / size
-            options = replace(options, draws=draws, replacement=sampler.replacement, weighted=weighted)
-            return cls((options,), chances=_chances(sampler, size, name) if weighted else None)
+            chances = _chances(sampler, size, name) if weighted else None
+            if not weighted and 0 < (first := len(sampler.data_source)) < size:  # it never reaches the others
+                chances = (np.arange(size) < first) * (len(sampler) / first)
+            replacement = getattr(sampler, "replacement", False)
+            options = replace(options, draws=len(sampler) / size, replacement=replacement, weighted=chances is not None)
+            return cls((options,), chances=chances)
         else:
-            usual = isinstance(sampler, torch_data.SequentialSampler | torch_data.SubsetRandomSampler | Sequence)
+            usual = isinstance(sampler, torch_data.SubsetRandomSampler | Sequence)
             unknown = "" if usual or isinstance(dataset, torch_data.IterableDataset) else type(sampler).__name__
         instead = (f"its own random order, not the {unknown}",) * bool(unknown)
         return cls((replace(options, ignored=options.ignored + instead),))
@@ -100,6 +103,7 @@ class Loaders:
         return Drawing(
             length=max(min(1, len(places)), round(sum(loader.draws * count for loader, count in held))),
             drops_last=any(loader.drops_last for loader, _ in held),
+            batch_size=min((loader.batch_size or 1 for loader, _ in held), default=1),
             replacement=any(loader.replacement for loader, _ in held),
             chances=own.chances if differ else None,
         )

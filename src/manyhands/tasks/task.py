@@ -22,6 +22,7 @@ from manyhands.tasks.data import Conversion, DataPart, ItemStream
 from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
+from manyhands.tasks.pairs import read_pairs
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.profile import Profile, Traits
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
@@ -159,6 +160,10 @@ class Task:
     # The task and the preparation of a run fill these in.
     clients: tuple[str, ...] = field(default=(), repr=False)
     """their names, if each has its own dataset; `groups` then has their numbers"""
+    inferred_clients: tuple[str, ...] = field(default=(), repr=False)
+    """the parts of the data whose equally long pairs are taken as clients"""
+    syncs_norms: bool = field(default=True, repr=False)
+    """false for a stored run in which SyncBatchNorm was each worker's own batch norm"""
     validation_groups: Any = field(default=None, repr=False)
     loader_batch_sizes: Mapping[str, int] = field(default_factory=dict, repr=False)
     """by the name of each part of the data that came with a DataLoader"""
@@ -181,9 +186,8 @@ class Task:
         given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
         tables = Tables.of(self.schema, self.encoding, None if self.step else self.model)
         classes = classes or tables.classes
-        data = Conversion(self.collate, self.step is not None, tables=tables).all(
-            {"train": None, "test": None} | given, classes
-        )
+        given = {"train": None, "test": None} | given
+        data = Conversion(self.collate, self.step is not None, tables=tables).all(given, classes, self._listed(given))
         self._set(schema=data["train"].tables.schema, encoding=data["train"].tables.encoding)
         if not (isinstance(self.train, Source) and self.loader and self.loader.fit(self.train)):
             self._set(loader=data["train"].loader)
@@ -257,6 +261,13 @@ class Task:
             self._set(classes=tuple(map(str, range(classes) if isinstance(classes, int) else classes)))
         self._set(**{name: (given[name],) for name in ("mean", "std") if isinstance(given[name], int | float)})
         self._set(name=str(self.name), statistics=(one,) if isinstance(one := given["statistics"], str) else tuple(one))
+
+    def _listed(self, given: Mapping[str, Any]) -> tuple[str, ...]:
+        """The parts of the data that are lists with a pair of tensors for each client."""
+        is_usual = self.loss in (None, F.cross_entropy) or isinstance(self.loss, nn.CrossEntropyLoss)
+        pairs = read_pairs(given, self.model, collates=bool(self.collate), classifies=is_usual and not self.step)
+        self._set(inferred_clients=pairs.inferred or self.inferred_clients, notes=(*self.notes, *pairs.notes))
+        return pairs.evident + pairs.inferred
 
     def _take_groups(self, data: Mapping[str, DataPart]) -> None:
         """Number the groups of the samples. If each client has its own dataset, the clients are the groups."""

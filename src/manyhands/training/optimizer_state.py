@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from manyhands.errors import RunError
 from manyhands.optim.optimizers import State
+from manyhands.tasks.batches import tensors_in
 
 Settings = list[dict[str, Any]]
 """of each group of parameters: the learning rate, the momentum and so on"""
@@ -38,6 +39,17 @@ def with_wrapped(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
 def innermost(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
     """Those that turn gradients into steps."""
     return [one for one in with_wrapped(optimizers) if not wrapped_by(one)]
+
+
+def collections_of(optimizers: Sequence[Optimizer]) -> dict[str, list[tuple[int, int]]]:
+    """The lists and dicts of tensors that `OptimizerState` lacks, each as a value that changes when they do."""
+    return {
+        f"'{name}' of {type(optimizer).__name__}": [(id(one), one._version) for one in tensors]
+        for optimizer in with_wrapped(optimizers)
+        for name, value in vars(optimizer).items()
+        if name not in ("state", "param_groups") and isinstance(value, list | tuple | dict)
+        if (tensors := [one for one in tensors_in(value) if not isinstance(one, torch.nn.Parameter)])
+    }
 
 
 class OptimizerState:

@@ -15,7 +15,7 @@ from manyhands.optim.optimizers import SGD, FromTask, Mask, Shapes, State
 from manyhands.optim.schedule import Tick
 from manyhands.system.tensors import cut, trainable, without_gradient
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer_state import OptimizerState, Settings, groups_of, innermost
+from manyhands.training.optimizer_state import OptimizerState, Settings, collections_of, groups_of, innermost
 from manyhands.training.scheduler import SchedulerValues, as_list
 
 POSITION = "position"
@@ -71,6 +71,7 @@ class FlatOptimizer:
         weights = torch.cat([one.detach().flatten().float() for one in self._parameters])
         for frozen in (one for one in module.parameters() if not one.requires_grad):
             frozen.data = frozen.new_empty(()).expand(frozen.shape)  # a group may have them
+        before = collections_of(self.optimizers)
         try:
             self._initial = self._state.read()
             state = self.init(weights)
@@ -79,6 +80,8 @@ class FlatOptimizer:
         except RunError as error:
             needs_more = "if it needs more than gradients, call it in update=" if error.__cause__ else ""
             raise UserError(f"{error}; {needs_more or 'use another optimizer'}") from error
+        self.untracked = [name for name, now in collections_of(self.optimizers).items() if now != before.get(name)]
+        """attributes that a step has changed, and that are not in the state of a node"""
         self.full = {name: torch.empty_like(value, device="meta") for name, value in state.items()}
         """the state after a step, without values"""
 

@@ -1,0 +1,90 @@
+"""Whether a list of pairs ``(x, y)`` has a dataset for each client, or samples such as sequences or images."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+from manyhands import seeds
+from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.models.shapes import copy_of
+from manyhands.tasks.sources import Source, as_tensor
+
+
+class Pairs(NamedTuple):
+    """What the lists of pairs among a task's data are. Parts have the names train, validation and test."""
+
+    evident: tuple[str, ...] = ()
+    """the parts whose types or shapes show that they are clients"""
+    inferred: tuple[str, ...] = ()
+    """those that are clients too, although each could be stacked as samples"""
+    notes: tuple[str, ...] = ()
+    """for `Task.notes`, if the other reading is plausible"""
+
+
+def read_pairs(given: Mapping[str, Any], model: Callable[[], nn.Module], *, collates: bool, classifies: bool) -> Pairs:
+    """In doubt, pairs are samples. ``classifies``: whether the loss is a plain cross-entropy."""
+    rows = {name: found for name, data in given.items() if (found := _rows_of_pairs(data))}
+    inputs = {name: given[name][0][0] for name in rows}
+    ranks = {one[0].ndim for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")}
+    evident = tuple(name for name, one in inputs.items() if hasattr(one, "columns") or one.ndim in ranks)
+    if ranks or collates:
+        return Pairs(evident)
+    evident += tuple(name for name, one in inputs.items() if one.ndim > 1 and len(set(rows[name])) > 1)
+    if "train" not in rows or inputs["train"].ndim < 2:
+        return Pairs(evident)
+
+    count, each, first = len(rows["train"]), rows["train"][0], given["train"][0]
+    alike = tuple(name for name in rows if name not in evident and len(rows[name]) == count)
+    if "train" in evident or _rank_of_items(given["test"]) == first[0].ndim - 1:
+        return Pairs(evident, alike)
+    has_tests = len(rows.get("test", ())) == count
+    if not (has_tests or count <= each):
+        return Pairs(evident)
+    are_apart = each > 1 and _computes_rows_apart(model, first)
+    can_stack = set(rows.get("test", ())) == {each} and not (classifies and first[-1].ndim == 1)
+    if are_apart and has_tests and (count <= each or not can_stack):
+        note = f"train= is taken as {count} clients with {each} samples each: write a dict to confirm this, or stack"
+        return Pairs(evident, alike, (f"{note} the pairs if they are samples",))
+    note = f"train= is taken as {count} samples: stack the pairs to confirm this, or write a dict if they are clients"
+    return Pairs(evident, notes=(note,) if are_apart or count <= each else ())
+
+
+def _rows_of_pairs(data: Any) -> list[int]:
+    """For a list of tuples, each with equally long tensors: these lengths. Empty for anything else."""
+    rows = []
+    for pair in data if isinstance(data, list) else ():
+        if not isinstance(pair, tuple) or not all(getattr(part, "ndim", 0) for part in pair):
+            return []
+        if len(set(map(len, pair))) != 1:
+            return []
+        rows.append(len(pair[0]))
+    return rows
+
+
+def _rank_of_items(data: Any) -> int | None:
+    """The dimensions of one input in a dataset of pairs; None if it is none."""
+    with suppress(Exception), seeds.seeded(0):
+        dataset = data.dataset if isinstance(data, DataLoader) else data
+        return int((dataset.example(1)[0] if isinstance(dataset, Source) else dataset[0])[0].ndim)
+    return None
+
+
+def _computes_rows_apart(model: Callable[[], nn.Module], pair: tuple[Any, ...]) -> bool:
+    """Whether a model takes the rows of a pair as a batch: leaving out one of three does not change the others.
+
+    Recurrent layers, convolutions and attention also take a single sequence, so it is not enough that the call works.
+    """
+    with suppress(Exception), seeds.seeded(0), torch.no_grad():
+        module = copy_of(model()).cpu()
+        module.eval()
+        inputs = [as_tensor(part[[0, 1, 0]]).cpu() for part in pair[:-1] or pair]
+        inputs = [one.float() if one.is_floating_point() or one.dtype == torch.uint8 else one for one in inputs]
+        without = tensors_in(module(*(one[[0, 2]] for one in inputs)))[0]
+        for one in filter(torch.is_floating_point, inputs):
+            one[1] = torch.nan  # spreads also through weights that start at zero
+        return tensors_in(module(*inputs))[0][[0, 2]].allclose(without, rtol=1e-3, atol=1e-5)
+    return False
