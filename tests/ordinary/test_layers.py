@@ -3,12 +3,12 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, assert_same, sgd, specify, trained
 from torch import nn
 
 from manyhands import Processes, RunView, StartingPoint, Task, lab
 from manyhands.errors import UserError
 from manyhands.system.tensors import training_mode
+from own_loop import DATA, assert_same, sgd, specify, trained
 
 
 def backbone(width=6):
@@ -66,3 +66,21 @@ def test_sync_batch_norm_is_batch_norm_on_the_total_batch(options, tmp_path):
 def test_other_strategies_say_what_to_use(way):
     with pytest.raises(UserError, match=f"'1' is a SyncBatchNorm, which {way} cannot synchronise: use all-reduce"):
         lab.prepare(specify(way), SYNCED)
+
+
+def test_the_layers_of_a_pretrained_model_that_is_taken_apart_all_train():
+    model = training_mode(nn.Sequential(*backbone().eval(), nn.Linear(8, 3)))
+    assert all(layer.training for layer in model)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {},
+        {"optimizer": lambda model: sgd(model[1])},
+        {"step": lambda model, batch: F.cross_entropy(model[1](model[0](batch[0]).detach()), batch[1])},
+    ],
+)
+def test_a_part_that_is_frozen_in_another_way_gets_a_warning(fields):
+    task = Task(model=lambda: nn.Sequential(backbone().eval(), nn.Linear(8, 3)), **fields, **DATA)
+    assert any("puts '0' into training mode" in one for one in lab.prepare(specify(), task).task.notes) == bool(fields)

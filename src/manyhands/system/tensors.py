@@ -135,10 +135,12 @@ def training_mode(module: "nn.Module") -> "nn.Module":
 
 def _left_evaluating(module: "nn.Module") -> "Iterator[nn.Module]":
     """A part that is still trained is in evaluation mode by accident: libraries return pretrained models like that."""
-    for part in module.children() if module.training else ():
+    parts = list(module.children()) if module.training else []
+    learning = [part for part in parts if not part.training and trainable(part) and not hasattr(part, "running_mean")]
+    for part in parts:
         if part.training:
             yield from _left_evaluating(part)
-        elif not trainable(part) or hasattr(part, "running_mean"):
+        elif _is_frozen(part) or not learning:  # a norm or dropout beside such a part has come with it
             yield part
         else:
             yield from (one for one in part.modules() if hasattr(one, "running_mean") and _is_frozen(one))

@@ -27,7 +27,7 @@ from manyhands.training.loss import loss_of
 from manyhands.training.synced_norm import with_own_norms
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
-"""attribute of a model that was made with layers in evaluation mode"""
+"""attribute of a model that was made in other modes: the paths of the layers that were put into training mode"""
 _TRAINED = (torch.float32, torch.bfloat16, torch.float16)
 
 
@@ -112,10 +112,10 @@ def _tensors(module: nn.Module) -> Iterator[Tensor]:
 def _training(module: nn.Module) -> nn.Module:
     if any(tensor.is_cuda or tensor.is_mps for tensor in _tensors(module)):
         module.cpu()  # the run chooses the device
-    before = [layer.training for layer in module.modules()]
+    evaluating = {path: layer for path, layer in module.named_modules() if not layer.training}
     training_mode(with_own_norms(module))
-    if before != [layer.training for layer in module.modules()]:
-        vars(module)[WAS_EVALUATING] = True
+    if evaluating.keys() != {path for path, layer in module.named_modules() if not layer.training}:
+        vars(module)[WAS_EVALUATING] = tuple(path for path, layer in evaluating.items() if layer.training)
     return module
 
 

@@ -58,11 +58,13 @@ class Behaviour:
         self._features: set[Feature] = set()
         self._changed: set[str] = set()
         self._dense: list[str] = []
+        self.learning: set[Tensor] = set()
+        """the parameters that have got a gradient"""
 
     def train(self, task: Task, batch_size: int) -> State:
         """Take the steps. Raises UserError if one fails, or if workers could not exchange what the model changes."""
         assert task.traits
-        step, owners = TaskStep(task, loss_of(task)), [*self._module.modules(), task.loss]
+        step, owners = TaskStep(task, loss_of(task)), [*self._module.modules(), task.loss, task.update]
         batches = [task.example(FEW), task.example(EXAMPLES)]
         small = count_parameters(self._module) <= FEW_PARAMETERS and task.traits.evaluation_batch >= 500
         longer = small and not (self._dry or self._has_known_code(task))
@@ -148,6 +150,7 @@ class Behaviour:
             if parameter.grad is None:
                 self._features.add(Feature.UNUSED)
                 continue
+            self.learning.add(parameter)
             if parameter.grad.is_sparse:
                 self._features.add(Feature.IRREGULAR_GRADIENTS)
             parameter.sub_(parameter.grad.to_dense().nan_to_num().sign(), alpha=NUDGE)
@@ -179,6 +182,7 @@ class Behaviour:
         touches, differentiates, draws, sums = False, False, False, task.traits.sums
         if not self._dry:
             touches, repeats = _in_training(step, module)
+            repeats = repeats or bool(task.update)  # it may step with the gradients that it finds
             with nullcontext() if known else counting_flops(count):
                 differentiates, draws = _in_evaluation(EvaluationStep(task, loss_of(task)), module)
             sums = sums or (task.reduction is None and _sums(step, module))

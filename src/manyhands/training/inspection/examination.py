@@ -21,21 +21,22 @@ from manyhands.errors import UserError
 from manyhands.system.machine_memory import check_memory
 from manyhands.system.tensors import count_parameters, trainable
 from manyhands.tasks.models.shapes import without_weights
-from manyhands.tasks.profile import FEW, Passes, Profile
+from manyhands.tasks.profile import FEW, Feature, Passes, Profile
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
 from manyhands.training.inspection import models
-from manyhands.training.inspection.adoption import Adopted, adopt, build, quietly
+from manyhands.training.inspection.adoption import WAS_EVALUATING, Adopted, adopt, build, quietly
 from manyhands.training.inspection.behaviour import Behaviour
 from manyhands.training.inspection.measurement import measure_passes
 from manyhands.training.inspection.outputs import check_numbers, check_outputs
 from manyhands.training.inspection.saving import SavingCheck
 from manyhands.training.inspection.scaling import with_scaling
 from manyhands.training.loss import loss_of
+from manyhands.training.optimizer_state import groups_of
 from manyhands.training.precision import FP32, Precision
 from manyhands.training.state import mark
 from manyhands.training.step import TaskStep
-from manyhands.training.torch_optimizer import FlatOptimizer, base_lr, optimizer_for
+from manyhands.training.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
 
 T = TypeVar("T")
 
@@ -83,7 +84,13 @@ def _examine(task: Task, adopted: Adopted, model: nn.Module, batch_size: int) ->
     notes, used = list(task.notes), [model]
     if isinstance(task.train, Items) and not task.train.repeats:
         notes.append("the Dataset has a random generator of its own, so the same seed does not give the same run")
+    if task.update and Feature.REMEMBERS in traits.features:
+        notes.append(
+            "update= seems to keep state outside the model's tensors and the optimizer. The trial and all simulated "
+            "workers share it, and checkpoints lack it: keep a counter, for example, in a buffer of the model"
+        )
     if has_weights:
+        notes += _unfrozen_parts(task, model, set(trainable(model)) if task.update else behaviour.learning)
         with seeds.seeded(1), quietly():
             second = adopted.task.model()
         notes += saving.finish(TaskStep(task, loss_of(task)), second)
@@ -91,6 +98,21 @@ def _examine(task: Task, adopted: Adopted, model: nn.Module, batch_size: int) ->
             used.append(marked(second))
     task = replace(task, profile=Profile(state=state, traits=traits, passes=passes), notes=tuple(notes))
     return models.keeping(task.with_model(marked), [_reset(one, initial) for one in used if is_kept])
+
+
+def _unfrozen_parts(task: Task, model: nn.Module, learning: set[torch.Tensor]) -> list[str]:
+    """A note if a part has lost its evaluation mode, although ``no_grad`` or the optimizer keeps it from learning."""
+    paths = getattr(model, WAS_EVALUATING, ())
+    if not paths or "" in paths:
+        return []
+    if callable(task.optimizer):
+        learning = learning & {one for group in groups_of(optimizers_for(task, model)) for one in group["params"]}
+    for path, part in model.named_modules():
+        is_outermost = path in paths and path.rpartition(".")[0] not in paths
+        if is_outermost and (own := trainable(part)) and learning.isdisjoint(own):
+            advice = "to keep it in evaluation mode, freeze it with requires_grad_(False)"
+            return [f"the run puts '{path}' into training mode, although it does not learn: {advice}"]
+    return []
 
 
 def _trained(model: nn.Module) -> list[str]:
