@@ -298,3 +298,71 @@ def test_a_strategy_cannot_bypass_an_update(tmp_path):
         train(federated(Looping()), task=sharp(), out=tmp_path)
     with pytest.raises(UserError, match="which would replace update="):
         lab.prepare(federated(Tiring()), sharp())
+
+
+def test_a_method_can_have_its_own_members_with_the_names_of_hooks(tmp_path, capsys):
+    @dataclass(frozen=True, kw_only=True)
+    class Own(FedAvg):
+        local_passes: int = 5
+
+        def local_step(self, model, start):
+            return model - start
+
+        async def client(self, node, received):
+            await FedAvg.client(self, node, received)
+            return (self.local_step(node.weights, received[0]),)
+
+    runs = [train(federated(one()), task=Task(model=mlp, **DATA), out=tmp_path / one.__name__) for one in (Own, FedAvg)]
+    own, baseline = (RunView.read(run).history[-1] for run in runs)
+    assert (own["seconds"], own["test_loss"]) == pytest.approx((baseline["seconds"], baseline["test_loss"]), rel=0.01)
+    assert "or the run does not call it" in capsys.readouterr().err
+
+
+def test_a_hook_is_never_skipped_in_silence(tmp_path, capsys):
+    class Renamed(FedAvg):
+        def local_loss(self, net, batch):
+            return net(batch[0]).sum()
+
+    class Bypassing(Tiring):
+        async def client(self, node, received):
+            return (-0.1 * await node.gradient(node.next_batch()),)
+
+    with pytest.raises(UserError, match="local_loss of Renamed must take"):
+        lab.prepare(federated(Renamed()), Task(model=mlp, **DATA))
+    train(federated(Bypassing()), task=Task(model=mlp, **DATA), out=tmp_path)
+    assert "only node.train uses local_loss" in capsys.readouterr().err
+
+
+class Heavy(optim.Optimizer):
+    """Has its momentum in a list."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), {"lr": 0.05})
+        self.speeds = [torch.zeros_like(one) for one in model.parameters()]
+
+    def step(self):
+        for one, speed in zip(self.param_groups[0]["params"], self.speeds, strict=True):
+            one.data -= 0.05 * speed.mul_(0.9).add_(one.grad)
+
+
+def test_workers_do_not_share_the_lists_of_an_optimizer(tmp_path):
+    task, specification = Task(model=mlp, optimizer=lambda net: Heavy(net), update=usual, **DATA), specify("local-sgd")
+    assert_same(trained(specification, task, tmp_path), loop_of_updates(specification, task))
+    assert "checkpoints lack 'speeds' of Heavy" in RunView.read(tmp_path).record["warnings"][0]
+
+
+def counting():
+    steps = 0
+
+    def update(model, optimizer, batch):
+        nonlocal steps
+        steps += 1
+        return (usual if steps % 5 else backward)(model, optimizer, batch)
+
+    return Task(model=mlp, update=update, **DATA)
+
+
+@pytest.mark.parametrize("make", [counting, gan, sharp, private])
+def test_an_update_with_state_of_its_own_gets_a_warning(make):
+    notes = lab.prepare(specify(), make()).task.notes
+    assert any("keep state outside" in note for note in notes) == (make is counting)

@@ -414,6 +414,8 @@ class Node:
                 "the strategy asks for a gradient, but the task has update=, which takes whole steps: let the strategy "
                 "call node.learn(batch) or node.train(batches)"
             )
+        if self.own_update:
+            self.warn("node.gradient computes the task's loss: only node.train uses local_loss and local_step")
         self._last_batch = batch
         self._expect_losses([batch])
         await self._act_for(batch)

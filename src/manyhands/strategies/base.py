@@ -86,7 +86,7 @@ class Strategy(Component):
     sends_gradients: ClassVar[bool] = False
     """whether workers send gradients, which a task with its own ``update`` does not give"""
     local_passes: ClassVar[float] = 1.0
-    """how many forward and backward passes a step of `Node.train` takes on the simulated clock"""
+    """how many forward and backward passes a step of `own_step` takes on the simulated clock"""
     adds_mean: ClassVar[bool] = False
     """whether a server knows the changes of all clients and just adds their mean to its weights, as exact LoRA needs"""
     steps_locally: ClassVar[bool] = True

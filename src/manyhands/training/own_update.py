@@ -71,7 +71,8 @@ class UpdatingLearner(Learner):
 
     def _prepare(self) -> None:
         self.stochastic = True  # any step may draw random numbers
-        self._lasting: _Optimizers | None = None
+        self._lasting: dict[int, _Optimizers] = {}
+        """by rank, because they may remember more than `OptimizerState` sees"""
 
     def train(
         self,
@@ -89,7 +90,7 @@ class UpdatingLearner(Learner):
         if (state := objective.optimizer_state) is None:
             optimizers, state = _Optimizers(self, optimizer, mask, objective), {}
         else:
-            optimizers = self._lasting = self._lasting or _Optimizers(self, optimizer, mask, PLAIN)
+            optimizers = self._lasting[rank] = self._lasting.get(rank) or _Optimizers(self, optimizer, mask, PLAIN)
         parameters = weights[: self.parameters]
         before = parameters.clone() if objective.traffic else parameters
         local = LocalRound(self, weights, rank, {} if objective.kept is None else objective.kept)
