@@ -24,6 +24,8 @@ from manyhands.experiment.cluster import Sites
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification
 from manyhands.experiment.split import with_classes_of_data
+from manyhands.experiment.stored_tables import check_pretrained
+from manyhands.experiment.table_defaults import with_table_defaults
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
 from manyhands.runs.client_models import has_own_models, only_shared
@@ -163,6 +165,7 @@ def _adapted(adopted: Adopted, specification: Specification) -> Task:
 
 def _for_task(specification: Specification, task: Task) -> Specification:
     """The specification with the defaults that the task has."""
+    specification = with_table_defaults(specification, task)
     optimizer = specification.optimizer or (FromTask() if callable(task.optimizer) else task.optimizer)
     lr = specification.lr or (task.traits.lr if task.traits and isinstance(optimizer, FromTask) else None)
     partition, strategy = specification.partition, specification.strategy
@@ -203,6 +206,7 @@ def _pretrained(adopted: Adopted, run: RunFolder) -> Task:
     if has_own_models(record):
         task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
 
+    check_pretrained(run.path, task)
     own = adopted.outline.state_dict(keep_vars=True)
     if own.keys() != state.keys() or any(
         not is_lazy(one) and one.shape != state[name].shape for name, one in own.items()

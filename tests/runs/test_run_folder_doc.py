@@ -16,7 +16,7 @@ from manyhands.tasks.partition import Dirichlet
 DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "run-folder.md").read_text()
 OF_SOME_RUNS = {
-    "clients",
+    *("clients", "schema.json", "model.json"),
     *("order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"),
     *("config.json", "adapter_config.json", "sites.json", "releases.json"),
 }
