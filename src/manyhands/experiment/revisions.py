@@ -273,12 +273,20 @@ def _counted_own_steps(specification: Specification, task: "Task", model: "nn.Mo
     return bool(counts and (strategy.unit == "round" or strategy.order_matters or specification.faults))
 
 
+def _stacked_clients(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(task.inferred_clients)
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
 """and one that began before this keeps the scaling of its inputs, because its weights were trained on them"""
 TESTS_ALL_CLIENTS = 14
 """and one that began before this keeps its test samples, so that its rows can be compared"""
+SYNCED_NORMS = 20
+"""one that began before this keeps SyncBatchNorm apart, because its strategy may be unable to synchronise it"""
+EQUAL_CLIENTS = 23
+"""and one that began before this keeps its pairs as samples, because its checkpoints count those"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -300,9 +308,10 @@ REVISIONS: dict[int, Revision] = {
     17: Revision("computes ε for the rounds and clients that a run had", _planned_privacy),
     18: Revision("tells identifiers, codes, missing labels and totals in a table from its data", _misread_table),
     19: Revision("keeps drop_last and the sampler of a DataLoader", _ignored_sampling),
-    20: Revision("keeps frozen parts in evaluation mode and synchronises SyncBatchNorm", _changed_layers),
+    SYNCED_NORMS: Revision("keeps frozen parts in evaluation mode and synchronises SyncBatchNorm", _changed_layers),
     21: Revision("counts training losses by their tokens or class weights", _weighed_by_samples),
     22: Revision("lets schedulers follow the progress of the run", _counted_own_steps),
+    EQUAL_CLIENTS: Revision("takes a list of equally large clients as clients", _stacked_clients),
 }
 
 

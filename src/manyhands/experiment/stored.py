@@ -2,6 +2,10 @@
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch.utils.data import Subset
 
 from manyhands.config.json_files import Json
 from manyhands.config.own_code import file_of
@@ -9,7 +13,14 @@ from manyhands.experiment.beginning import Beginning
 from manyhands.experiment.cluster import Sites
 from manyhands.experiment.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.revisions import IN_BLOCKS, OBSERVED_SCALING, REVISIONS, TESTS_ALL_CLIENTS
+from manyhands.experiment.revisions import (
+    EQUAL_CLIENTS,
+    IN_BLOCKS,
+    OBSERVED_SCALING,
+    REVISIONS,
+    SYNCED_NORMS,
+    TESTS_ALL_CLIENTS,
+)
 from manyhands.experiment.specification import Specification
 from manyhands.experiment.stored_tables import stored_table
 from manyhands.measures import headline_of
@@ -19,15 +30,21 @@ from manyhands.tasks.task import Metric, Task
 
 
 def task_as_begun(record: Json, specification: Specification, task: Task | None, data_dir: Path | None) -> Task | None:
-    """The task with the test samples of a stored run, and with the direction that it has assumed for its metric."""
+    """The task with the samples and layers of a stored run, and the direction that it has assumed for its metric."""
     if task is None and not isinstance(specification.cluster, Sites):  # a server of sites reads no table
         task = stored_table(record, specification.task)
     count, selects = specification.test_samples, specification.may_stop_early or specification.keep == "best"
-    if task is None and (count or selects) and file_of(specification.task):
+    may_differ = count or selects or not isinstance(specification.cluster, Sites)
+    if task is None and may_differ and file_of(specification.task):
         task = load_task(specification.task, data_dir, augment=specification.augment)
     if task is None:
         return None
-    took_first = TESTS_ALL_CLIENTS not in (record.get("source") or {}).get("revisions", ())
+    began_with = (record.get("source") or {}).get("revisions", ())
+    if SYNCED_NORMS not in began_with and not isinstance(specification.cluster, Sites):
+        task = replace(task, syncs_norms=False)
+    if EQUAL_CLIENTS not in began_with and task.inferred_clients:
+        task = _with_clients_as_samples(task)
+    took_first = TESTS_ALL_CLIENTS not in began_with
     if count and took_first and task.clients and task.test_groups is not None:
         task = replace(task, test=task.test.first(count), test_groups=task.test_groups[:count])
     (first, *others), stored = task.metrics, headline_of(record)
@@ -40,6 +57,15 @@ def task_as_begun(record: Json, specification: Specification, task: Task | None,
         first = replace(first, higher_is_better=stored.higher_is_better, has_direction=True)
         task = replace(task, metrics=(first, *others))
     return task
+
+
+def _with_clients_as_samples(task: Task) -> Task:
+    fields: dict[str, Any] = {"clients": (), "notes": ()} if "train" in task.inferred_clients else {}
+    for part in task.inferred_clients:
+        source, groups = getattr(task, part), "groups" if part == "train" else f"{part}_groups"
+        pairs: Any = [tuple(source.read(own, 0)) for own in np.split(np.arange(len(source)), len(task.clients))]
+        fields |= {part: Subset(pairs, range(len(pairs))), groups: None}
+    return replace(task, **fields)
 
 
 def as_begun(record: Json, experiment: Experiment) -> Experiment:
