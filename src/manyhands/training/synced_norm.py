@@ -18,7 +18,8 @@ class SyncBatchNorm(nn.SyncBatchNorm):
     def forward(self, input: Tensor) -> Tensor:
         if not (self.training and self.sum_over_workers):
             return nn.modules.batchnorm._BatchNorm.forward(self, input)
-        values, shape = input.float(), (-1, *[1] * (input.dim() - 2))
+        values: Tensor = input.float()
+        shape = (-1, *[1] * (input.dim() - 2))
         variance, mean = map(to_float64, torch.var_mean(values, [0, *range(2, input.dim())], correction=0))
         sums = torch.cat([mean, variance + mean.square(), mean.new_ones(1)]) * (input.numel() // self.num_features)
         sums = _Sum.apply(sums, self.sum_over_workers)  # type: ignore[no-untyped-call]
