@@ -16,6 +16,7 @@ MEASURED = ("compression", "large-models")
 sys.path.insert(0, str(DOCS))
 
 import draw  # noqa: E402
+
 import tables  # noqa: E402
 
 

@@ -3,12 +3,12 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import specify, trained
 from torch import nn
 from torch.utils.data import DataLoader, default_collate
 
 from manyhands import RunView, Task
 from manyhands.tasks.partition import Dirichlet
+from own_loop import specify, trained
 
 torchvision, timm, transformers = map(pytest.importorskip, ("torchvision", "timm", "transformers"))
 v2 = pytest.importorskip("torchvision.transforms.v2")

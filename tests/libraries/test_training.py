@@ -3,11 +3,11 @@
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, stop_after, trained
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from manyhands import RunView, StartingPoint, Task, train
+from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, stop_after, trained
 
 timm, torchvision = pytest.importorskip("timm"), pytest.importorskip("torchvision")
 optim, schedulers = pytest.importorskip("timm.optim"), pytest.importorskip("timm.scheduler")

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 import torch
-from own_loop import DATA, mlp, sgd, specify
 from torch import nn
 from torch.optim import lr_scheduler
 
@@ -13,6 +12,7 @@ from manyhands import Simulated, Task, lab, train
 from manyhands.experiment import fidelity
 from manyhands.experiment.runtime import Runtime
 from manyhands.optim.schedule import Step
+from own_loop import DATA, mlp, sgd, specify
 
 
 def clients(*sizes):

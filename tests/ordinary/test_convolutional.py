@@ -7,7 +7,6 @@ import pytest
 import torch
 import torch.nn.functional as F
 from awkward import MODELS, Dense
-from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
@@ -18,6 +17,7 @@ from manyhands.system.device import torch_threads
 from manyhands.system.forks import fork, is_fork
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
+from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 
 IMAGES = torch.randn(64, 3, 6, 6, generator=torch.Generator().manual_seed(0))
 

@@ -11,7 +11,6 @@ import pandas as pd
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils import data as loading
@@ -23,6 +22,7 @@ from manyhands.experiment import runtime
 from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
+from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
 
 
 class Rows(loading.Dataset):

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
 from torch import nn
 
 from manyhands import RunView, Task, lab, train
@@ -15,6 +14,7 @@ from manyhands.predict.plan.model import LOSS_KEEPS
 from manyhands.predict.plan.tracing import model_of_task
 from manyhands.tasks.profile import Feature
 from manyhands.training.precision import FP32
+from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
 
 
 class Own(nn.Sequential):

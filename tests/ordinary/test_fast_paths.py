@@ -9,7 +9,6 @@ import pytest
 import torch
 import torch.nn.functional as F
 from awkward import MODELS, Dense, Hiding, Transformer, twist
-from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 from safetensors.torch import load_file
 from torch import nn
 
@@ -18,6 +17,7 @@ from manyhands import Processes, Simulated, Task, train
 from manyhands.experiment import kernel_choice
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import compiled, native
+from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 
 PATHS = {
     "layers": ("kernels", "native", {}),

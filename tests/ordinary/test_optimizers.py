@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, sgd, specify, stop_after, trained
 from torch import nn, optim
 from torch.optim import lr_scheduler
 
@@ -14,6 +13,7 @@ from manyhands.errors import UserError
 from manyhands.optim.optimizers import SGD, FromTask
 from manyhands.strategies import STRATEGIES
 from manyhands.training.lora import Lora
+from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, sgd, specify, stop_after, trained
 
 
 def grouped(model):

@@ -7,12 +7,12 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, assert_same, own_loop, specify, trained
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands import Processes, RunView, Task
 from manyhands.optim.optimizers import SGD, AdamW
+from own_loop import DATA, WAYS, X, Y, assert_same, own_loop, specify, trained
 
 WIDTH = 6
 

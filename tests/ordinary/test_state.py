@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
 from test_random_models import PARTS, Branching, Counted, Masked, of_parts
 from torch import nn
 
@@ -17,6 +16,7 @@ from manyhands.errors import UserError
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import AdamW
+from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
 
 
 class With(nn.Module):

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, specify, trained
 from sklearn.metrics import f1_score, roc_auc_score
 from torch import nn
 
@@ -15,6 +14,7 @@ from manyhands import Metric, Processes, RunView, StartingPoint, Task, lab, trai
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
+from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, specify, trained
 
 WEIGHTS = torch.tensor([1.0, 2.0, 10.0])
 _generator = torch.Generator().manual_seed(1)

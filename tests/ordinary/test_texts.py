@@ -4,9 +4,9 @@ from copy import deepcopy
 
 import pytest
 import torch
-from own_loop import assert_same, own_loop, specify, trained
 
 from manyhands import Task
+from own_loop import assert_same, own_loop, specify, trained
 
 transformers = pytest.importorskip("transformers")
 pytestmark = pytest.mark.slow

@@ -2,7 +2,6 @@
 
 import pytest
 import torch.nn.functional as F
-from own_loop import DATA, WAYS, X, Y, assert_same, mlp, specify, stop_after, trained
 
 from manyhands import RunView, Task, lab, train
 from manyhands.cli.main import main
@@ -10,6 +9,7 @@ from manyhands.errors import UserError
 from manyhands.measures import LOSS
 from manyhands.runs import reading
 from manyhands.runs.targets import seconds_to_target
+from own_loop import DATA, WAYS, X, Y, assert_same, mlp, specify, stop_after, trained
 
 MISLEADING = Task(model=mlp, validation=(X[48:], 2 - Y[48:]), metrics=(LOSS,), **DATA)
 """the validation gets worse, and the test better"""
