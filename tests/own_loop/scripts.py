@@ -1,6 +1,7 @@
 """Scripts with their own loops. One launch runs many of them: ``torchrun … scripts.py FOLDER NAME…``."""
 
 import io
+import math
 import os
 import sys
 from contextlib import nullcontext, redirect_stderr
@@ -15,6 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands import Strategy, distribute
+from manyhands.clusters.processes import heartbeat, meeting
 from manyhands.errors import UserError
 from manyhands.strategies import parse_strategy
 
@@ -289,6 +291,35 @@ def warned(_):
     return results
 
 
+def initialised_late(_):
+    run, optimizer = start("diloco")
+    run.model.module[0].weight.data.add_(RANK)
+    with redirect_stderr(io.StringIO()) as printed:
+        step(run, optimizer, *batch(0))
+    run.finish()
+    return printed.getvalue()
+
+
+def with_aliases(_):
+    """The script has taken the model's tensors before, as a moving average may."""
+    results = {}
+    for name, strategy in CASES.items():
+        models = normed(), normed()
+        aliases = models[0].state_dict()
+        for model in models:
+            run, optimizer = start(strategy, model, epochs=1)
+            for number in range(STEPS):
+                step(run, optimizer, *batch(number))
+            run.finish()
+        results[name] = aliases, models[1].state_dict()
+    return results
+
+
+def file_per_rank(_):
+    whole, checkpoints = loop("diloco:period=3")
+    return whole, loop("diloco:period=3", resume=torch.load(io.BytesIO(checkpoints[0])))[0]
+
+
 def mistakes(folder):
     def said(call, *arguments, **options):
         try:
@@ -317,6 +348,15 @@ def fewer_steps(folder):
     run.finish()
 
 
+def saves_alone(_):
+    heartbeat.Monitor.verdict = heartbeat.Monitor._deadlock  # so that a slow rank does not count as lost
+    meeting.LATE = math.inf
+    run, _ = start(timeout=3)
+    if RANK == 0:
+        run.state_dict()
+    dist.barrier()
+
+
 def ends(how, strategy, folder):
     run, optimizer = start(strategy, out=folder / "run")
     for number in range(EPOCHS * STEPS):
@@ -336,7 +376,9 @@ def own_group(_):
 
 
 def one_rank(_):
-    return [loop(strategy)[0] for strategy in ("all-reduce", "plain")]
+    results = [loop(strategy)[0] for strategy in ("all-reduce", "plain")]
+    dist.barrier()  # in the group that distribute has formed
+    return results
 
 
 if __name__ == "__main__":

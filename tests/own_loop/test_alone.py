@@ -2,6 +2,7 @@
 
 import copy
 import io
+import sys
 from dataclasses import dataclass
 
 import pytest
@@ -15,6 +16,7 @@ from manyhands import RunView, Strategy, distribute
 from manyhands.cli.main import main
 from manyhands.clusters.processes.peers import Ending
 from manyhands.errors import RunError, UserError
+from manyhands.own_loop import job as job_module
 from manyhands.own_loop import run as run_module
 from manyhands.own_loop.checks import obstacle
 from manyhands.own_loop.job import Job
@@ -73,6 +75,8 @@ def test_the_model_stays_an_ordinary_one(tmp_path):
     run, optimizer = start("diloco", model)
     assert model.weight.is_contiguous(memory_format=torch.channels_last)
     assert copy.deepcopy(run.model).module.weight.equal(model.weight)
+    with run.averaged():
+        save_model(model, tmp_path / "best.safetensors")
     run.finish()
     model(torch.ones(1, 3, 2, 2)).sum().backward()
     optimizer.step()
@@ -98,7 +102,106 @@ def test_a_strategy_that_exchanges_only_weights_needs_no_other_call():
     assert_close(run.model.state_dict(), other.model.state_dict())
 
 
+def test_parameters_that_share_memory_stay_tied():
+    models = []
+    for plain in (False, True):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 4), nn.Tanh(), nn.Linear(4, 6))
+        model[2].weight = nn.Parameter(model[0].weight.t())
+        run, optimizer = (None, sgd(model)) if plain else start("local-sgd", model)
+        for _ in range(STEPS):
+            optimizer.zero_grad()
+            loss_of(model).backward()
+            optimizer.step()
+        if run:
+            run.finish()
+        assert model[0].weight.data_ptr() == model[2].weight.data_ptr()
+        models.append(model.state_dict())
+    assert_close(*models, atol=0, rtol=0)
+
+
+def test_other_tensors_share_one_vector():
+    model = normed()
+    model.register_buffer("mask", torch.ones(4).view(2, 2))
+    start(model=model)
+    Job.current.parts[0].weights.vector.fill_(7)
+    assert all(one.eq(7).all() for one in (*model.parameters(), model.mask))
+
+
+@pytest.mark.parametrize("strategy", ["all-reduce", "diloco"])
+def test_an_overflow_in_the_first_of_two_passes_is_one_step(strategy):
+    model, scaler = normed(), torch.amp.GradScaler("cpu")
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)  # the scaler calls it even then
+    run = distribute(model, optimizer, strategy, epochs=2, steps_per_epoch=2, scaler=scaler)
+    for factors in ((1e38, 1), (1, 1)):
+        optimizer.zero_grad()
+        for factor in factors:
+            run.backward(scaler.scale(loss_of(run.model) * factor))
+        scaler.step(optimizer)
+        scaler.update()
+    assert run.state_dict()["workers"][0]["numbers"]["completed"] == 1
+
+
+def with_frozen_layer():
+    model = normed()
+    model[0].requires_grad_(False)
+    return model
+
+
+def test_frozen_weights_that_the_script_changes_are_in_the_state():
+    run, optimizer = start("diloco", model := with_frozen_layer())
+    train(run, optimizer)
+    model[0].weight.data.mul_(0.9)  # as for a teacher that is a moving average
+    start("diloco", resumed := with_frozen_layer())[0].load_state_dict(run.state_dict())
+    assert_close(resumed.state_dict(), model.state_dict(), atol=0, rtol=0)
+
+
 # ---- mistakes
+
+
+def test_other_frozen_weights_must_be_loaded_by_the_script():
+    state, other = start(model=with_frozen_layer())[0].state_dict(), with_frozen_layer()
+    other[0].reset_parameters()
+    with pytest.raises(UserError, match=r"frozen parameter '0\.weight'"):
+        start(model=other)[0].load_state_dict(state)
+
+
+@pytest.mark.parametrize("kind", ["told", "untold", "number"])
+def test_a_scaler_that_distribute_lacks_gets_a_warning(kind, capsys):
+    scaler = torch.amp.GradScaler("cpu", enabled=kind != "number")
+    run, _ = start("diloco", scaler=scaler if kind == "told" else None)
+    for _ in range(2):
+        run.backward(scaler.scale(loss_of(run.model) * 1024.0))
+    assert capsys.readouterr().err.count("`scaler`") == (kind == "untold")
+
+
+def test_parameters_of_a_second_optimizer_get_a_warning(capsys):
+    model = normed()
+    distribute(model, sgd(model[:2]), "diloco", epochs=1, steps_per_epoch=1)
+    assert "the optimizer lacks the trainable parameter '3.weight'" in capsys.readouterr().err
+
+
+def test_steps_of_another_optimizer_get_a_warning(capsys):
+    run, _ = start("diloco")
+    train(run, sgd(run.model))
+    with run.averaged():
+        assert "has taken no step" in capsys.readouterr().err
+
+
+def test_a_wrapper_of_an_optimizer_is_refused():
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, inner):
+            self.param_groups = inner.param_groups
+
+    with pytest.raises(UserError, match="the optimizer that it wraps"):
+        distribute(model := normed(), Wrapper(sgd(model)), epochs=1, steps_per_epoch=1)
+
+
+def test_an_error_in_a_finally_block_does_not_hide_the_first(capsys):
+    error = UserError("rank 1 waits in run.finish()")
+    error.__context__ = KeyError("label")
+    job_module.print_error(error, sys.__excepthook__)
+    assert capsys.readouterr().err == "KeyError: 'label'\nmanyhands: error: rank 1 waits in run.finish()\n"
 
 
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if obstacle(kind())])

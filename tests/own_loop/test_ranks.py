@@ -71,7 +71,7 @@ def four(folder, task):
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
     names = "own_group", "mistakes", "beside_ddp", "local_overflow", "gan", "stopped_early", "warned"
-    return torchrun(2, tmp_path_factory.mktemp("two"), *names)
+    return torchrun(2, tmp_path_factory.mktemp("two"), *names, "initialised_late", "with_aliases", "file_per_rank")
 
 
 def test_the_cases_have_every_strategy_that_is_taken():
@@ -110,7 +110,7 @@ def test_a_resumed_script_continues_its_folder(four, folder):
 
 
 def test_one_rank_equals_the_script_alone(tmp_path):
-    assert_close(*torchrun(1, tmp_path, "own_group", "one_rank")[0]["one_rank"], atol=1e-7, rtol=0)
+    assert_close(*torchrun(1, tmp_path, "one_rank")[0]["one_rank"], atol=1e-7, rtol=0)
 
 
 @pytest.mark.parametrize("name", BESIDE_DDP)
@@ -131,6 +131,21 @@ def test_a_script_that_stops_early_gets_the_mean(two):
     for (first, mean), (second, _) in zip(*(rank["stopped_early"].values() for rank in two), strict=True):
         assert not first.equal(second)
         assert mean.equal((first + second) / 2)
+
+
+def test_tensors_that_the_script_holds_follow_the_model(two):
+    for name, (aliases, expected) in two[1]["with_aliases"].items():
+        assert_close({name: aliases}, {name: expected}, atol=1e-6, rtol=0)
+
+
+def test_each_rank_can_resume_from_its_own_file(two):
+    for rank in two:
+        assert_close(*rank["file_per_rank"], atol=0, rtol=0)
+
+
+def test_ranks_that_begin_with_different_weights_get_a_warning(two):
+    assert "begin with different weights" in two[0]["initialised_late"]
+    assert "different weights" not in str(two[0]["warned"])
 
 
 def test_data_that_are_not_sharded_get_a_warning(two):
@@ -164,6 +179,13 @@ def test_the_example_learns_and_continues(tmp_path):
     outputs = F.linear(F.linear(test.inputs.flatten(1) / 255, *weights[:2]).relu(), *weights[2:])
     _, last = RunView.read(tmp_path).history
     assert 0.85 < last["test_accuracy"] == pytest.approx(float(outputs.argmax(1).eq(test.targets).float().mean()))
+
+
+def test_a_rank_in_a_barrier_of_the_script_does_not_hang_the_job(tmp_path):
+    done = launch(2, tmp_path, "saves_alone")
+    assert done.returncode
+    assert "at run.state_dict(); node 1 waits in dist.barrier() at scripts.py:" in done.stderr
+    assert 'scripts.py", line' not in done.stderr
 
 
 def test_ranks_with_different_numbers_of_steps_end(tmp_path):

@@ -10,8 +10,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from manyhands.errors import UserError
 from manyhands.nodes.trace import Trace
 from manyhands.own_loop.steps import Steps
+from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.system.tensors import same_bits
 from manyhands.training.state import checksum
 
@@ -27,6 +29,7 @@ def state_of(steps: Steps, weights: list[Tensor]) -> State:
         "kept": {name: tensor for name, tensor in node.saved_tensors().items() if name != "weights"},
         "initial": node.initial_weights,
         "buffers": steps.weights.others(),
+        "frozen": _frozen(steps.weights),
         "optimizer": steps.optimizer.state_dict(),
         "scaler": steps.scaler.state_dict() if steps.scaler else None,
         "random": _generators(node.weights.device),
@@ -38,6 +41,7 @@ def state_of(steps: Steps, weights: list[Tensor]) -> State:
 def restore(steps: Steps, state: Mapping[str, Any]) -> None:
     """The inverse of `state_of`."""
     node = steps.node
+    _restore_frozen(steps.weights, state["frozen"])
     node.restore(deepcopy(state["numbers"]), state["kept"])
     node.account.trace = Trace(node.account.trace.limit)
     node.account.trace.omitted = state["trace"]["omitted"]
@@ -70,6 +74,24 @@ def sharing(state: Any, first: Any) -> Any:
     if isinstance(state, list) and isinstance(first, list) and len(state) == len(first):
         return list(map(sharing, state, first))
     return state
+
+
+def _frozen(weights: SharedWeights) -> list[Tensor | int]:
+    """The frozen parameters that the script has changed. The others may be huge, so they have only their checksums."""
+    pairs = zip(weights.frozen.values(), weights.frozen_at_first, strict=True)
+    return [crc if (crc := crc_of(parameter)) == first else parameter for parameter, first in pairs]
+
+
+def _restore_frozen(weights: SharedWeights, saved: list[Tensor | int]) -> None:
+    for (name, parameter), value in zip(weights.frozen.items(), saved, strict=True):
+        if isinstance(value, Tensor):
+            parameter.data.copy_(value)
+        elif crc_of(parameter) != value:
+            raise UserError(
+                f"the frozen parameter '{name}' had other values when the checkpoint was saved: "
+                "load the model's own state_dict() before run.load_state_dict()"
+            )
+    weights.frozen_at_first = [None if isinstance(value, Tensor) else value for value in saved]
 
 
 def _generators(device: torch.device) -> State:

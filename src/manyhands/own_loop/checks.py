@@ -2,11 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
-from math import inf
+from math import inf, log2
 from numbers import Integral
 from os import PathLike
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
@@ -93,6 +94,8 @@ def check_model(model: object, optimizer: object) -> None:
     if not isinstance(model, nn.Module) or not isinstance(optimizer, Optimizer):
         given = f"{type(model).__name__} and {type(optimizer).__name__}"
         raise UserError(f"distribute takes one torch.nn.Module and one torch.optim.Optimizer, not {given}")
+    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+        raise UserError(f"{type(optimizer).__name__} has no step hooks: give distribute the optimizer that it wraps")
     if any(isinstance(layer, DistributedDataParallel) for layer in model.modules()):
         raise UserError("the model is wrapped in DistributedDataParallel already: give distribute the model itself")
     if any(is_lazy(one) or one.is_meta for one in chain(model.parameters(), model.buffers())):
@@ -108,6 +111,20 @@ def check_model(model: object, optimizer: object) -> None:
             "the optimizer has parameters that the model lacks, so workers would not exchange them: give distribute "
             "one module with all of them, such as a ModuleList"
         )
+
+
+def not_optimized(model: nn.Module, optimizer: Optimizer) -> list[str]:
+    """The names of the trainable parameters that the optimizer lacks."""
+    optimized = set(parameters_of(optimizer))
+    return [name for name, one in model.named_parameters() if one.requires_grad and one not in optimized]
+
+
+def looks_scaled(loss: Tensor) -> bool:
+    """Whether its last factor is a large power of two in a tensor, as from a GradScaler. Only good for a warning."""
+    factor = getattr(loss.grad_fn, "_saved_other", None) if type(loss.grad_fn).__name__ == "MulBackward0" else None
+    if not isinstance(factor, Tensor) or factor.dtype != torch.float32 or factor.numel() != 1:
+        return False
+    return factor.item() >= 128 and log2(factor.item()).is_integer()
 
 
 def describe_tensors(model: nn.Module) -> list[str]:

@@ -6,7 +6,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from types import TracebackType
@@ -62,6 +62,9 @@ class Job:
         if self.place.world > 1:
             with self.explaining():
                 self._connect(timeout)
+        elif launcher.is_torchrun() and not dist.is_initialized():  # a script may use it with any number of ranks
+            dist.init_process_group("gloo")
+            atexit.register(_destroy_group)
 
     def _connect(self, timeout: float) -> None:
         theirs = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
@@ -137,7 +140,7 @@ class Job:
         self._tell_position()
         start, here = time.monotonic(), f"rank {self.place.rank} waits in {call} after {self._steps:,} steps"
         self.store.add("arrivals", 1)
-        with waiting():
+        with waiting(call=call):
             while self.store.add("arrivals", 0) < self._gatherings * self.place.world:
                 if self._peers.gone or self._peers.why_ended(0):
                     self._raise_loss(here)
@@ -190,6 +193,10 @@ class Job:
                 self._raise_loss(str(error).partition("\n")[0])
             raise
 
+    def reason_for(self, error: BaseException) -> Ending | None:
+        """Why another rank has ended, if a collective operation of the script's own has failed for that."""
+        return self._peers.why_ended() if self._peers and is_loss(error) else None
+
     def _raise_loss(self, symptom: str) -> NoReturn:
         assert self._peers
         ending = self._peers.why_ended()
@@ -234,16 +241,25 @@ def watch_exit() -> None:
     usual = sys.excepthook
 
     def report(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-        if isinstance(error, UserError | RunError):
-            sys.stderr.write(f"manyhands: error: {in_script(str(error))}\n")
-        else:
-            usual(kind, error, traceback)
+        if Job.current and (reason := Job.current.reason_for(error)):
+            error = RunError(reason.text)
+        print_error(error, usual)
         if (job := Job.current) and not hasattr(sys, "ps1"):  # at Python's prompt, the program goes on
             interrupted = isinstance(error, KeyboardInterrupt)
             job.end(Ending("interrupted" if interrupted else describe_failure(error, job.place.rank), interrupted))
 
     sys.excepthook = report
     atexit.register(_end_unfinished)
+
+
+def print_error(error: BaseException, usual: Callable[..., object]) -> None:
+    """Ours get one line, and others go to the ``usual`` hook, also if ours has followed in a ``finally`` block."""
+    if not isinstance(error, UserError | RunError):
+        usual(type(error), error, error.__traceback__)
+        return
+    if (first := error.__context__) and not error.__suppress_context__ and str(first) != str(error):
+        print_error(first, usual)
+    sys.stderr.write(f"manyhands: error: {in_script(str(error))}\n")
 
 
 def _end_unfinished() -> None:

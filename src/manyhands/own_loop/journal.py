@@ -129,16 +129,21 @@ class Journal:
         if figures := counted_by(accounts):
             row["figures"] = figures
         self.begin()
-        if self._last.get("step") != step:
+        if self._last.get("step") == step:
+            self.amend(entries, logged_by(accounts))
+        else:
             self._rows, self._last = self._rows + 1, row
-        self.amend(entries, logged_by(accounts))
+            self._append(entries, logged_by(accounts))
 
     def amend(self, entries: Row, logged: Mapping[str, float | None]) -> None:
-        """Add to the last row."""
+        """Add to the last row. This reads the whole history."""
+        self._folder.cut_rows(HISTORY, self._rows - 1)
+        self._append(entries, logged)
+
+    def _append(self, entries: Row, logged: Mapping[str, float | None]) -> None:
         self._last |= entries
         if logged:
             self._last["logged"] = {**self._last.get("logged", {}), **logged}
-        self._folder.cut_rows(HISTORY, self._rows - 1)
         self._folder.append_row(HISTORY, self._last)
         known = self._record.get("metrics", [])
         metrics = [one.to_json() for one in (ACCURACY, LOSS) if one.key in entries or one.to_json() in known]

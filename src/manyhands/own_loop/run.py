@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
-from zlib import crc32
 
 import numpy as np
 import torch
@@ -26,10 +25,9 @@ from manyhands.own_loop.job import Job, in_script, watch_exit
 from manyhands.own_loop.journal import Journal, describe
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.steps import Steps
-from manyhands.own_loop.weights import SharedWeights
+from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.own_loop.worker import Worker, finite_only, uncompiled
 from manyhands.strategies.base import Strategy
-from manyhands.system.tensors import bytes_of
 from manyhands.tasks.sampler import Sampler
 
 
@@ -95,6 +93,11 @@ def distribute(
             Job.current.close_if_idle()
         raise type(error)(in_script(str(error))) from None
     steps = Steps(job, node, weights, optimizer, scaler, batch_size or 0)
+    if node.rank == 0 and (lacking := checks.not_optimized(model, optimizer)):
+        steps.warn(
+            f"the optimizer lacks the trainable parameter '{lacking[0]}': freeze it; or if a second optimizer trains "
+            "it, let that one step first, and save its state at each rank"
+        )
     return DistributedRun(Worker(steps, settings, journal), journal)
 
 
@@ -105,7 +108,7 @@ def _share(job: Job, model: nn.Module) -> SharedWeights:
         raise UserError("another run trains these parameters already: call its finish() first")
     saved = {id(one): one for one in model.state_dict(keep_vars=True).values() if isinstance(one, Tensor)}
     if job.place.world > 1:
-        sums = job.gather("distribute()", [crc32(bytes_of(one).cpu().numpy().data) for one in saved.values()])
+        sums = job.gather("distribute()", list(map(crc_of, saved.values())))
         for tensor, *by_rank in zip(saved.values(), *sums, strict=True):
             if len(set(by_rank)) > 1:
                 job.broadcast(tensor)

@@ -13,11 +13,11 @@ from torch.optim import Optimizer
 from manyhands.clusters.processes.heartbeat import notify
 from manyhands.clusters.processes.wire import add_up
 from manyhands.errors import RunError, UserError
-from manyhands.own_loop.checks import parameters_of, rate_of
+from manyhands.own_loop.checks import looks_scaled, parameters_of, rate_of
 from manyhands.own_loop.ddp import AveragingBackward
 from manyhands.own_loop.job import Job
 from manyhands.own_loop.node import UNREAD, ScriptNode
-from manyhands.own_loop.weights import SharedWeights
+from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.updates.compression import Uncompressed
 
 COMPARED = 20
@@ -85,7 +85,13 @@ class Steps:
         """``is_last``: whether it completes the gradient of a step."""
         if self.phase == "skipped" and not self._is_finite():  # it adds to the gradient that has overflowed
             torch.autograd.backward(loss, retain_graph=retain_graph)
+            self._has_more = False
             return
+        if not self.done and not self.scaler and self.node.rank == 0 and looks_scaled(loss):
+            self.warn(
+                "the loss seems to come from a GradScaler: give it to distribute as `scaler`, or else train_loss and "
+                "whatever the strategy remembers of gradients include its factor"
+            )
         self._begin_step()
         request = self.node.request
         if request.kind == "step":
@@ -264,8 +270,14 @@ class Steps:
 
     def _compare(self, norm: float) -> None:
         self.node.timer.lap("compute", "gradient")
-        norms = self.job.gather("its first step", norm, may_take_long=True)
+        own = norm, None if self.done else crc_of(self.node.initial_weights)
+        norms, starts = zip(*self.job.gather("its first step", own, may_take_long=True), strict=True)
         self.node.timer.lap("waiting", "for all")
+        if len(set(starts)) > 1 and self.node.rank == 0:
+            self.warn(
+                "the ranks begin with different weights, which most strategies never correct: "
+                "initialise or load the model before you call distribute"
+            )
         decides = all(0 < norm < inf for norm in norms)
         self._own_norms = None if decides or self.done >= COMPARED else {}
         if decides and len(set(norms)) == 1 and self.node.rank == 0:
@@ -274,10 +286,19 @@ class Steps:
                 "use a DistributedSampler, or give each rank its own seed"
             )
 
+    def warn_if_bypassed(self) -> None:
+        """If the script steps with another optimizer, the strategy never gets a turn."""
+        if not self.done and (self.under_way or self._has_more) and self.node.rank == 0:
+            self.warn(
+                "the model has had gradients, but the optimizer has taken no step, so workers have not exchanged "
+                "weights: give distribute the optimizer whose step() changes them"
+            )
+
     def warn(self, warning: str) -> None:
-        """Print it, and keep it for ``run.json``."""
-        self.warnings.append(warning)
-        notify(warning)
+        """Print it once, and keep it for ``run.json``."""
+        if warning not in self.warnings:
+            self.warnings.append(warning)
+            notify(warning)
 
 
 def _values(gradient: Tensor) -> Tensor:

@@ -1,13 +1,15 @@
 """A script's model as the vector that a strategy works on."""
 
 from collections.abc import Sequence
+from zlib import crc32
 
 import torch
 from torch import Tensor, nn
+from torch.utils.dlpack import from_dlpack
 
 from manyhands.errors import UserError
 from manyhands.nodes.layout import Layout
-from manyhands.system.tensors import cut, statistics_of, trainable, without_gradient
+from manyhands.system.tensors import bytes_of, cut, statistics_of, trainable, without_gradient
 from manyhands.training.state import check_statistic, mark, untrained
 
 
@@ -15,7 +17,7 @@ class SharedWeights:
     """One vector, float32 [P], of which the model's float32 tensors are views, so that a step copies nothing.
 
     Unlike with `ModelState`, the model is in charge. Its tensors keep their layout in memory, such as channels last.
-    Those of other types keep their values until the strategy changes the vector.
+    Those of other types, and those whose memory another tensor uses too, stay where they are, and are copied.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -25,6 +27,10 @@ class SharedWeights:
         size, device = self.layout.parameters + self.layout.buffers, self.parameters[0].device
         self.vector = torch.empty(size, dtype=torch.float32, device=device)
         self._parts = _views(self.vector, self._tensors())
+        self._aliased = {one for one in self._tensors() if _has_alias(one)}
+        self.frozen = {name: one for name, one in model.named_parameters() if not one.requires_grad}
+        self.frozen_at_first: list[int | None] = [crc_of(one) for one in self.frozen.values()]
+        """their checksums; None for those that had changed before the script resumed"""
         self.read()
 
     def _tensors(self) -> list[Tensor]:
@@ -37,8 +43,8 @@ class SharedWeights:
         for tensor, part in zip(self._tensors(), self._parts, strict=True):
             if tensor.data_ptr() != part.data_ptr():
                 part.copy_(tensor.detach())
-                if (tensor.dtype, tensor.device) == (part.dtype, part.device):
-                    tensor.data = part
+                if (tensor.dtype, tensor.device) == (part.dtype, part.device) and tensor not in self._aliased:
+                    tensor.data = _with_own_storage(part)
 
     def write(self) -> None:
         """Update the model, after a change of the vector. Tensors in float64 are rounded only if they have changed."""
@@ -62,8 +68,8 @@ class SharedWeights:
         return [one for one in saved if type(one) is Tensor and id(one) not in shared]
 
     def release(self) -> None:
-        """Give each tensor its own memory again, as libraries that save models expect."""
-        for tensor in self._tensors():
+        """Give each tensor its own memory again."""
+        for tensor in set(self._tensors()) - self._aliased:
             tensor.data = tensor.data.clone()
 
     def gradient(self) -> Tensor:
@@ -85,6 +91,24 @@ class SharedWeights:
                 parameter.grad.copy_(part)
             elif parameter.requires_grad and not without_gradient(part.flatten(), [part.shape])[0]:
                 parameter.grad = part.to(parameter.dtype, copy=True)
+
+
+def crc_of(tensor: Tensor) -> int:
+    return crc32(bytes_of(tensor).cpu().numpy().data)
+
+
+def _has_alias(tensor: Tensor) -> bool:
+    """Whether another tensor uses its storage, such as a transposed parameter, or an entry of a ``state_dict()``."""
+    users, alone = (torch._C._storage_Use_Count(one.untyped_storage()._cdata) for one in (tensor, torch.empty(1)))
+    return users > alone + (tensor._base is not None) and 0 not in tensor.stride()
+
+
+def _with_own_storage(part: Tensor) -> Tensor:
+    """The same memory. Given a view, ``torch.save`` would write the whole vector, and safetensors would refuse it."""
+    # Compiled GPU kernels assume that a storage begins at a multiple of 16 bytes.
+    if part.numel() and (part.is_cpu or (part.is_cuda and part.data_ptr() % 16 == 0)):
+        return from_dlpack(part).as_strided(part.shape, part.stride())
+    return part
 
 
 def _views(vector: Tensor, like: Sequence[Tensor]) -> list[Tensor]:

@@ -157,6 +157,7 @@ class Worker:
     @contextmanager
     def _together(self, call: str) -> Iterator[None]:
         """Wait for the other ranks, and then stop the clock."""
+        self.steps.warn_if_bypassed()
         timer, runs = self.node.timer, not self._stops
         if runs:
             timer.lap("compute", "between steps")

@@ -5,10 +5,11 @@ from collections.abc import Callable
 
 import pytest
 
-from manyhands.clusters.processes.heartbeat import Beat, Monitor, beat_of, period, waiting
+from manyhands.clusters.processes.heartbeat import USERS_WAIT, Beat, Monitor, beat_of, period, waiting
 
 WORKS, FOR_0, FOR_1 = Beat(), Beat(7, "waits for node 0"), Beat(3, "waits for node 1")
 IN_GROUP = Beat(5, "waits for the other nodes", (0, 1))
+IN_OWN_CALL = Beat(USERS_WAIT, "waits in dist.all_reduce() at train.py:9")
 HOUR = 3600
 
 
@@ -33,6 +34,7 @@ def judged(beats: Callable[[float], list[Beat | None]], finished: int | None = N
     [
         pytest.param(lambda now: [FOR_1, WORKS], id="a long round"),
         pytest.param(lambda now: [IN_GROUP, IN_GROUP, FOR_0], id="an all-reduce over a slow link"),
+        pytest.param(lambda now: [IN_OWN_CALL, IN_OWN_CALL], id="the same in the code of a user"),
         pytest.param(lambda now: [FOR_1, Beat(int(now), "waits for node 0")], id="many short waits"),
         pytest.param(lambda now: [FOR_1, WORKS if now % 100 == 0 else None], id="late beats"),
     ],
@@ -50,7 +52,7 @@ def test_a_silent_node_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     )
 
 
-@pytest.mark.parametrize("first", [FOR_1, IN_GROUP])
+@pytest.mark.parametrize("first", [FOR_1, IN_GROUP, IN_OWN_CALL])
 def test_nodes_that_wait_for_each_other_are_named(first: Beat) -> None:
     when, verdict = judged(lambda now: [first, FOR_0])
     assert 120 <= when <= 135

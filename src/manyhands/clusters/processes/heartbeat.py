@@ -7,11 +7,14 @@ node sends a `Beat` regularly. A `Monitor` ends the run if a node's beats stop, 
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import count
 from math import ceil
+from pathlib import Path
+from types import FrameType
 from typing import NamedTuple
 
 import torch.distributed as dist
@@ -23,6 +26,8 @@ FOREVER = timedelta(days=21)
 """about the most that torch takes: it counts milliseconds in 32 bits"""
 NOTICE = 20.0
 """seconds after which the user is told who is missing"""
+USERS_WAIT = -1
+"""the number of any wait in a user's own call of torch.distributed, whose group we do not know"""
 
 
 class Beat(NamedTuple):
@@ -49,6 +54,7 @@ class _Wait(NamedTuple):
     peer: int | None
     group: dist.ProcessGroup | None
     moves: bool
+    call: str
 
 
 _numbers = count(1)
@@ -57,13 +63,16 @@ _waits: dict[int, _Wait] = {}
 
 
 @contextmanager
-def waiting(peer: int | None = None, *, group: dist.ProcessGroup | None = None, moves: bool = False) -> Iterator[None]:
+def waiting(
+    peer: int | None = None, *, group: dist.ProcessGroup | None = None, moves: bool = False, call: str = ""
+) -> Iterator[None]:
     """In this block, the thread does nothing but wait for a ``peer``, or for any or all of them.
 
     ``group``: of a collective operation. ``moves``: the peer has begun to send, over a link that may be slow.
+    ``call``: the one of a script that waits, for messages.
     """
     thread = threading.get_ident()
-    _waits[thread] = _Wait(next(_numbers), peer, group, moves)
+    _waits[thread] = _Wait(next(_numbers), peer, group, moves, call)
     try:
         yield
     finally:
@@ -72,14 +81,29 @@ def waiting(peer: int | None = None, *, group: dist.ProcessGroup | None = None, 
 
 def beat_of(thread: int) -> Beat:
     """The beat of the node that runs in a thread of this process."""
-    waits = _waits.copy()
-    if not (own := waits.get(thread)) or any(wait.moves for wait in waits.values()):
+    waits, frame = _waits.copy(), sys._current_frames().get(thread)
+    if not frame or any(wait.moves for wait in waits.values()):
         return Beat()
-    whom, at = "the other nodes" if own.peer is None else f"node {own.peer}", runs_at(sys._current_frames()[thread])
+    if not (own := waits.get(thread)):
+        return _beat_in_users_code(frame)
+    whom, at = "the other nodes" if own.peer is None else f"node {own.peer}", own.call or runs_at(frame)
     ranks: list[int] = []
     with suppress(KeyError, ValueError):  # the wait has ended meanwhile, and the group with it
         ranks = dist.get_process_group_ranks(own.group) if own.group else []
     return Beat(sum(wait.number for wait in waits.values()), f"waits for {whom}{at and f' at {at}'}", tuple(ranks))
+
+
+def _beat_in_users_code(innermost: FrameType) -> Beat:
+    """It works, unless it is in a call such as ``dist.barrier()``."""
+    if innermost.f_globals is vars(dist.distributed_c10d):
+        for frame, line in traceback.walk_stack(innermost):
+            package = frame.f_globals.get("__name__", "").partition(".")[0]
+            if package == "manyhands":
+                break
+            if package != "torch":
+                call, file = innermost.f_code.co_name, Path(frame.f_code.co_filename).name
+                return Beat(USERS_WAIT, f"waits in dist.{call}() at {file}:{line}")
+    return Beat()
 
 
 @contextmanager
@@ -155,6 +179,8 @@ class Monitor:
         if self._changed:
             self._repeats, self._changed = dict.fromkeys(self._repeats, 0), False
         if min(self._repeats.values(), default=0) < ceil(self._timeout / period(self._timeout)):
+            return ""
+        if all(beat.number == USERS_WAIT for beat in self._beats.values()):  # data may move
             return ""
         groups = [beat.group for beat in self._beats.values()]
         if any(group and groups.count(group) == len(group) for group in set(groups)):  # all are in it, so data moves
