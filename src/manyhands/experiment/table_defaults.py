@@ -5,6 +5,7 @@ from math import ceil
 
 from manyhands.experiment.specification import DEFAULT_EPOCHS, Specification
 from manyhands.optim.optimizers import SGD
+from manyhands.system.terminal import warn
 from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.task import Task
 
@@ -18,7 +19,8 @@ LARGE_BATCH, MOMENTUM = 128, 0.9
 def with_table_defaults(specification: Specification, task: Task) -> Specification:
     """The specification with enough steps for a built-in model of a table, if its workers average their gradients.
 
-    It stays as it is if it has a length, an optimizer or a learning rate, as that of every stored run has.
+    It stays as it is if it has a length, an optimizer or a learning rate, as that of every stored run has. A plain
+    table of numbers only gets advice, because existing programs rely on its defaults.
     """
     model, strategy = task.original_model, specification.strategy
     if specification.epochs or specification.rounds or specification.lr or specification.optimizer or task.optimizer:
@@ -34,6 +36,8 @@ def with_table_defaults(specification: Specification, task: Task) -> Specificati
     epochs = ceil(STEPS[model.name] * (1 - momentum) / specification.steps_per_epoch(len(task.train)))
     if epochs <= DEFAULT_EPOCHS * (1 - momentum):
         return specification
-    return replace(
-        specification, epochs=min(max(epochs, DEFAULT_EPOCHS), MOST_EPOCHS), optimizer=SGD(momentum=momentum)
-    )
+    epochs, optimizer = min(max(epochs, DEFAULT_EPOCHS), MOST_EPOCHS), SGD(momentum=momentum)
+    if task.encoding and task.encoding.plain:
+        warn([f"the default training is short for this table: try --epochs {epochs} --optimizer {optimizer}"])
+        return specification
+    return replace(specification, epochs=epochs, optimizer=optimizer)

@@ -36,8 +36,6 @@ from manyhands.tasks.tables.words import NO_NAME, listed, places_among, tidy
 
 _ROWS, _ITEMS = 4096, 32
 """in a batch: of a table, and of images or texts"""
-_FAR = 10
-"""standard deviations between the training rows and most new ones, from which the unit is probably another"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,11 +58,6 @@ def of_table(data: Any, schema: Schema, record: TableRecord) -> NewData:
     table = aligned(rows if is_frame(data) else without_totals(rows), schema, options)
     places = np.arange(len(table.rows))
     inputs = inputs_of(table, schema, places, Encoding(scaled=record["scaled"], whole=record["whole"]))
-    for column in schema.inputs:
-        if column.type == "number" and column.std != 1:
-            values = table.values(table.rows.column("inputs", [column.name]), "number")
-            if (np.abs(values - column.mean) > _FAR * column.std).mean() > 0.5:
-                warn([f"{rows.file}: '{column.name}' was near {column.mean:.3g} in training: check its unit"])
     batches = torch.split(torch.from_numpy(inputs), _ROWS)
     if not table.rows.find([schema.target.name]) or np.prod(record["target_shape"]) != 1:
         return NewData(table.rows, batches, places, np.zeros(len(places), bool))

@@ -115,6 +115,9 @@ DAY = (date(2024, 2, 1) - date(1970, 1, 1)).days
         (["50%", "12.5 %"], "", [0.5, 0.125]),
         (["2", "4", "-999.0", "unknown"], "na=-999+unknown", [2, 4, 3, 3]),
         (["01/02/2024", "02/02/2024"], "dates=dmy", [DAY, DAY + 1]),
+        (["01.02.2024", "02.02.2024"], "", [DAY, DAY + 1]),
+        (["02.01.2024", "02.02.2024"], "dates=mdy", [DAY, DAY + 1]),
+        (["02.13.2024", "02.14.2024"], "dates=mdy", [DAY + 12, DAY + 13]),
         (["1 Feb 2024", "February 2, 2024 6:00 pm", "2024-02-01T14:00+02:00"], "", [DAY, DAY + 1.75, DAY + 0.5]),
     ],
 )
@@ -232,3 +235,11 @@ def test_files_are_not_looked_up_at_the_hub(name, tmp_path, monkeypatch):
     (tmp_path / "here").write_text("a,b")
     with pytest.raises(UserError, match=r"there is no file|cannot read here"):
         load_task(name)
+
+
+@pytest.mark.parametrize(("trained", "tested"), [("{}%", "{}"), ("{}", "{}%"), ("{}", "{}")])
+def test_another_unit_than_in_the_training_is_named(trained, tested, capsys):
+    for file, form in (("a.csv", trained), ("b.csv", tested)):
+        with_column("x", list(map(form.format, 40 + ROWS / 2))).to_csv(file, index=False)
+    load_task("a.csv/logistic:test=b.csv")
+    assert ("check its unit" in capsys.readouterr().err) == (trained != tested)

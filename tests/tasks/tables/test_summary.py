@@ -85,3 +85,18 @@ def test_a_folder_gives_each_client_the_samples_of_its_site(tmp_path):
         load_task(f"{tmp_path}/mlp")
     tested = load_task(f"{tmp_path}/mlp:test={tmp_path / 'test.csv'}")
     assert (len(tested.train), len(tested.test)) == (50, 30)
+
+
+def test_the_server_cannot_make_a_skipped_column_the_target(tmp_path):
+    NORTH.to_csv(file := tmp_path / "site.csv", index=False)
+    with pytest.raises(UserError, match=r"target 'smokes' contradicts skip=sex\+smokes"):
+        open_table(f"{file}/mlp:skip=sex+smokes", {"targets": "Smokes"}).summary()
+
+
+def test_other_spellings_and_units_at_a_site_are_named(summary, capsys):
+    merge({"north": summary(NORTH), "south": summary(SOUTH)})
+    assert "south" not in capsys.readouterr().err
+    other = NORTH.assign(time=NORTH.time * 60, sex=["woman", "man"] * 15, label=[*"xyz"] * 10)
+    merge({"north": summary(NORTH), "south": summary(SOUTH), "west": summary(other)})
+    told = capsys.readouterr().err
+    assert all(part in told for part in ("'sex' at west:", "'label' at west:", "1e+07 at north, but 6e+08 at west"))

@@ -94,15 +94,18 @@ def _spelled_numbers(texts: Cells, decimal: str) -> Numbers:
     return _floats(pc.replace_substring(pc.replace_substring_regex(texts, THOUSANDS[decimal], ""), ",", ".")) / divisor
 
 
-def days(cells: Cells, order: str) -> Numbers:
-    """The dates in a column, as days since 1970. ``order`` is one of `ORDERS`, for dates such as 01/02/2024."""
+def days(cells: Cells, order: str, dotted: str = "") -> Numbers:
+    """The dates in a column, as days since 1970. ``order`` is one of `ORDERS`, for dates such as 01/02/2024.
+
+    ``dotted`` can be another one for 01.02.2024.
+    """
     cells = cells if pa.types.is_timestamp(cells.type) else without(as_text(cells), _USUAL_GAPS)
     for zone in (None, "UTC"):
         with suppress(pa.ArrowInvalid):  # it is not ISO 8601
             return _floats(cells.cast(pa.timestamp("us", zone), safe=False).cast(pa.int64())) / 86_400e6
     parts = pc.extract_regex(as_text(cells), f"(?s){_DATE_AND_TIME}")
     (dates, of_date), (times, of_time) = (distinct(pc.struct_field(parts, part)) for part in ("date", "time"))
-    whole = np.array([_day(date, order) for date in dates.to_pylist()])[of_date]
+    whole = np.array([_day(date, dotted if dotted and "." in date else order) for date in dates.to_pylist()])[of_date]
     return np.asarray(whole + np.array(list(map(_share_of_day, times.to_pylist())))[of_time])
 
 
@@ -111,7 +114,7 @@ def _day(date: str, order: str) -> float:
         return np.nan
     if 6 <= len(date) <= 20 and date[-1].isdigit():
         words = re.sub(r"[-/., ]+", " ", re.sub(r"^(\d{4})(\d\d)(\d\d)$", r"\1 \2 \3", date))
-        for form in (*ORDERS["dmy" if "." in date else order], *_DATES):
+        for form in (*ORDERS[order], *_DATES):
             with suppress(ValueError):
                 return (datetime.strptime(words, form) - datetime(1970, 1, 1)) / _DAY
     return np.inf

@@ -14,11 +14,14 @@ from manyhands.tasks.tables.cells import Numbers, Places
 from manyhands.tasks.tables.layout import UNNAMED
 from manyhands.tasks.tables.rows import Rows
 from manyhands.tasks.tables.schema import Column, Encoding, Schema
+from manyhands.tasks.tables.summary import OTHER_UNIT
 from manyhands.tasks.tables.table import Table, raise_all
 from manyhands.tasks.tables.words import listed, places_among
 
 _AT_ONCE = 4096
 """rows that are written together, so that they stay in the processor's cache"""
+_FAR = 10
+"""standard deviations between the training rows and most new ones, from which the unit is probably another"""
 
 
 def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> Table:
@@ -53,6 +56,8 @@ def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) ->
             else:
                 converted.append(table.checked(name, column.type))
                 missing = np.isnan(converted[-1])
+                if _has_other_unit(column, converted[-1][rows[:: 1 + len(rows) // _AT_ONCE]]):
+                    warn([f"{table.rows.file}: '{name}' was near {column.mean:.3g} in training: check its unit"])
                 if encoding.whole and (broken := converted[-1] % 1 != 0).any():
                     raise UserError(f"{table.cell(name, broken.argmax())} is not a whole number")
             if column.fill is not None and (count := np.count_nonzero(missing[rows])):
@@ -69,6 +74,15 @@ def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) ->
         for column, whole, end in zip(schema.inputs, converted, ends, strict=True):
             inputs[some, end - column.width : end] = _encoded(column, whole[rows[some], None], scaled)
     return inputs
+
+
+def _has_other_unit(column: Column, values: NDArray[Any]) -> bool:
+    """Whether most numbers are far from those of the training, or many are all a small fraction of them."""
+    values = values[~np.isnan(values)]
+    if column.type != "number" or column.std == 1 or not len(values):
+        return False
+    are_small = len(values) >= 10 and 0 < OTHER_UNIT * np.abs(values).max() < abs(column.mean) - column.std
+    return bool(are_small or np.median(np.abs(values - column.mean)) > _FAR * column.std)
 
 
 def _encoded(column: Column, values: NDArray[Any], scaled: bool) -> NDArray[Any]:

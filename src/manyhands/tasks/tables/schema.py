@@ -191,6 +191,8 @@ class Encoding:
     """whether they were made as in the releases without schemas, for a stored run"""
     corrected: bool = False
     """whether those releases and this one make different samples"""
+    plain: bool = False
+    """whether the table has only named columns of numbers, which those releases could read too"""
 
 
 def _check_keys(record: Mapping[str, Any], kind: type, owner: str) -> None:

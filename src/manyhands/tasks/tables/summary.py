@@ -12,6 +12,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 from manyhands.bounds import Bounds, Count, Whole
 from manyhands.config.json_files import check_type
 from manyhands.errors import UserError
+from manyhands.system.terminal import warn
 from manyhands.tasks.tables.schema import LARGEST, Column, Schema, Type
 from manyhands.tasks.tables.words import in_order, is_number, listed, loose, meaning
 
@@ -19,6 +20,8 @@ LEAST = 5
 """by default, a site withholds a value that fewer of its rows share"""
 MOST_CATEGORIES = 100
 """of one input; the most frequent ones count"""
+OTHER_UNIT = 10
+"""numbers that are so many times as large as others probably have another unit"""
 
 Kind = Literal["number", "boolean", "date", "category", "identifier", "text", "empty", "left out", "groups"]
 """the type of a column, or the reason why it is no input"""
@@ -146,12 +149,28 @@ def _input(name: str, own: Mapping[str, ColumnSummary], rows: int) -> Column:
     types = [kind for kind in _TYPES if kind in at]
     sums = [column["sums"] for column in own.values() if "sums" in column]
     if types in (["category"], ["category", "boolean"]):
+        _warn_of_own_values(name, own)
         counts = _counts(own)
         frequent = sorted(counts, key=lambda value: (-counts[value], value))[:MOST_CATEGORIES]
         return Column(name=name, type="category", categories=in_order(frequent))
     if len(types) > 1 and not (types == ["boolean", "number"] and all(map(_is_binary, sums))):
         raise UserError(f"'{name}' is " + ", but ".join(f"a {kind} at {at[kind]}" for kind in types))
+    if types == ["number"]:
+        _warn_of_units(name, own)
     return replace(_scaled(name, sums, rows), type=types[0])
+
+
+def _warn_of_units(name: str, own: Mapping[str, ColumnSummary]) -> None:
+    """Such as metres and centimetres, or 45% and 45: both the mean and the spread are many times as large."""
+    sizes = sorted(
+        (abs(sums["sum"]) / sums["count"], sqrt(sums["squares"] / sums["count"]), site)
+        for site, column in own.items()
+        if (sums := column.get("sums")) and sums["squares"]
+    )
+    if sizes:
+        (low, narrow, first), (high, wide, last) = sizes[0], sizes[-1]
+        if high > OTHER_UNIT * low and wide > OTHER_UNIT * narrow:
+            warn([f"'{name}' is about {low:.3g} at {first}, but {high:.3g} at {last}: check that the unit is the same"])
 
 
 def _is_binary(sums: Sums) -> bool:
@@ -199,4 +218,14 @@ def _target(own: Mapping[str, ColumnSummary]) -> Column:
             f"the target '{name}' needs two classes with enough rows: choose another column with targets=COLUMN, or "
             "list them with classes=A+B"
         )
+    _warn_of_own_values(name, own)
     return Column(name=name, type="category", categories=in_order(counts))
+
+
+def _warn_of_own_values(name: str, own: Mapping[str, ColumnSummary]) -> None:
+    """A site with Y and N, where the others have yes and no, would train classes or categories of its own."""
+    values = {site: set(map(meaning, column.get("values", ()))) for site, column in own.items()}
+    sites = Counter(value for one in values.values() for value in one)
+    apart = [site for site, one in values.items() if 1 < len(one) < len(sites) and all(sites[key] == 1 for key in one)]
+    if apart:
+        warn([f"no other site has the values of '{name}' at {listed(apart)}: if they mean the same, spell them alike"])

@@ -141,7 +141,7 @@ class Table:
         own = self.cells(column)
         if "dates" in self._options:
             return cells.days(own, self._options["dates"])
-        first, second = (cells.days(own, order) for order in cells.ORDERS)
+        first, second = (cells.days(own, order, dotted="dmy") for order in cells.ORDERS)
         if not len(differing := np.flatnonzero((first != second) & ~np.isnan(first))):
             return first
         if votes := np.isinf(second).sum() - np.isinf(first).sum():

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -15,18 +15,18 @@ from manyhands.tasks.datasets.folders import part_named
 from manyhands.tasks.datasets.parts import TARGETS, check_options, one_in_ten
 from manyhands.tasks.models import FOR_TABLES, whole
 from manyhands.tasks.registry import HUB, NO_TABLE, parse_name
-from manyhands.tasks.tables.cells import Places
+from manyhands.tasks.tables.cells import Places, as_text
 from manyhands.tasks.tables.encoding import aligned, inputs_of, targets_of
 from manyhands.tasks.tables.files import SUFFIXES, by_site, files_of
 from manyhands.tasks.tables.inference import Roles, kinds_of, summed_up
-from manyhands.tasks.tables.layout import UNNAMED
+from manyhands.tasks.tables.layout import SNIFFED, UNNAMED
 from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.tables.rows import Rows, names_in, where
 from manyhands.tasks.tables.schema import Column, Encoding, Schema
 from manyhands.tasks.tables.summary import LEAST, ColumnSummary, Kind, Summary, merge
 from manyhands.tasks.tables.table import SPELLING, Table, read_as, several
 from manyhands.tasks.tables.totals import without_totals
-from manyhands.tasks.tables.words import is_number, listed, loose, places_among
+from manyhands.tasks.tables.words import MISSING, is_number, listed, loose, places_among
 from manyhands.tasks.task import Samples, Task
 
 _MEANING = {
@@ -148,6 +148,7 @@ class TableFiles:
         roles, kinds, table = self._roles, self._kinds, self._table
         if least > 1 and is_number(roles.target) and "header" not in self._options:  # the names may be a sample
             raise UserError(f"say whether {table.rows.file} names its columns: add header=true or header=false")
+        self._check_target()
         classes = several(self._options, "classes")
         train, test, tested = self._split(roles.target, classes)
         if classes:
@@ -160,6 +161,12 @@ class TableFiles:
         columns += [ColumnSummary(name=name, kind="groups" if name == roles.group else "left out") for name in others]
         normalise = self._options.get("normalise") != "false"
         return Summary(rows=len(train), target=target, columns=columns, missing=table.missing, normalise=normalise)
+
+    def _check_target(self) -> None:
+        """A server must not get the statistics of a column that this site skips by naming it as the target."""
+        own, rows, target = TaskName.parse(self._named.whole).options, self._files[0], self._roles.target
+        if "targets" in self._options and "targets" not in own and target in _columns(rows, own, "skip"):
+            raise UserError(f"the server's target '{target}' contradicts skip={own['skip']}: change one of them")
 
     def schema_alone(self) -> Schema:
         """The schema of this table if there are no other sites. It also has the classes that are only in the test."""
@@ -205,8 +212,22 @@ class TableFiles:
             test=held,
             groups=groups[0],
             test_groups=groups[1],
-            encoding=Encoding(corrected=corrected),
+            encoding=Encoding(corrected=corrected, plain=self._is_plain(tables[0], schema)),
         )
+
+    def _is_plain(self, table: Table, schema: Schema) -> bool:
+        """Whether it is one table with a header and only numbers. A cell may be missing only with ``missing=mean``."""
+        rows, kinds = table.rows, {**schema.skipped, **{column.name: column.type for column in schema.inputs}}
+        for name, kind in kinds.items():
+            if not (own := rows.find([name])) or own in rows.unnamed or kind in ("left out", "groups"):
+                continue
+            if kind != "number":  # codes and identifiers can be numbers too
+                cells = {cell.strip().lower() for cell in as_text(rows.columns[own][:SNIFFED]).to_pylist()}
+                if not all(map(is_number, cells - MISSING - {"true", "false"})):
+                    return False
+            elif "missing" not in self._options and np.isnan(table.values(own, "number")).any():
+                return False
+        return rows.has_header and bool(self._named.files)
 
     @cached_property
     def _roles(self) -> Roles:
@@ -259,13 +280,14 @@ class TableFiles:
         return np.flatnonzero(~missing)
 
 
+def _columns(rows: Rows, options: Mapping[str, str], option: str) -> list[str]:
+    is_one = option in options and rows.find([options[option]])
+    return [rows.column(option, [name]) for name in ([options[option]] if is_one else several(options, option))]
+
+
 def roles_of(rows: Rows, options: Mapping[str, str]) -> Roles:
     """The columns that the options name. Raises UserError if the table lacks one."""
-
-    def columns(option: str) -> list[str]:
-        is_one = option in options and rows.find([options[option]])
-        return [rows.column(option, [name]) for name in ([options[option]] if is_one else several(options, option))]
-
+    columns = partial(_columns, rows, options)
     usual = TARGETS if rows.has_header else list(rows.columns)[-1:]
     if not rows.has_header and "header" not in options:
         names = f"so its columns are called column1 to {usual[0]}; otherwise add header=true"
