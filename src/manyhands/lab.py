@@ -149,6 +149,7 @@ def replay(
     if isinstance(specification.cluster, Sites):
         experiment = _with_data_of_sites(original, replace(specification, cluster=Simulated()), task, data_dir)
     else:
+        task = task_as_begun(saved, specification, task, data_dir)
         experiment = prepare(replace(specification, cluster=Simulated()), task, data_dir)
     if changes:
         unit = specification.strategy.unit
@@ -164,7 +165,7 @@ def replay(
     if change := revised(saved, revisions_of(specification, examined.task, examined.architecture.meta_module)):
         terminal.warn([f"the replay may end with other weights than {folder}, because {change}"], always=True)
     ranks = range(specification.nodes)
-    ends = [0, *(change["outcomes"] for change in changes), len(rows)]
+    ends = [0, *(change.get("outcomes", 0) for change in changes), len(rows)]
     orders = [
         {rank: [outcome for row in rows[start:end] for outcome in row["nodes"].get(str(rank), ())] for rank in ranks}
         for start, end in pairwise(ends)

@@ -207,3 +207,46 @@ def test_a_test_step_cannot_change_the_model_and_can_have_other_targets(tmp_path
 
     tasks = Task(model=normed, **DATA), Task(model=normed, train=DATA["train"], test=(X, X[:, :3]), test_step=adapting)
     torch.testing.assert_close(*(trained(specify("fedavg"), one, tmp_path / str(id(one))) for one in tasks))
+
+
+@pytest.mark.parametrize(
+    "returned",
+    [
+        lambda total, count: (total / count).item(),
+        lambda total, count: (total / count).detach(),
+        lambda total, count: {"loss": total, "weight": count},
+        lambda total, count: {"loss": total / count, "weight": count},
+    ],
+    ids=["item", "detached", "sum", "mean"],
+)
+def test_a_test_loss_keeps_its_weight(returned, tmp_path):
+    weights = torch.tensor([1.0, 3, 20])
+
+    def test_step(model, batch):
+        each = F.cross_entropy(model(batch[0]), batch[1], weights, reduction="none")
+        return returned(each.sum(), weights[batch[1]].sum())
+
+    row, model = result(Task(model=mlp, test_step=test_step, test_batch_size=3, **DATA), tmp_path)
+    assert row["test_loss"] == pytest.approx(F.cross_entropy(model(X[48:]), Y[48:], weights).item())
+
+
+@pytest.mark.parametrize(
+    ("pack", "unpack"),
+    [
+        (lambda values: [values, -values], lambda outputs: outputs[0]),
+        (lambda values: (values.numpy(), values), lambda outputs: outputs[0]),
+        (lambda values: {"each": values.tolist()}, lambda outputs: outputs["each"]),
+        (lambda values: tuple(values.tolist()), list),
+        (lambda values: values.numpy().astype(str), list),
+    ],
+    ids=["heads", "arrays", "nested", "tuple", "texts"],
+)
+def test_a_metric_gets_every_batch(pack, unpack, tmp_path):
+    def test_step(model, batch):
+        return {"outputs": pack(model(batch[0])[:, 0]), "targets": batch[1]}
+
+    def total(outputs, targets):
+        return sum(map(float, unpack(outputs)))
+
+    row, model = result(Task(model=mlp, test_step=test_step, test_batch_size=5, metrics=total, **DATA), tmp_path)
+    assert row["test_total"] == pytest.approx(model(X[48:])[:, 0].sum().item(), abs=1e-5)

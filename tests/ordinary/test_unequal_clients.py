@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import nn
+from torch.utils.data import DataLoader, default_collate
 from torchmetrics import MeanAbsoluteError
 
 from manyhands import Metric, RunView, Task, lab, load_model, train
@@ -120,6 +121,10 @@ def called(name):
         (Metric(name="fit", of=called("f")), None),
         (Metric(name="fit", of=called("mae"), finish=lambda mean: -mean), None),
         ({"auc": called("error")}, None),
+        ({"1 - auc": called("f")}, None),
+        ({"accuracy": called("within_tolerance")}, True),
+        (called("recall_at_distance_5"), True),
+        *((called(name), None) for name in ("fpr_at_95_recall", "error_detection_auc", "d2_absolute_error_score")),
         *((called(name), None) for name in ("score", "neg_mean_absolute_error", "one_minus_auc", "accuracy_drop")),
     ],
 )
@@ -159,3 +164,50 @@ def test_weights_that_start_at_zero_have_a_curvature(tmp_path):
     nn.init.zeros_(model.weight)
     run = train(specify("parameter-server:consistency=async"), task=Task(model=model, **DATA), out=tmp_path)
     assert RunView.read(run).evaluation["loss"] < math.log(3)
+
+
+def test_a_scheduler_that_maximises_states_the_direction():
+    task = Task(
+        model=mlp,
+        metrics=Metric(name="hits", of=called("f")),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1),
+        scheduler=lambda optimizer: torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max"),
+        scheduler_interval="epoch",
+        **DATA,
+    )
+    assert lab.prepare(specify(validation=0.25), task).follows == "max"
+
+
+def test_a_stored_run_selects_in_one_direction(tmp_path, capsys):
+    def task(**direction):
+        metric = Metric(name="error", of=F.cross_entropy, **direction)
+        return Task(model=mlp, train=(X, Y), validation=(X, 2 - Y), test=(X, Y), metrics=metric)
+
+    specification = specify(epochs=4, lr=0.5, keep="best")
+    with pytest.raises(KeyboardInterrupt):
+        train(specification, task=task(higher_is_better=True), out=tmp_path, observer=stop_after(4))
+    run = RunView.read(train(specification, task=task(), out=tmp_path))
+    assert run.evaluation["loss"] == run.history[run.record["kept"]]["test_loss"]
+    assert "a higher 'error' is better, which is wrong" in capsys.readouterr().err
+
+
+def doubled(items):
+    inputs, classes = default_collate(items)
+    return 2 * inputs, classes
+
+
+def test_a_stored_run_keeps_one_collate_for_all_its_data(tmp_path):
+    items = list(zip(X, Y, strict=True))
+    given = {"model": mlp, "train": items, "collate": default_collate}
+    with pytest.raises(KeyboardInterrupt):
+        train(specify(), task=Task(test=items, **given), out=tmp_path, observer=stop_after(2))
+    run = train(specify(), task=Task(test=DataLoader(items, 8, collate_fn=doubled), **given), out=tmp_path)
+    assert RunView.read(run).evaluation["loss"] == pooled(run, {"all": (X, Y)})
+
+
+def test_a_stored_run_is_replayed_with_its_test_samples(tmp_path):
+    specification = specify("fedavg", test_samples=16, faults=(FAULTS.parse("crash:1@round:1"),))
+    run = train(specification, task=TASK, out=tmp_path / "run")
+    RunFolder(run).update_run(source=RunView.read(run).record["source"] | {"revisions": []})
+    lab.replay(run, task=TASK, out=tmp_path / "again")
+    assert RunView.read(tmp_path / "again").evaluation["loss"] == pooled(run, {"north": (X[:16], Y[:16])})

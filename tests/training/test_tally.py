@@ -12,11 +12,16 @@ from manyhands import Task
 from manyhands.training.tally import Tallies
 
 
+class OwnAUROC(classification.BinaryAUROC):
+    pass
+
+
 @pytest.mark.parametrize(
     ("metric", "targets", "value"),
     [
         (classification.BinaryAUROC(), [0, 1], 1),
         (classification.BinaryAUROC(), [1, 1], nan),
+        (OwnAUROC(), [1, 1], nan),
         (classification.BinaryAveragePrecision(), [0, 0], nan),
         (classification.BinaryRecall(), [0, 0], nan),
         (classification.BinaryRecall(), [1, 1], 1),
@@ -35,5 +40,5 @@ def test_a_perfect_model_is_perfect_or_has_no_value(metric, targets, value):
     targets = torch.tensor(targets)
     right = F.one_hot(targets, 4) if hasattr(metric, "num_classes") else targets
     tallies = Tallies(Task(model=torch.nn.Identity, metrics={"own": metric}), torch.device("cpu"), of_site=True)
-    tallies.add(4.0 * right - 2, targets)
+    tallies.add(4.0 * right - 2, targets, len(targets))
     assert tallies.values() == {"own": pytest.approx(value, nan_ok=True)}

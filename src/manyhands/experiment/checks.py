@@ -146,7 +146,7 @@ def _check_validation(experiment: Experiment) -> None:
     needs = {"--patience": spec.patience, "--keep best": spec.keep == "best", "ReduceLROnPlateau": experiment.follows}
     if task.validation is None and (option := next((option for option, given in needs.items() if given), None)):
         raise UserError(f"{option} needs validation data: add --validation 0.1, or give the task validation=")
-    if spec.may_stop_early or spec.keep == "best" or experiment.follows == "max":
+    if spec.may_stop_early or spec.keep == "best":
         require_direction(task.metrics[0])
     if experiment.follows == "min" and task.traits and not task.traits.has_test_loss:
         raise UserError("ReduceLROnPlateau with mode='min' follows the validation loss: let test_step return one")

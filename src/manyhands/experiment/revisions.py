@@ -281,6 +281,8 @@ IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
 """and one that began before this keeps the scaling of its inputs, because its weights were trained on them"""
+TEST_LOADERS = 13
+"""one that began before this keeps the task's ``collate`` for all its data, because its source has that"""
 TESTS_ALL_CLIENTS = 14
 """and one that began before this keeps its test samples, so that its rows can be compared"""
 SYNCED_NORMS = 20
@@ -301,7 +303,7 @@ REVISIONS: dict[int, Revision] = {
     10: Revision("sends only the buffers that a model is seen to change", _guessed_buffers),
     11: Revision("watches the state of torch's own layers like that of any other", _skipped_known_layers),
     12: Revision("simulates the time of what a model computes only in training mode", _timed_evaluation_mode),
-    13: Revision("evaluates with the batches of the test data's DataLoader", _ignored_test_loader),
+    TEST_LOADERS: Revision("evaluates with the batches of the test data's DataLoader", _ignored_test_loader),
     TESTS_ALL_CLIENTS: Revision("takes --test-samples from every client", _tested_first_clients),
     15: Revision("combines the metrics of clients that are not alike correctly", _averaged_metrics),
     16: Revision("sees that a lower first metric is better", _selects_by_an_error, was_right=_knew_the_direction),

@@ -93,12 +93,26 @@ def updated(before: Json | None, now: Json, task: "Task") -> Json | None:
         return before
     if before["data"] == _data(task, task.train.digest, task.test.digest, with_classes=False):
         return before | {"data": now["data"]}
+    if (mixed := _with_mixed_validation(task)) and before["data"] in (
+        _data(mixed, task.train.digest, task.test.digest, with_classes=known) for known in (True, False)
+    ):
+        return before | {"data": now["data"]}
     if "revisions" in before:
         return before
     with suppress(UserError):
         if before["data"] == _data(task, task.train.in_memory.digest, task.test.in_memory.digest):
             return before | {"data": now["data"]}
     return before
+
+
+def _with_mixed_validation(task: "Task") -> "Task | None":
+    """The task if its validation data were collated like the training data from which they are split off."""
+    from manyhands.tasks.sources import Items
+
+    train, held = task.train, task.validation
+    if not (isinstance(train, Items) and isinstance(held, Items) and held.dataset is train.dataset):
+        return None
+    return dataclasses.replace(task, validation=dataclasses.replace(held, collate=train.collate))
 
 
 def _settings(task: "Task") -> dict[str, str]:

@@ -19,14 +19,16 @@ from manyhands.experiment.revisions import (
     OBSERVED_SCALING,
     REVISIONS,
     SYNCED_NORMS,
+    TEST_LOADERS,
     TESTS_ALL_CLIENTS,
 )
 from manyhands.experiment.specification import Specification
 from manyhands.experiment.stored_tables import stored_table
-from manyhands.measures import headline_of
+from manyhands.measures import LOSS, headline_of
 from manyhands.system import terminal
 from manyhands.tasks.registry import load_task
-from manyhands.tasks.task import Metric, Task
+from manyhands.tasks.sources import Items
+from manyhands.tasks.task import Guess, Metric, Task
 
 
 def task_as_begun(record: Json, specification: Specification, task: Task | None, data_dir: Path | None) -> Task | None:
@@ -47,16 +49,36 @@ def task_as_begun(record: Json, specification: Specification, task: Task | None,
     took_first = TESTS_ALL_CLIENTS not in began_with
     if count and took_first and task.clients and task.test_groups is not None:
         task = replace(task, test=task.test.first(count), test_groups=task.test_groups[:count])
-    (first, *others), stored = task.metrics, headline_of(record)
+    if TEST_LOADERS not in began_with and task.collate and not isinstance(specification.cluster, Sites):
+        task = _with_one_collate(task)
     has_selected = any(
         record["specification"].get(key) not in (None, 0, "last") for key in ("until", "patience", "keep")
     )
-    if has_selected and isinstance(first, Metric) and not first.has_direction and first.name == stored.name:
-        better = "higher" if stored.higher_is_better else "lower"
-        terminal.warn([f"the run has assumed that a {better} '{first.name}' is better, which is not certain"])
-        first = replace(first, higher_is_better=stored.higher_is_better, has_direction=True)
-        task = replace(task, metrics=(first, *others))
-    return task
+    return _with_stored_headline(task, record) if has_selected else task
+
+
+def _with_one_collate(task: Task) -> Task:
+    parts = {"test": task.test, "validation": task.validation}
+    own = {name: part for name, part in parts.items() if isinstance(part, Items) and part.keeps_collate}
+    fields: dict[str, Any] = {name: replace(part, keeps_collate=False) for name, part in own.items()}
+    return replace(task, **fields) if fields else task
+
+
+def _with_stored_headline(task: Task, record: Json) -> Task:
+    """A run selects by one metric in one direction, because its checkpoint has only the weights that were best so."""
+    (first, *others), stored = task.metrics, headline_of(record)
+    if isinstance(task.metrics, Guess) and stored == LOSS and isinstance(task.train, Items) and task.train.collate:
+        return replace(task, metrics=(LOSS,))  # with MixUp, it may have seen no classes
+    if not isinstance(first, Metric) or first.name != stored.name:
+        return task
+    if first.has_direction and first.higher_is_better == stored.higher_is_better:
+        return task
+    better = "higher" if stored.higher_is_better else "lower"
+    verdict = "wrong: train it again in a new folder" if first.has_direction else "not certain"
+    warning = f"the run has assumed that a {better} '{first.name}' is better, which is {verdict}"
+    terminal.warn([warning], always=first.has_direction)
+    first = replace(first, higher_is_better=stored.higher_is_better, has_direction=True)
+    return replace(task, metrics=(first, *others))
 
 
 def _with_clients_as_samples(task: Task) -> Task:

@@ -25,7 +25,8 @@ _HIGHER = re.compile(
 )
 """words in the names of metrics that tell which values are better"""
 _REVERSED = re.compile(
-    r"\b(neg(ative|ated)?|minus|inv(erse|erted)?|not|non?|drop|gap|diff(erence)?|reduction|gain|within|below|std)\b|^1?-"
+    r"\b(neg(ative|ated)?|minus|inv(erse|erted)?|not|non?|drop|gap|diff(erence)?|reduction|gain|within|below|std|var(iance)?"
+    r"|deviation|disparity|degradation|decrease|improvement|similarity|skill|explained|d2)\b|^1? ?-"
 )
 """and words that may turn them around"""
 _UNSTATED = unstated(True)
@@ -58,9 +59,11 @@ class Metric(Measure):
         keeps_order = self.finish in (None, math.exp, math.sqrt, math.log)
         if keeps_order and isinstance(stated := getattr(self.of, "higher_is_better", None), bool):
             return stated
+        if self.name == "accuracy":
+            return True
         names = [str(self.name).lower().replace("_", " "), _name_of(self.of).lower() * keeps_order]
-        said = {not _LOWER.search(name) for name in names if _LOWER.search(name) or _HIGHER.search(name)}
-        return said.pop() if len(said) == 1 and not any(map(_REVERSED.search, names)) else None
+        said = {higher for name in names for higher in _directions_in(name)}
+        return said.pop() if len(said) == 1 else None
 
     def of_mean(self, mean: float) -> float:
         """The metric from the mean over the samples; NaN if there is none, such as the logarithm of 0."""
@@ -71,6 +74,16 @@ class Metric(Measure):
         except (ArithmeticError, ValueError):  # also an overflow, such as the perplexity of a model that diverges
             return math.nan
         return float(value)
+
+
+def _directions_in(name: str) -> set[bool]:
+    """What the words of a name say about whether higher is better: nothing, one answer, or both."""
+    name = re.split(" at |@", name)[0]  # "fpr at 95 recall" is no recall
+    if _REVERSED.search(name):
+        return {True, False}
+    if name.endswith((" loss", " error")):  # "dice loss"
+        return {False}
+    return {higher for higher, words in ((True, _HIGHER), (False, _LOWER)) if words.search(name)}
 
 
 def as_measures(given: Any) -> tuple[Measure, ...]:

@@ -384,7 +384,7 @@ class _Sums:
         for metric, total in self._means.items():
             self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
         if self._tallies:
-            self._tallies.add(outcome.outputs, outcome.targets)
+            self._tallies.add(outcome.outputs, outcome.targets, count)
 
     def _add_loss(self, outcome: StepOutput, count: int) -> None:
         if outcome.each is not None and len(outcome.each) != count:  # collate has made several samples of an item

@@ -1,6 +1,6 @@
 """The step of an evaluation: the task's ``test_step``, or else its training step."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -9,8 +9,38 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.errors import UserError
+from manyhands.tasks.batches import map_leaves
 from manyhands.training.loss_calls import LossCalls
 from manyhands.training.step import StepOutput, TaskStep, outputs_of
+
+_COPIES = {Tensor.item, Tensor.__float__, Tensor.detach, Tensor.cpu, Tensor.clone}
+
+
+class _CopiedLossCalls(LossCalls):
+    """Also notes copies of scalars. Test loops often call ``item``, which would hide what a loss is a mean over."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._copies: list[tuple[Any, Tensor]] = []
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
+    ) -> Any:
+        result = super().__torch_function__(function, types, arguments, options)
+        if function in _COPIES and not arguments[0].dim() and arguments[0].is_floating_point():
+            self._copies.append((result, arguments[0]))
+        return result
+
+    def origin(self, value: Any) -> Any:
+        """The tensor of which a value is a copy, or else the value."""
+        for copy, source in reversed(self._copies):
+            if copy is value and not source.is_meta and _is_unchanged(copy, source):
+                value = source
+        return value
+
+
+def _is_unchanged(copy: Tensor | float, source: Tensor) -> bool:
+    return np.array_equal(copy.item() if isinstance(copy, Tensor) else copy, source.item(), equal_nan=True)
 
 
 class EvaluationStep(TaskStep):
@@ -26,11 +56,13 @@ class EvaluationStep(TaskStep):
 
     def _tested(self, model: nn.Module, batch: Any) -> StepOutput:
         assert self.task.test_step
-        with LossCalls() as calls, outputs_of(model, look=True) as outputs:
+        with _CopiedLossCalls() as calls, outputs_of(model, look=True) as outputs:
             returned = self.task.test_step(model, batch)
         told = returned if isinstance(returned, Mapping) else {"loss": getattr(returned, "loss", returned)}
-        told = {key: torch.tensor(one) if _is_array(one) else one for key, one in told.items()}
-        if isinstance(loss := told.get("loss"), float):  # test loops often call item()
+        told = {key: map_leaves(_from_numpy, one) for key, one in told.items()}
+        if isinstance(told.get("outputs"), list) and type(told.get("targets")) is tuple:  # as zip(*items) collates them
+            told["targets"] = list(told["targets"])
+        if isinstance(loss := calls.origin(told.get("loss")), float | np.floating):
             loss = torch.tensor(loss)
         if loss is None and told.get("outputs") is not None and told.get("targets") is not None:
             return without_loss(told["outputs"], told["targets"])
@@ -40,7 +72,10 @@ class EvaluationStep(TaskStep):
                 'test_step must return the loss of the batch, one number, or {"outputs": …, "targets": …}, not '
                 + (f"a loss of shape {list(loss.shape)}" if isinstance(loss, Tensor) else found)
             )
-        return self._of_step({**told, "loss": loss}, calls, outputs)
+        outcome = self._of_step({**told, "loss": loss}, calls, outputs)
+        if outcome.stated and outcome.weight and self.task.traits and self.task.traits.test_sums:
+            return outcome._replace(loss=outcome.loss / outcome.weight)
+        return outcome
 
     def _weighed(self, outcome: StepOutput, calls: LossCalls | None) -> StepOutput:
         if self.task.test_step is None or calls is None:
@@ -53,8 +88,11 @@ class EvaluationStep(TaskStep):
         return self.task.test_example(samples) if self.task.test_step else self.task.example(samples)
 
 
-def _is_array(value: Any) -> bool:
-    return isinstance(value, np.ndarray) and value.dtype.kind in "biuf"
+def _from_numpy(value: Any) -> Any:
+    """An array of numbers as a tensor, and one of texts as a list."""
+    if not isinstance(value, np.ndarray):
+        return value
+    return torch.from_numpy(value.copy()) if value.dtype.kind in "biuf" else value.tolist()
 
 
 def without_loss(outputs: Any, targets: Any) -> StepOutput:

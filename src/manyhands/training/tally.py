@@ -4,9 +4,11 @@ import math
 import warnings
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from functools import partial
 from itertools import chain
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
@@ -35,9 +37,9 @@ class Tallies:
         kind = SiteTally if of_site else Tally
         self._task, self._tallies = task, {one.name: kind(one, task, device) for one in whole_metrics(task)}
 
-    def add(self, outputs: Any, targets: Any) -> None:
+    def add(self, outputs: Any, targets: Any, samples: int) -> None:
         for tally in self._tallies.values():
-            tally.add(outputs, targets)
+            tally.add(outputs, targets, samples)
 
     def values(self) -> dict[str, float]:
         """By name. Raises RunError if a metric fails."""
@@ -54,7 +56,7 @@ def is_listed(task: Task, value: Any) -> bool:
     """Whether outputs or targets are a list with an entry for each sample, and not several tensors of a batch."""
     if not isinstance(value, list | tuple):
         return False
-    is_stated = task.test_step is not None and isinstance(value, list)
+    is_stated = task.test_step is not None and (isinstance(value, list) or all(map(np.isscalar, value)))
     return is_stated or all(isinstance(entry, Mapping | str) for entry in value)
 
 
@@ -64,8 +66,9 @@ class Tally:
     def __init__(self, metric: Metric, task: Task, device: torch.device) -> None:
         self._metric, self._task, self._of = metric, task, metric.of
         self._batches: list[Any] = []
+        self._sizes: list[int] = []
         self._has_logits, self._numbers = False, 0
-        self._classifies = ".classification." in type(metric.of).__module__
+        self._classifies = any(".classification." in kind.__module__ for kind in type(metric.of).__mro__)
         if accumulates(metric.of):
             self._of = deepcopy(metric.of)
             self._of.reset()
@@ -73,7 +76,8 @@ class Tally:
                 for part in self._of.to(device).modules():  # other processes do not take part
                     vars(part).update(_to_sync=False, sync_on_compute=False)
 
-    def add(self, outputs: Any, targets: Any) -> None:
+    def add(self, outputs: Any, targets: Any, samples: int) -> None:
+        self._sizes.append(samples)
         if (accumulates(self._of) or hasattr(outputs, "logits")) and not is_listed(self._task, outputs):
             outputs = logits_of(outputs)
         outputs = map_tensors(lambda one: one.float() if one.is_floating_point() else one, outputs)
@@ -132,8 +136,13 @@ class Tally:
 
     def _joined(self, batches: Sequence[Any], padding: int, may_pad: bool) -> Any:
         """The outputs or targets of all batches, as if they were one."""
-        if is_listed(self._task, batches[0]):
+        first, join = batches[0], partial(self._joined, padding=padding, may_pad=may_pad)
+        if is_listed(self._task, first) and not self._are_whole(batches):
             return list(chain.from_iterable(batches))
+        if type(first) is dict:
+            return {key: join([batch[key] for batch in batches]) for key in first}
+        if type(first) in (tuple, list):
+            return type(first)(map(join, zip(*batches, strict=True)))
         columns = list(zip(*map(tensors_in, batches), strict=True))
         if not may_pad and any(len({part.shape[1:] for part in column}) > 1 for column in columns):
             raise UserError(
@@ -141,7 +150,15 @@ class Tally:
                 "batches: use one of torchmetrics, a Metric with one number per sample, or lists from test_step="
             )
         joined = (_concatenated(column, padding) for column in columns)
-        return map_tensors(lambda _: next(joined), batches[0])
+        return map_tensors(lambda _: next(joined), first)
+
+    def _are_whole(self, batches: Sequence[Any]) -> bool:
+        """Whether lists have tensors of whole batches, such as those of several heads, and not an entry per sample."""
+        lengths = list(map(len, batches))
+        if lengths == self._sizes or len(set(lengths)) > 1:
+            return False
+        pairs = zip(map(tensors_in, batches), self._sizes, strict=True)
+        return all({one.shape[:1] for one in tensors} == {(size,)} for tensors, size in pairs)
 
     def _entry(self, results: Mapping[str, Any]) -> Any:
         """That with the metric's name, or the only one; of a detector's results, the mean average precision."""

@@ -244,7 +244,7 @@ def _checked_metric(task: Task, metric: Metric, tested: Tested) -> Metric:
         if metric.whole or is_listed(task, outputs) or is_listed(task, outcome.targets):
             tally = Tally(metric := replace(metric, whole=True), task, tensors[0].device)
             with _failing(task, what, outputs, outcome.targets), warnings.catch_warnings(action="ignore"):
-                tally.add(outputs, outcome.targets)
+                tally.add(outputs, outcome.targets, tested.samples)
                 with suppress(ValueError, ZeroDivisionError):  # an AUC of two samples may have no value
                     tally.value()
             return metric
