@@ -2,10 +2,13 @@
 
 from pathlib import Path
 
+import pandas as pd
 import pytest
+from torch import nn
 
-from manyhands import Specification, lab
+from manyhands import Specification, Task, lab
 from manyhands.errors import UserError
+from manyhands.experiment.stored import task_as_begun
 from manyhands.experiment.stored_tables import check_pretrained, stored_table
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
@@ -55,3 +58,15 @@ def test_columns_can_change_places_after_a_run():
     assert lab.evaluate(run).loss == RunFolder(run).read_last_row()["test_loss"]
     with pytest.raises(UserError, match="give the task schema="):
         check_pretrained(run, load_task(NAME))
+
+
+def test_a_run_without_a_schema_keeps_the_columns_of_its_frames_in_place():
+    frame = pd.DataFrame({"a": 1.0, "b": 2.0, "c": 3.0, "label": [0, 1]})
+    moved = frame[["c", "label", "a", "b"]]
+    task = Task(model=lambda: nn.Linear(3, 2), train={"north": frame, "south": moved}, test=moved)
+    record = {"specification": {"task": task.name}}
+    begun = task_as_begun(record, Specification(), task, None)
+    assert begun.train.inputs[::2].tolist() == [[1, 2, 3], [3, 1, 2]]
+    assert begun.test.inputs[0].tolist() == [3, 1, 2]
+    today = task_as_begun(record | {"understood": {"schema": task.schema.to_json()}}, Specification(), task, None)
+    assert today.train.inputs.tolist() == [[1, 2, 3]] * 4

@@ -23,7 +23,7 @@ from manyhands.experiment.revisions import (
     TESTS_ALL_CLIENTS,
 )
 from manyhands.experiment.specification import Specification
-from manyhands.experiment.stored_tables import stored_table
+from manyhands.experiment.stored_tables import stored_table, with_stored_columns
 from manyhands.measures import LOSS, headline_of
 from manyhands.system import terminal
 from manyhands.tasks.registry import load_task
@@ -41,6 +41,7 @@ def task_as_begun(record: Json, specification: Specification, task: Task | None,
         task = load_task(specification.task, data_dir, augment=specification.augment)
     if task is None:
         return None
+    task = with_stored_columns(record, task)
     began_with = (record.get("source") or {}).get("revisions", ())
     if SYNCED_NORMS not in began_with and not isinstance(specification.cluster, Sites):
         task = replace(task, syncs_norms=False)

@@ -1,14 +1,16 @@
 """A stored run reads its tables as it did when it began."""
 
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
 from manyhands.tasks.registry import is_table
 from manyhands.tasks.tables.schema import SCHEMA, Schema
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Samples, Task
 
 
 def stored_schema(record: Json) -> Schema | None:
@@ -30,6 +32,20 @@ def stored_table(record: Json, name: str) -> Task | None:
         if given_schema(name) not in (None, schema):
             warn(["the file of the schema has changed, but this run keeps the one with which it began"], always=True)
     return table_task(name, schema)
+
+
+def with_stored_columns(record: Json, task: Task) -> Task:
+    """The task with the columns of its DataFrames by position, if the run is of a release without schemas."""
+    if not (task.encoding and task.encoding.orders) or stored_schema(record):
+        return task
+    parts: dict[str, Any] = {}
+    for part, start, end, order in task.encoding.orders:
+        if isinstance(samples := getattr(task, part), Samples) and samples.inputs.shape[1:] == (len(order),):
+            if part not in parts:
+                parts[part] = replace(samples, inputs=samples.inputs.clone())
+            parts[part].inputs[start:end] = samples.inputs[start:end, list(order)]
+    warn(["this run mixes up the columns of its DataFrames, whose order differs: a new run aligns them by name"])
+    return replace(task, **parts, encoding=replace(task.encoding, orders=()))
 
 
 def check_pretrained(run: Path, task: Task) -> None:

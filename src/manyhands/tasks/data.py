@@ -74,7 +74,7 @@ class Conversion:
             name: conversion._joined(name, clients[name], own) if clients[name] else conversion._one(own[name], name)
             for name, own in opened.items()
         }
-        return parts | {"train": replace(parts["train"], tables=tables)}
+        return parts | {"train": replace(parts["train"], tables=tables.with_orders(opened, self.has_step))}
 
     # ---- one dataset
 

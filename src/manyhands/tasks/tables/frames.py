@@ -5,6 +5,7 @@ Every task imports this module, so it imports pyarrow and pandas only when it me
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Self
 
@@ -78,6 +79,19 @@ class Tables:
         whole = kinds <= set("iu") and not frame.isna().any(axis=None)
         whole = whole and _takes(self.model, torch.tensor(frame.iloc[[0, -1]].to_numpy(np.int64)))
         return replace(fitted, schema=schema, encoding=Encoding(scaled=True, whole=whole, inferred=schema))
+
+    def with_orders(self, parts: Mapping[str, Mapping[str, Any]], has_step: bool) -> Self:
+        """With the `Encoding.orders` of the data, which are given by part and client."""
+        if not self.encoding or not (names := self.columns.get(0)):
+            return self
+        orders = []
+        for part, clients in parts.items():
+            end = 0
+            for frame, _ in takewhile(_is_pair, (self._as_tuple(data, has_step) for data in clients.values())):
+                own, start, end = list(frame.columns), end, end + len(frame)
+                if own != names and set(own) == set(names):
+                    orders.append((part, start, end, tuple(map(names.index, own))))
+        return replace(self, encoding=replace(self.encoding, orders=tuple(orders), corrected=bool(orders)))
 
     def _as_tuple(self, data: Any, has_step: bool) -> Sequence[Any]:
         if is_frame(data):  # a step gets its columns by name

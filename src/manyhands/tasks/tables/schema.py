@@ -193,6 +193,9 @@ class Encoding:
     """whether those releases and this one make different samples"""
     plain: bool = False
     """whether the table has only named columns of numbers, which those releases could read too"""
+    orders: tuple[tuple[str, int, int, tuple[int, ...]], ...] = ()
+    """for each DataFrame whose columns had another order: its part of the data, the start and end of its rows there,
+    and that order"""
 
 
 def _check_keys(record: Mapping[str, Any], kind: type, owner: str) -> None:
