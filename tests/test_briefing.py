@@ -93,6 +93,7 @@ def test_a_run_records_it_and_says_it(capsys):
         "environment": None,
         "clients": None,
         "division": {"parts": 2, "partition": "iid", "by_client": False},
+        "schema": None,
         "classes": 3,
         "scaling": {"divided_by_255": True, "normalised": False},
         "metric": {"name": "accuracy", "higher_is_better": True, "share": True},

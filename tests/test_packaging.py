@@ -39,8 +39,9 @@ def test_only_its_own_extra_needs_box2d() -> None:
     assert [name for name, needed in EXTRAS.items() if any("box2d" in one.extras for one in needed)] == ["box2d"]
 
 
-def test_datasets_come_with_a_numpy_that_pyarrow_can_import() -> None:
-    assert any(one.name == "numpy" and "1.26.4" not in one.specifier for one in EXTRAS["huggingface"])
+def test_the_package_comes_with_a_numpy_that_pyarrow_can_import() -> None:
+    needed = map(Requirement, PROJECT["dependencies"])
+    assert any(one.name == "numpy" and "1.26.4" not in one.specifier for one in needed)
 
 
 def test_the_pins_allow_every_python_that_the_readme_names() -> None:

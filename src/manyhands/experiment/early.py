@@ -140,7 +140,7 @@ class EarlyRows:
         self._open: dict[int, _Mark] = {}
         """by step: those that some coordinators have not reached"""
         self._last_step = 0
-        self._losses = 0.0, 0
+        self._losses = 0.0, 0.0
         """their sum and number in this epoch, until the last row"""
 
     def add(self, snapshot: Snapshot, contribution: Tensor) -> tuple[Json, Tensor] | None:

@@ -68,7 +68,7 @@ class Training:
     """How a model is trained. All runs of a study share these options."""
 
     epochs: Count | None = None
-    """passes over the training data; default: 10"""
+    """passes over the training data; default: 10, or up to 200 for a small table"""
     rounds: Count | None = None
     """communication rounds of federated strategies, instead of --epochs"""
     until: Finite | None = None
