@@ -3,6 +3,7 @@
 import math
 import shutil
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -211,3 +212,10 @@ def test_a_stored_run_is_replayed_with_its_test_samples(tmp_path):
     RunFolder(run).update_run(source=RunView.read(run).record["source"] | {"revisions": []})
     lab.replay(run, task=TASK, out=tmp_path / "again")
     assert RunView.read(tmp_path / "again").evaluation["loss"] == pooled(run, {"north": (X[:16], Y[:16])})
+
+
+@pytest.mark.parametrize(("second", "warns"), [(default_collate, False), (doubled, True)])
+def test_a_client_whose_collate_is_replaced_gets_a_warning(second, warns):
+    items, collates = list(zip(X, Y, strict=True)), {"north": partial(default_collate), "south": partial(second)}
+    loaders = {name: DataLoader(items, 8, collate_fn=own) for name, own in collates.items()}
+    assert any("'south'" in note for note in Task(model=mlp, train=WARDS, test=loaders).notes) == warns

@@ -23,7 +23,7 @@ from manyhands.system import terminal
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
 from manyhands.tasks.loaders import Loaders
-from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, listed_labels
+from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, digest_of, listed_labels
 from manyhands.tasks.tables.frames import Tables
 
 
@@ -214,8 +214,21 @@ class Conversion:
             )
         collate = self.collate if differ else next(iter(collates), None)
         keeps = not differ and getattr(first.source, "keeps_collate", False)
+        if other := next((client for client, own in sources.items() if _collates_unlike(own, collate)), None):
+            note = (
+                f"all clients in {name}= share one collate_fn, but that of '{other}' gives other batches: move what "
+                "differs into its Dataset"
+            )
+            first = replace(first, notes=(*first.notes, note))
         joined = ClientDatasets(clients)
         return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}=", keeps), clients=sizes)
+
+
+def _collates_unlike(source: Source, collate: Collate | None) -> bool:
+    """Whether another function makes another batch of the first items. Names do not tell lambdas or partials apart."""
+    if not isinstance(source, Items) or source.collate in (None, collate):
+        return False
+    return digest_of(source.example(2)) != digest_of(replace(source, collate=collate).example(2)) and source.repeats
 
 
 def _collated(data: DataPart, collate: Collate | None) -> DataPart:
