@@ -121,7 +121,7 @@ class Recomputed(nn.Module):
 
 
 def normed():
-    return nn.BatchNorm1d(WIDTH, momentum=None).eval()
+    return nn.Sequential(nn.BatchNorm1d(WIDTH, momentum=None)).eval()  # as a pretrained part, which still trains
 
 
 PARTS = [Assigned, Counted, Masked, Tied, Noisy, Branching, Teacher, StaysFrozen, Recomputed, normed, nn.Dropout]
