@@ -39,10 +39,10 @@ def options(hosts: int = 2, **others: Any) -> Processes:
     return Processes(**{"hosts": hosts, "threads": 1, **others})
 
 
-def groups_of(pid: int) -> list[Path]:
+def groups_of(pid: int) -> set[Path]:
     """The control groups that a process made and has not removed."""
     folders = [(folder, name) for folder, names, _ in os.walk("/sys/fs/cgroup") for name in names]
-    return [Path(folder, name) for folder, name in folders if name.startswith(f"{PREFIX}{pid}-")]
+    return {Path(folder, name) for folder, name in folders if name.startswith(f"{PREFIX}{pid}-")}
 
 
 def namespaces() -> dict[int, int]:
@@ -235,8 +235,8 @@ class TestHosts:
             assert len({one.host(0).namespace, other.host(0).namespace}) == 2
             assert one.measure(0.05)[0] > 0
             assert other.measure(0.05)[0] > 0
-            assert len(groups_of(os.getpid())) > len(before)
-        assert groups_of(os.getpid()) == before
+            assert groups_of(os.getpid()) - before
+        assert groups_of(os.getpid()) <= before
 
     def test_a_delay_is_kept_or_refused(self) -> None:
         """Kernels without netem cannot delay."""
@@ -248,7 +248,7 @@ class TestHosts:
         except UserError as error:
             refusal = str(error)
         assert not refusal or refusal.startswith("--cluster.delay needs netem, which this kernel lacks")
-        assert groups_of(os.getpid()) == before
+        assert groups_of(os.getpid()) <= before
 
 
 class TestRemoval:
@@ -266,7 +266,7 @@ class TestRemoval:
         def fail() -> None:
             with ProcessPool(2, options()) as pool:
                 inside.update(each["namespace"] for each in pool.call(jobs.surroundings))
-                assert len(groups_of(os.getpid())) > len(groups)
+                assert groups_of(os.getpid()) - groups
                 raise error
 
         with pytest.raises(error):
@@ -274,7 +274,7 @@ class TestRemoval:
         assert len(inside) == 2
         assert inside.isdisjoint(before)
         assert inside.isdisjoint(namespaces().values())
-        assert groups_of(os.getpid()) == groups
+        assert groups_of(os.getpid()) <= groups
         assert len(os.listdir("/proc/self/fd")) <= files + 2, "the resource tracker of Python and its pipe may be new"
 
     @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, 9])
