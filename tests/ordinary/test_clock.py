@@ -3,6 +3,7 @@
 from collections import defaultdict
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -12,6 +13,8 @@ from manyhands import Simulated, Task, lab, train
 from manyhands.experiment import fidelity
 from manyhands.experiment.runtime import Runtime
 from manyhands.optim.schedule import Step
+from manyhands.tasks.sampler import Batch
+from manyhands.training.scheduler import SchedulerValues
 from own_loop import DATA, mlp, sgd, specify
 
 
@@ -51,6 +54,12 @@ def test_a_small_client_goes_through_the_whole_schedule(scheduler, tmp_path):
     rates = rates_of("fedavg", [20, 2], scheduler, tmp_path)
     assert rates[0] == pytest.approx([1 - step / 40 for step in range(40)])
     assert rates[1] == pytest.approx([1, 0.75, 0.5, 0.25])
+
+
+def test_a_batch_can_state_its_position_in_the_schedule():
+    values = SchedulerValues(Task(model=mlp, optimizer=sgd, scheduler=falling, **DATA), lambda: sgd(mlp()), 2, 10)
+    first, stated = (values.when(Batch(np.arange(2), 0, position=one).tick)[0]["lr"] for one in (None, 15))
+    assert stated == pytest.approx(first / 4)
 
 
 def test_a_small_client_has_the_cycle_of_its_own_loop(tmp_path):

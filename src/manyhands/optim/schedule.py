@@ -128,6 +128,8 @@ class Tick(NamedTuple):
     """of that epoch or round that is done"""
     steps: int = 0
     """that the worker takes in it; 0 for a server"""
+    stated: int | None = None
+    """the steps that a scheduler has taken, if a strategy chooses them itself"""
 
     def position(self, steps: int) -> int:
         """How many steps are done, if each epoch or round has so many."""

@@ -36,8 +36,10 @@ class Batch:
     """the epoch or round in which it is drawn, from 0"""
     place: int = 0
     """among the worker's batches of that epoch or round"""
-    upcoming: "Sequence[Batch]" = ()
+    upcoming: "Sequence[Batch] | Batch | None" = None
     """the worker's next batches, if they can be read in the meantime"""
+    position: int | None = None
+    """the steps that the task's scheduler has taken before it; default: by the progress of the run"""
     places: int = 1
     """how many batches the worker has in that epoch or round"""
     weight: float | None = None
@@ -46,7 +48,7 @@ class Batch:
     @property
     def tick(self) -> Tick:
         """The time of its step."""
-        return Tick(self.epoch, self.place / self.places, self.places)
+        return Tick(self.epoch, self.place / self.places, self.places, self.position)
 
     def __len__(self) -> int:
         return len(self.indices if self.tensors is None else self.tensors[-1])

@@ -91,7 +91,8 @@ class BatchLoader:
     def read_ahead(self, parts: Sequence[Batch], rank: int) -> None:
         """Tell the reader of these micro-batches, and of those that follow."""
         if self.reader and parts[0].tensors is None:
-            for part in chain(parts, *map(self.micro_batches, parts[0].upcoming)):
+            ahead = parts[0].upcoming or ()
+            for part in chain(parts, *map(self.micro_batches, [ahead] if isinstance(ahead, Batch) else ahead)):
                 self.reader.expect(part.indices, part.seed(self.seed, rank, "data"))
 
     def fetch(self, indices: Tensor, generator: torch.Generator | None = None) -> tuple[Tensor, ...]:

@@ -60,6 +60,8 @@ class SchedulerValues:
 
     def when(self, tick: Tick, taken: int = 0) -> Settings:
         """At a time of the run. ``taken``: the steps of the optimizer so far; a server's count shows the time too."""
+        if tick.stated is not None:
+            return self.at(tick.stated)
         position = tick.position(self.steps)
         if not (tick.steps or self.by_epoch):
             position = max(position, min(taken, (tick.epoch + 1) * self.steps - 1))
