@@ -247,14 +247,11 @@ def _ignored_sampling(specification: Specification, task: "Task", model: "nn.Mod
 def _changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from torch import nn
 
-    from manyhands.system.tensors import evaluation_mode
+    from manyhands.system.tensors import left_evaluating
 
     if specification.size > 1 and any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules()):
         return True
-    evaluating = [layer for layer in model.modules() if model.training and not layer.training]
-    with evaluation_mode(model):  # restores the modes
-        model.train()
-        return any(layer.training for layer in evaluating)
+    return bool(list(left_evaluating(model)))  # transformers cannot change their mode on the meta device
 
 
 def _weighed_by_samples(specification: Specification, task: "Task", model: "nn.Module") -> bool:

@@ -126,20 +126,20 @@ def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, T
 
 def training_mode(module: "nn.Module") -> "nn.Module":
     """The model in training mode. If it is so already, the frozen parts that it has in evaluation mode stay there."""
-    kept = [layer for part in _left_evaluating(module) for layer in part.modules() if not layer.training]
+    kept = [layer for part in left_evaluating(module) for layer in part.modules() if not layer.training]
     module.train()  # an override may return nothing
     for layer in kept:
         layer.training = False
     return module
 
 
-def _left_evaluating(module: "nn.Module") -> "Iterator[nn.Module]":
+def left_evaluating(module: "nn.Module") -> "Iterator[nn.Module]":
     """A part that is still trained is in evaluation mode by accident: libraries return pretrained models like that."""
     parts = list(module.children()) if module.training else []
     learning = [part for part in parts if not part.training and trainable(part) and not hasattr(part, "running_mean")]
     for part in parts:
         if part.training:
-            yield from _left_evaluating(part)
+            yield from left_evaluating(part)
         elif _is_frozen(part) or not learning:  # a norm or dropout beside such a part has come with it
             yield part
         else:
