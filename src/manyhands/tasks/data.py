@@ -24,7 +24,7 @@ from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
 from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, digest_of, listed_labels
-from manyhands.tasks.tables.frames import Tables
+from manyhands.tasks.tables.frames import Tables, is_frame
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ class Conversion:
         """Anything with a length and items."""
         if type(data) is torch_data.TensorDataset:
             data = data.tensors
-        elif _is_table(data):
+        elif is_frame(data):
             data = self._of_table(data, name)
         elif isinstance(data, list) and len(data) == 2 and not self.collate and _are_columns(*data):
             data = tuple(data)
@@ -168,7 +168,7 @@ class Conversion:
         if targets and (words := _words_in(value)):
             numbers = {word: number for number, word in enumerate(self.words)}
             return torch.tensor([numbers[word] for word in words])
-        if _is_table(value):
+        if is_frame(value):
             columns = [self._named_column(name, value[name]) for name in value.columns]
             whole = not any(column.is_floating_point() or column.dtype == torch.bool for column in columns)
             return torch.stack([column.long() if whole else column.float() for column in columns], dim=1)
@@ -248,7 +248,7 @@ def _clients(data: Any, are_pairs_of_clients: bool) -> dict[str, Any]:
     if not isinstance(data, list | tuple) or not data:
         return {}
     several = all(_is_dataset(own) or callable(own) for own in data) or (
-        isinstance(data, list) and (all(map(_is_table, data)) or are_pairs_of_clients)
+        isinstance(data, list) and (all(map(is_frame, data)) or are_pairs_of_clients)
     )
     return {str(number): own for number, own in enumerate(data)} if several else {}
 
@@ -269,10 +269,6 @@ def _are_columns(inputs: Any, targets: Any) -> bool:
     return getattr(inputs, "ndim", 0) > getattr(targets, "ndim", 0) > 0 and len(inputs) == len(targets)
 
 
-def _is_table(data: Any) -> bool:
-    return hasattr(data, "columns") and hasattr(data, "iloc")
-
-
 def _is_dataset(data: Any) -> bool:
     """Whether it can only be a dataset, and not an item of one."""
     own = isinstance(data, Source | torch_data.Dataset | torch_data.DataLoader)
@@ -286,7 +282,7 @@ def _is_whole(data: Any) -> bool:
     if isinstance(data, tuple):
         return len(data) > 1 and all(hasattr(part, "__len__") for part in data)
     plain = hasattr(data, "__getitem__") and not hasattr(data, "ndim") and not isinstance(data, str)
-    return plain or _is_dataset(data) or _is_table(data) or callable(data)
+    return plain or _is_dataset(data) or is_frame(data) or callable(data)
 
 
 def _is_stream(data: Any) -> bool:
@@ -297,13 +293,13 @@ def _is_stream(data: Any) -> bool:
 
 def _words(data: Any) -> list[str]:
     """The targets of a table or of columns, if they are words."""
-    if _is_table(data) or isinstance(data, Mapping):
+    if is_frame(data) or isinstance(data, Mapping):
         return _words_in(data[key]) if (key := target_key(data)) else []
     return _words_in(data[-1]) if isinstance(data, tuple) and data else []
 
 
 def _words_in(column: Any) -> list[str]:
-    if isinstance(column, Tensor | Mapping | str) or _is_table(column) or not isinstance(column, Iterable):
+    if isinstance(column, Tensor | Mapping | str) or is_frame(column) or not isinstance(column, Iterable):
         return []
     if not isinstance(next(iter(column), None), str):
         return []
