@@ -36,6 +36,7 @@ def entry(path: str, members: str = "") -> str:
 
 def _call(name: str, function: Any) -> str:
     """How to call a function: its parameters and their defaults, without types."""
+    function = getattr(function, "current", function)  # without the wrapper that accepts deprecated calls
     signature, words = inspect.signature(function), []
     for one in signature.parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
