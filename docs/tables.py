@@ -26,7 +26,7 @@ from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.report.charts.time import PURPOSES
-from manyhands.report.numbers import duration, size
+from manyhands.report.numbers import duration, listed, size
 from manyhands.report.reproduction import HEADER, rows, summary
 from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Single, Strategy, formula, parse_strategy
 from manyhands.strategies.base import DividedModel
@@ -70,6 +70,17 @@ SHARED = {option.name: option.default for option in fields(FedAvg)}
 """options of all federated methods with their defaults, which the page of `fedavg` explains"""
 EXPLAINED = {"aggregation", "cohort", "compression", "privacy"}
 """options whose values have a page of their own, so that a strategy's page does not list them"""
+WITHOUT_ROUNDS = ("cohort", "deadline", "over-selection", "bucket", "privacy", "secure")
+REFUSED = {
+    "ditto": ("privacy dp-sgd",),
+    "fedasync": WITHOUT_ROUNDS,
+    "fedbuff": WITHOUT_ROUNDS,
+    "fednova": ("privacy dp",),
+    "fedrep": ("privacy dp-sgd",),
+    "fedsgd": ("local-epochs", "local-steps"),
+    "moon": ("privacy dp-sgd",),
+}
+"""the options of `fedavg`, or single values of them, that a federated method refuses"""
 
 
 def facts(strategy: Strategy) -> str:
@@ -142,10 +153,19 @@ def options(strategy: Strategy) -> str:
         lines.append(_row([f"`{option.flag}`", f"`{option.default}`" if str(option.default) else "", about]))
     parts = ["\n".join([_row(["option", "default", "meaning"]), _row(["---"] * 3), *lines])] if lines else []
     if federated:
-        parts.append("The [options of `fedavg`](fedavg.md#options) also apply.")
+        parts.append(_shared_options(strategy))
     elif strategy.name == "fedavg":
         parts.append("[Federated learning](../federated.md) and [privacy](../privacy.md) explain their values.")
     return "\n\n".join(["## Options", *parts]) if parts else ""
+
+
+def _shared_options(strategy: Strategy) -> str:
+    """The sentence that says which options of `fedavg` a federated method takes."""
+    sentence = "The [options of `fedavg`](fedavg.md#options) also apply"
+    if strategy.name not in REFUSED:
+        return f"{sentence}."
+    flags = [f"`--strategy.{option}`" for option in REFUSED[strategy.name]]
+    return _wrapped(f"{sentence}, except {listed(flags)}.")
 
 
 def reference(strategy: Strategy) -> str:
