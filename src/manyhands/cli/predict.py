@@ -95,13 +95,13 @@ class Predict:
 def run(argv: Sequence[str]) -> int:
     options = parse(Predict, argv, "manyhands predict", DESCRIPTION)
 
-    from manyhands.predict.configurations import task_to_time
     from manyhands.report.page import write_sheet
     from manyhands.report.paper import write_charts
     from manyhands.report.prediction import prediction_sheet, terminal_prediction
     from manyhands.runs.folder import RunFolder, new_run_path
     from manyhands.runs.migrations import stamped
     from manyhands.studies.grid import resolve_strategies
+    from manyhands.studies.study import task_to_time
 
     output = options.output
     configurations = configurations_of(options, resolve_strategies(options.strategy, options.task))
@@ -145,7 +145,10 @@ def _device(options: Predict) -> "tuple[DeviceProfile, bool]":
 
 
 def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: int = 0) -> "list[Configuration]":
-    """These strategies in all that the options ask for. Raises UserError for an unknown network or profile."""
+    """The combinations of these strategies with all that the options ask for.
+
+    Raises UserError for an unknown network or profile.
+    """
     from manyhands.experiment.cluster import Simulated
     from manyhands.experiment.specification import Specification
     from manyhands.predict.configurations import grid

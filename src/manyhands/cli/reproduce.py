@@ -108,9 +108,9 @@ def _train(chosen: "Reproduction", options: Reproduce, command: str) -> "Study |
 
 
 def _show(chosen: "Reproduction", result: "Reproduced") -> None:
-    from manyhands.report.reproduction import HEADER, rows
     from manyhands.report.tables import for_terminal
     from manyhands.studies.reproduction import RULE
+    from manyhands.studies.reproduction_tables import HEADER, rows
 
     published = chosen.published
     terminal.console().print(for_terminal(HEADER, rows(published, result), chosen.title))
@@ -119,9 +119,9 @@ def _show(chosen: "Reproduction", result: "Reproduced") -> None:
 
 
 def _list(output: Output) -> int:
-    from manyhands.report.reproduction import OVERVIEW, overview, summary
     from manyhands.report.tables import for_terminal
     from manyhands.studies.reproduction import last_results, reproductions
+    from manyhands.studies.reproduction_tables import OVERVIEW, overview, summary
 
     known, results = reproductions(), last_results()
     if output.json:

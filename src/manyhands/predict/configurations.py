@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import product
-from pathlib import Path
 from typing import Any
 
 from manyhands.config.lists import check_combinations
@@ -12,9 +11,7 @@ from manyhands.experiment.heterogeneity import Even
 from manyhands.experiment.specification import Specification
 from manyhands.predict.networks import NetworkKind, in_hosts
 from manyhands.strategies import Single, Strategy
-from manyhands.tasks.partition import Iid, Partition
-from manyhands.tasks.registry import load_task, outline_task
-from manyhands.tasks.task import Task
+from manyhands.studies.study import task_to_time as task_to_time  # SHIM
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,7 +66,7 @@ class Configuration:
 
 
 def undivided(run: Specification) -> Specification:
-    """The same run with a whole model at each worker."""
+    """A copy of the run in which each worker has the whole model."""
     return replace(run, mesh=None, micro_batch=None, sequence_parallel=False, wire="fp32")
 
 
@@ -104,8 +101,3 @@ def grid(
         )
         configurations[str(one)] = one
     return list(configurations.values())
-
-
-def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task:
-    """A task for dry runs. Its data are only read if the partition depends on them."""
-    return outline_task(name) if isinstance(partition, Iid) else load_task(name, data_dir)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TypeVar, get_args
 
 from manyhands.errors import UserError
-from manyhands.experiment.specification import with_defaults
+from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.report import numbers
 from manyhands.report.advice import advice_sheet, is_advice, read_advice
 from manyhands.report.answers import Answers, comparison_tables, find_answers
@@ -33,7 +33,6 @@ from manyhands.report.tables import Row, Table, by_condition, summary_rows, summ
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView, StudyView, find_runs
-from manyhands.studies.grid import FIRST
 
 T = TypeVar("T")
 MOST_FILMS = 8  # side by side
@@ -269,12 +268,12 @@ class Contents:
 
     @property
     def next_command(self) -> str:
-        """For a comparison of the first task on the default network: the command that adds two other networks."""
+        """For a comparison of the default task on the default network: the command that adds two other networks."""
         command = commands.quoted(self.study.record) if self.study else ""
-        is_first = {run.specification["task"] for run in self.runs} == {FIRST.task}
+        is_default_task = {run.specification["task"] for run in self.runs} == {Specification.task}
         is_chosen = any(option in command for option in ("--network", "--cluster", "--from", "--resume"))
         is_timed = any(row.seconds_to_target and row.series.workers > 1 for row in self.rows)
-        if not (command.startswith("manyhands compare") and is_first and is_timed) or is_chosen:
+        if not (command.startswith("manyhands compare") and is_default_task and is_timed) or is_chosen:
             return ""
         return f"{command} --network 100Mbit/s 1G 10G"
 
@@ -283,24 +282,21 @@ class Contents:
         """All trials with which the study has chosen the settings of its methods."""
         if not self.study or not (trials := self.study.record.get("trials")):
             return None
-        headline, timed = self.runs[0].headline, any(one["seconds_to_target"] for one in trials)
-        return Table(
-            key="tuning",
-            title="Tuning",
-            words="Every method had the same budget of trials, with validation data and another seed."
-            + f" {timing_words([row.series for row in self.rows])}" * timed,
-            header=("Method", "Settings", f"Last validation {headline.name}", *["Time to target"] * timed, "Chosen"),
-            rows=[
-                [
-                    one["method"],
-                    one["settings"],
-                    "failed" if one["score"] is None else numbers.measured(headline, one["score"]),
-                    *[numbers.duration(one["seconds_to_target"])] * timed,
-                    "yes" * one["chosen"],
-                ]
-                for one in trials
-            ],
-        )
+        headline = self.runs[0].headline
+        is_timed = any(trial["seconds_to_target"] for trial in trials)
+        words = "Every method had the same budget of trials, with validation data and another seed."
+        header = ["Method", "Settings", f"Last validation {headline.name}"]
+        if is_timed:
+            words += f" {timing_words([row.series for row in self.rows])}"
+            header.append("Time to target")
+        rows = []
+        for trial in trials:
+            score = "failed" if trial["score"] is None else numbers.measured(headline, trial["score"])
+            cells = [trial["method"], trial["settings"], score]
+            if is_timed:
+                cells.append(numbers.duration(trial["seconds_to_target"]))
+            rows.append([*cells, "yes" if trial["chosen"] else ""])
+        return Table(key="tuning", title="Tuning", words=words, header=(*header, "Chosen"), rows=rows)
 
     @cached_property
     def _keys(self) -> list[str]:

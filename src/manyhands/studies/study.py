@@ -22,7 +22,8 @@ from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.system import terminal
 from manyhands.system.capacity import most_processes
-from manyhands.tasks.registry import load_task, plain_name
+from manyhands.tasks.partition import Iid, Partition
+from manyhands.tasks.registry import load_task, outline_task, plain_name
 from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.task import Task
 
@@ -92,6 +93,11 @@ def run_study(
         some = "1 run" if busy == 1 else f"{busy} runs"
         tell(f"other commands are working on {some}: run this one again when they have finished")
     return folder
+
+
+def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task:
+    """A task for dry runs. Its data are only read if the partition depends on them."""
+    return outline_task(name) if isinstance(partition, Iid) else load_task(name, data_dir)
 
 
 def _plan(study: StudyPlan, task: Task | None, data_dir: Path | None) -> "list[_Planned]":

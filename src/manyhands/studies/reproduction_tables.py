@@ -1,0 +1,58 @@
+"""Tables of reproductions, for the terminal and the documentation."""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import get_args
+
+from manyhands.report import numbers
+from manyhands.studies.reproduction import Published, Reproduced, Reproduction, Verdict, decimals, tally, verdict
+
+HEADER = ("", "published", "ours", "verdict")
+OVERVIEW = ("published numbers", "name", "takes", "verdicts")
+
+
+def rows(published: Published, result: Reproduced | None) -> list[list[str]]:
+    """For each published number: its name, itself, ours with its 95 % interval, and the verdict."""
+    estimates = result.numbers if result else {}
+    unit = f"\u00a0{published.unit}" if published.unit else ""
+    lines = []
+    for name, number in published.numbers.items():
+        digits, ours = decimals(number), estimates.get(name)
+        if result and ours:
+            ending = [
+                f"{numbers.plain(ours, digits)}{unit}",
+                "shorter run" if result.shorter else published.verdict(name, ours),
+            ]
+        else:
+            ending = [numbers.NONE, "no result" if result else "not run"]
+        lines.append([name, f"{numbers.plain(number, digits)}{unit}", *ending])
+    return lines
+
+
+def overview(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]) -> list[list[str]]:
+    """For each reproduction: its title and name, how long it takes, and how many numbers have each verdict."""
+    lines = []
+    for name, reproduction in known.items():
+        counts = tally(reproduction.published, results.get(name))
+        verdicts = "\n".join(f"{counts[kind]} {kind}" for kind in get_args(Verdict) if counts[kind])
+        lines.append([reproduction.title, name, reproduction.published.takes, verdicts])
+    return lines
+
+
+def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]) -> str:
+    """How many of all published numbers have each verdict, and how many of those that we cannot compare differ."""
+    counts: Counter[Verdict] = Counter()
+    differ = 0
+    for name, reproduction in known.items():
+        published, result = reproduction.published, results.get(name)
+        counts.update(tally(published, result))
+        if result and (published.unknown_settings or published.other_scale):
+            pairs = [(published.numbers[label], ours) for label, ours in result.numbers.items()]
+            differ += sum(verdict(number, ours, published.unit) == "missed" for number, ours in pairs)
+    unknown, scale = counts["settings unknown"], counts["other scale"]
+    return (
+        f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
+        f"{counts['close']} and misses {counts['missed']}. We have not run {counts['not run']}. The rest cannot be "
+        f"compared fairly: {unknown} depend on unpublished settings, and {scale} need a larger scale. Our results miss "
+        f"{'all' if differ == unknown + scale else differ} of these."
+    )
