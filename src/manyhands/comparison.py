@@ -49,7 +49,8 @@ class Study:
         return f"<Study: {self.contents.title}; {len(self.runs)} runs in {self.folder}>"
 
     def _repr_html_(self) -> str:
-        return notebook.study_html(self.contents, f"The whole report is {self.report}." * self.report.exists())
+        note = f"The whole report is {self.report}." if self.report.exists() else ""
+        return notebook.study_html(self.contents, note)
 
     @property
     def summary(self) -> str:
@@ -144,12 +145,13 @@ def compare(
     specifications = with_seeds(runs, chosen) if chosen else runs
     if not specifications:
         raise UserError("there is nothing to compare: give at least one Specification")
+    values_to_try = {} if isinstance(tune, bool) else tune
     described = StudyPlan(
         name=name or title(specifications),
         specifications=on_named_network(specifications, networks),
         target=target,
         networks=tuple(networks),
-        tuning=search({} if tune is True else tune, specifications) if tune else None,
+        tuning=search(values_to_try, specifications) if tune else None,
     )
     with terminal.silenced(quiet), jupyter.interruptible(lambda _: "To continue the study, run the cell again."):
         return run_and_report(described, Path(out), task=task, data_dir=Path(data_dir) if data_dir else None, jobs=jobs)

@@ -8,7 +8,7 @@ from manyhands.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class Measure:
-    """A number that says how good a model is."""
+    """The specification of a metric: a number that says how good a model is."""
 
     name: str
     """as in a sentence, e.g. ``accuracy``"""
@@ -18,12 +18,12 @@ class Measure:
 
     @property
     def key(self) -> str:
-        """Its name in the history of a run, e.g. ``test_accuracy``."""
+        """The name of the metric in the history of a run, e.g. ``test_accuracy``."""
         return f"test_{self.name.replace(' ', '_')}"
 
     @property
     def validation_key(self) -> str:
-        """The same for validation data, e.g. ``validation_accuracy``."""
+        """The name of the metric on validation data in the history of a run, e.g. ``validation_accuracy``."""
         return f"validation_{self.key.removeprefix('test_')}"
 
     def is_reached(self, value: float, target: float) -> bool:
@@ -36,12 +36,12 @@ class Measure:
             raise UserError(f"{option} must be above 0 and at most 1, e.g. 0.95 for 95 %, not {target:g}")
 
     def to_json(self) -> Json:
-        """For ``run.json``."""
+        """The entry of the metric in ``run.json``."""
         return {"name": self.name, "higher_is_better": self.higher_is_better, "share": self.share}
 
     @staticmethod
     def from_json(content: Json) -> "Measure":
-        """The inverse of ``to_json``; ignores further entries, which later versions may write."""
+        """Read a metric from its entry in ``run.json``. Ignores further keys, which later versions may write."""
         return Measure(name=content["name"], higher_is_better=content["higher_is_better"], share=content["share"])
 
 
@@ -52,6 +52,6 @@ LOSS = Measure(name="loss", higher_is_better=False)
 
 
 def headline_of(record: Json) -> Measure:
-    """The first metric in a ``run.json``, by which runs are compared."""
+    """The primary metric of a run, by which runs are compared: the first one in its ``run.json``."""
     metrics = record.get("metrics")
     return Measure.from_json(metrics[0]) if metrics else ACCURACY

@@ -64,11 +64,15 @@ class Forecast:
                 return ""
             self._told = True
         hours, runs = seconds / 3600, self._runs - len(self._took)
-        time_left = (
-            f"{hours:.1f} hours" if hours < 10 else f"{hours:.0f} hours" if hours < 72 else f"{hours / 24:,.0f} days"
-        )
+        if hours < 10:
+            time_left = f"{hours:.1f} hours"
+        elif hours < 72:
+            time_left = f"{hours:.0f} hours"
+        else:
+            time_left = f"{hours / 24:,.0f} days"
+        subject = "this run" if runs == 1 else f"these {runs} runs"
         return (
-            f"at this speed, {'this run' if runs == 1 else f'these {runs} runs'} will take "
+            f"at this speed, {subject} will take "
             f"{'up to' if may_stop_early else 'about'} {time_left} more on this machine. "
             "Ctrl-C stops; for a quick try, use fewer --epochs or --samples"
         )
@@ -129,7 +133,8 @@ class Watcher:
             finally:
                 self._done += 1
                 self._lines.remove(line)
-                self._warned += [setting] * observer.warned
+                if observer.warned:
+                    self._warned.append(setting)
                 if self._runs > 1:
                     took = f"measured wall time {time.monotonic() - start:.0f} s"
                     terminal.tell(f"{self._done}/{self._runs} {label}: {outcome} ({took})")

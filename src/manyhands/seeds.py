@@ -27,7 +27,10 @@ def stream(*keys: int | str) -> np.random.Generator:
 
 
 def permutation(values: np.ndarray, *keys: int | str) -> np.ndarray:
-    """The same as ``stream(*keys).permutation(values)``. To make a generator takes longer than a short permutation."""
+    """Shuffle a copy of the values exactly as ``stream(*keys).permutation(values)`` does.
+
+    This reuses a generator, because making one takes longer than a short permutation.
+    """
     generator = _REUSED.generator
     generator.bit_generator.state = _REUSED.unused | {"state": {"counter": (0,) * 4, "key": _words(entropy(*keys))}}
     generator.shuffle(shuffled := values.copy())

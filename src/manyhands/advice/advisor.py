@@ -158,7 +158,7 @@ def _answer(question: Question, device: Device | None, folder: AdviceFolder, bud
 
 
 def _race(trials: Trials, paces: Paces, first: Trial, outcome: Outcome, curve: Curve) -> Race:
-    """To the user's target, or else to that of the curve."""
+    """The race of the shortlist to the user's target, or else to the target that the curve suggests."""
     question = trials.question
     if (target := first.target) is None:
         target, outcome = signed(question.metric, curve.target()), outcome.until(curve.target())
@@ -211,7 +211,7 @@ def _train_alone(trials: Trials, epochs: int, end: float) -> tuple[Trial, Outcom
 
 @dataclass(frozen=True, kw_only=True)
 class _Costs:
-    """In seconds of the budget."""
+    """What an epoch and the preparation of a run cost, in seconds of the budget."""
 
     epoch: float
     preparation: float
@@ -228,7 +228,7 @@ class _Costs:
         return epochs * self.epoch + PREPARATIONS * self.preparation
 
     def epochs(self, question: Question, budget: Budget) -> int:
-        """For one worker. If the user has left both them and the target open, as many as the budget allows."""
+        """The epochs for one worker: as many as the budget allows, if the user has set neither them nor a target."""
         most = question.alone.specification.total
         if question.base.epochs or question.target is not None:
             return most

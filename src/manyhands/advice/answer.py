@@ -42,9 +42,10 @@ class Answer:
         return self._content("unfinished", "This advice is not finished. If it has stopped, run its command again.")
 
     def too_expensive(self, needed: float, epoch_seconds: float) -> Json:
+        up_to = "up to " if self.epochs > 1 else ""
         cost = (
             f"An epoch takes about {numbers.duration(epoch_seconds)} here, and the comparison needs dozens of runs of "
-            f"{'up to ' * (self.epochs > 1)}{numbers.count(self.epochs, 'epoch')}. "
+            f"{up_to}{numbers.count(self.epochs, 'epoch')}. "
             "Fewer --samples or a smaller model make it cheaper."
         )
         sentence = f"The budget is too small to train this model here: use --budget {as_option(needed)}."
@@ -71,15 +72,14 @@ class Answer:
         return self._content("learns nothing", "This task learns nothing, so no setting is the fastest.", [detail])
 
     def _unreached(self, race: Race) -> Json:
-        tried = [race.reference, *(outcome for one in race.entrants for outcome in one.trials.values())]
-        how = "reliably" if any(one.reached for one in tried) else f"in {numbers.count(self.epochs, 'epoch')}"
+        tried = [race.reference, *(outcome for entrant in race.entrants for outcome in entrant.trials.values())]
+        how = "reliably" if any(outcome.reached for outcome in tried) else f"in {numbers.count(self.epochs, 'epoch')}"
         sentence = f"No setting reached {self._aim(race.first.target)} {how}, so there is no winner."
-        detail = (
-            f"The best result was {self._score(max(one.best for one in tried))}. "
-            "Choose an easier --target, or more --epochs."
-        )
-        alone = race.hurried and all(one.setting.is_single for one in race.entrants)
-        return self._content("not reached", sentence, [detail, *["The budget allowed only one worker to try."] * alone])
+        best = self._score(max(outcome.best for outcome in tried))
+        details = [f"The best result was {best}. Choose an easier --target, or more --epochs."]
+        if race.hurried and all(entrant.setting.is_single for entrant in race.entrants):
+            details.append("The budget allowed only one worker to try.")
+        return self._content("not reached", sentence, details)
 
     def _predicted(self) -> list[str]:
         """What is known without training."""
@@ -97,20 +97,22 @@ class Answer:
     # ---- after a race
 
     def after(self, race: Race, needed: float) -> Json:
-        """``needed``: the seconds of a budget that would do, if this one has not."""
-        has_hope = race.reference.reached or any(one.has_reached for one in race.entrants)
+        """The answer after a race. ``needed``: the seconds of a budget that would do, if this one has not."""
+        has_hope = race.reference.reached or any(entrant.has_reached for entrant in race.entrants)
         if ranked(race.entrants):
             content = self._recommend(Verdict(race=race, bandwidth=self.paces.bandwidth, slowdown=self.paces.slowdown))
-        elif race.hurried and has_hope and not any(one.finals for one in race.entrants):
+        elif race.hurried and has_hope and not any(entrant.finals for entrant in race.entrants):
             content = self.out_of_time(needed)
         else:
             content = self._unreached(race)
-        order = dict.fromkeys([*ranked(race.entrants), *sorted(race.entrants, key=lambda one: one.tuned)])
+        order = dict.fromkeys([*ranked(race.entrants), *sorted(race.entrants, key=lambda entrant: entrant.tuned)])
         content["budget"]["hurried"] = race.hurried
-        failed = {one.best_trials[0].error: one.setting for one in race.entrants}
+        failed = {entrant.best_trials[0].error: entrant.setting for entrant in race.entrants}
         content["notes"] += [f"Could not train {setting}: {error}." for error, setting in failed.items() if error]
-        content["notes"] += ["The budget cut the search short. A larger --budget continues it."] * race.hurried
-        return content | {"target": race.first.target, "options": [_entrant(one, race.single) for one in order]}
+        if race.hurried:
+            content["notes"].append("The budget cut the search short. A larger --budget continues it.")
+        options = [_entrant(entrant, race.single) for entrant in order]
+        return content | {"target": race.first.target, "options": options}
 
     def _recommend(self, verdict: Verdict) -> Json:
         race, winner = verdict.race, verdict.winner
@@ -166,8 +168,10 @@ class Answer:
         question = self._question
         if self.curve:
             epochs = numbers.count(self.epochs, "epoch")
-            more = " It was still improving: more --epochs may give another answer." * self.curve.still_improves
-            yield f"The target is below what one worker reached in {epochs}: {self._score(self.curve.level())}.{more}"
+            note = f"The target is below what one worker reached in {epochs}: {self._score(self.curve.level())}."
+            if self.curve.still_improves:
+                note += " It was still improving: more --epochs may give another answer."
+            yield note
         if clients := len(question.task.clients):
             yield (
                 f"The task has {clients} clients, so advise tries at most {clients} workers. Fewer share their data. "
@@ -177,7 +181,7 @@ class Answer:
             yield "One worker trains on the data of all workers. If the data cannot move, take the fastest other row."
         if self.trials.device.profile.measured.get("kernels", "torch") != "torch":
             yield "The step used the faster kernels of manyhands. For your own loop, ask again with --kernels torch."
-        if any(one.strategy.order_matters for one in self.paces.here):
+        if any(setting.strategy.order_matters for setting in self.paces.here):
             yield "Asynchronous strategies were compared only on your network, because what they learn depends on it."
         if not question.name:
             yield f"In the commands, replace {UNNAMED} with the file and the name of your task."

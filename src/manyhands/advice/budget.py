@@ -34,7 +34,7 @@ class Budget:
 
     @property
     def share(self) -> float:
-        """That is spent, 0 to 1."""
+        """The fraction of the budget that is spent, from 0 to 1."""
         return min(1.0, self.spent / self.seconds)
 
     @property

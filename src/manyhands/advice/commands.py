@@ -18,9 +18,9 @@ UNNAMED = "FILE.py:NAME"
 def lines_for(run: Specification, question: Question, epochs: int) -> Json:
     """The commands for the simulation and for real processes, and the call for a loop that needs so many epochs."""
     strategy = str(run.strategy)
-    for own in question.source(run)["own"]:
-        if own.endswith(f":{type(run.strategy).__qualname__}"):
-            strategy = own + strategy.removeprefix(run.strategy.name)
+    for definition in question.source(run)["own"]:
+        if definition.endswith(f":{type(run.strategy).__qualname__}"):
+            strategy = definition + strategy.removeprefix(run.strategy.name)
     options = {
         "task": question.name or UNNAMED,
         "data-dir": question.data_dir,
@@ -37,7 +37,9 @@ def lines_for(run: Specification, question: Question, epochs: int) -> Json:
         "precision": None if run.precision == "fp32" else run.precision,
         "kernels": None if question.base.kernels == "auto" else question.base.kernels,
     }
-    words = ["manyhands", "train", *_words(options), *["--augment"] * run.augment]
+    words = ["manyhands", "train", *_words(options)]
+    if run.augment:
+        words.append("--augment")
     arguments = f"strategy={json.dumps(strategy)}, epochs={epochs}, steps_per_epoch=len(loader)"
     return {
         "command": shell.join([*words, *_simulated(run)]),
@@ -50,7 +52,10 @@ def _simulated(run: Specification) -> list[str]:
     cluster, usual = run.cluster.require(Simulated), Simulated()
     names = ("profile", "bandwidth", "latency", "racks", "uplink")
     given = {f"cluster.{name}": value for name in names if (value := getattr(cluster, name)) != getattr(usual, name)}
-    return _words(given) + ["--cluster.slow", *cluster.slow] * bool(cluster.slow)
+    words = _words(given)
+    if cluster.slow:
+        words += ["--cluster.slow", *cluster.slow]
+    return words
 
 
 def _words(options: Json) -> list[str]:

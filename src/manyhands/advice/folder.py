@@ -39,9 +39,9 @@ class Advice:
 
     @property
     def recommendation(self) -> Json | None:
-        """With ``strategy``, ``workers``, ``batch_size``, ``lr``, ``speedup``, ``command`` and more."""
-        found: Json | None = self.content["recommendation"]
-        return found
+        """The winner, with ``strategy``, ``workers``, ``batch_size``, ``lr``, ``speedup``, ``command`` and more."""
+        recommendation: Json | None = self.content["recommendation"]
+        return recommendation
 
     def __repr__(self) -> str:
         return f"<Advice: {self.sentence}>"
@@ -58,7 +58,10 @@ class Advice:
 
 
 class AdviceFolder:
-    """It has the answer to the latest question, and the runs for all. ``device``: if the user has named one."""
+    """The folder with the answer to the latest question, and with the runs for all questions.
+
+    ``device``: the device that the user has named, if any.
+    """
 
     def __init__(self, path: Path, question: Question, device: Device | None) -> None:
         self._folder, self._question = RunFolder(path), question
@@ -99,7 +102,7 @@ class AdviceFolder:
 
     @property
     def epochs(self) -> int | None:
-        """Those of one worker, if the training has begun. They stay the same, and so does the target."""
+        """The epochs of one worker; None before the training begins. Then they stay fixed, and so does the target."""
         return None if self._stored.get("status") in (None, "too expensive") else int(self._stored["epochs"])
 
     def measured_device(self, profile: DeviceProfile) -> Device:

@@ -21,7 +21,10 @@ that send while they compute have a bend where the network becomes the limit, so
 
 
 class Paces:
-    """Raises UserError if the user asks for several workers, and no setting with them is possible."""
+    """A throughput model: predicts how fast each setting trains.
+
+    Raises UserError if the user asks for several workers, and no setting with them is possible.
+    """
 
     def __init__(self, question: Question, device: Device) -> None:
         self._question, self._device = question, device
@@ -58,7 +61,10 @@ class Paces:
         return self._known[setting, factor]
 
     def _epoch_seconds(self, outline: Outline) -> float:
-        """In a long training. If the steps repeat, one cycle tells, also if it is longer than an epoch."""
+        """The seconds of an epoch in a long training.
+
+        If the steps repeat, one cycle is enough to tell, even if it is longer than an epoch.
+        """
         strategy, profile = outline.specification.strategy, self._profile
         if strategy.unit == "round" or strategy.order_matters or getattr(strategy, "period", 0) == "epoch":
             return EpochPredictor(outline, self._model, profile).predict(profile).seconds
@@ -67,7 +73,7 @@ class Paces:
         return seconds / steps * outline.plan.steps_per_epoch
 
     def _outline(self, run: Specification) -> Outline:
-        """Of one epoch. Its checks take longer than a dry run, so similar settings share it."""
+        """The outline of one epoch of a run. Its checks take longer than a dry run, so similar settings share it."""
         cluster = replace(run.cluster.require(Simulated), profile="nominal")  # dry runs get theirs as an object
         run = replace(run, epochs=1, cluster=cluster)
         key, shares = (run.size, run.batch_size), run.size == 1 or not self._question.strategies

@@ -89,7 +89,7 @@ class Question:
 
     @property
     def samples(self) -> int:
-        """Of an epoch."""
+        """The number of samples in an epoch."""
         return self.alone.task.epoch_length
 
     @property
@@ -98,7 +98,10 @@ class Question:
         return bool(self.alone.task.scheduler) or self.alone.specification.schedule != Constant()
 
     def lr_factor(self, lr: float) -> float | None:
-        """By which a run with this rate scales those of the task's scheduler or groups; None if there is only one."""
+        """The factor by which a run with this rate scales the rates of the task's scheduler or parameter groups.
+
+        None if the task has only one rate.
+        """
         if not isinstance(optimizer := self.alone.optimizer, TorchOptimizer):
             return None
         rates = {float(group.get("lr") or 0) for group in groups_of(optimizer.flat.optimizers)}
@@ -106,7 +109,7 @@ class Question:
 
     @cached_property
     def digest(self) -> str:
-        """Of the code, the data and the options of one worker."""
+        """A digest of the code, the data and the options of one worker."""
         return digest_of(self.alone)
 
     def source(self, run: Specification) -> Json:

@@ -57,7 +57,7 @@ class Entrant:
 
     @property
     def final_times(self) -> list[float]:
-        """For ranking. A miss counts as twice the time that it was allowed."""
+        """The seconds of the final runs, for the ranking. A miss counts as twice the time that it was allowed."""
         return [outcome.seconds if outcome.reached else 2 * self.allowed for outcome in self.finals]
 
     def behind(self, other: "Entrant") -> float:
@@ -96,7 +96,7 @@ class Race:
 
     @property
     def steps(self) -> int:
-        """That one worker takes to the target."""
+        """The number of steps that one worker takes to reach the target."""
         return ceil(self.reference.samples / self.first.setting.batch_size)
 
     def run(self, end: float) -> None:
@@ -176,7 +176,11 @@ class Race:
                 return
 
     def _allowed(self, entrant: Entrant) -> float:
-        """Its tuning may have been lucky. One worker gets its whole training, and the others until they have lost."""
+        """The time that a finalist gets to reach the target.
+
+        It gets more than in its tuning, which may have been lucky. One worker gets its whole training, and the others
+        train until they have lost.
+        """
         if entrant.setting.is_single:
             least = self.paces[entrant.setting] * self.first.most_samples
         else:
@@ -236,7 +240,10 @@ class Race:
         )
 
     def _seconds(self, outcome: Outcome) -> float:
-        """To the target. A run that was stopped is as far on its way as one worker was with the same score."""
+        """The seconds that a trial takes to reach the target.
+
+        A run that was stopped counts as being as far on its way as one worker was with the same score.
+        """
         if outcome.reached:
             return outcome.seconds
         if not (self.reference.reached and isfinite(outcome.best)):

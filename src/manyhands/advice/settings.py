@@ -77,17 +77,25 @@ class Setting:
         """The strategy in a sentence: ``local SGD with period 16``."""
         if self.strategy not in _USUAL:
             return str(self.strategy)
-        options = [f"period {self.period}"] * (self.period > 1)
-        options += [f"{self.strategy.compression} compression"] * self.compresses
-        return _NAMES[type(self.strategy)] + (f" with {' and '.join(options)}" if options else "")
+        options = []
+        if self.period > 1:
+            options.append(f"period {self.period}")
+        if self.compresses:
+            options.append(f"{self.strategy.compression} compression")
+        name = _NAMES[type(self.strategy)]
+        return f"{name} with {' and '.join(options)}" if options else name
 
     @property
     def label(self) -> str:
         """The strategy in a table: ``local SGD 16, bf16``."""
         if self.strategy not in _USUAL:
             return "one worker" if self.is_single else str(self.strategy)
-        period = f" {self.period}" * (self.period > 1)
-        return _NAMES[type(self.strategy)] + period + f", {self.strategy.compression}" * self.compresses
+        label = _NAMES[type(self.strategy)]
+        if self.period > 1:
+            label += f" {self.period}"
+        if self.compresses:
+            label += f", {self.strategy.compression}"
+        return label
 
     def __str__(self) -> str:
         return "one worker" if self.is_single else f"{self.method} on {self.workers} workers"

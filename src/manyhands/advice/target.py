@@ -86,7 +86,9 @@ def _guessed(task: Task) -> float | None:
     if metric.name == ACCURACY.name:
         labels = data.labels(read=True) if task.classes else None
         return None if labels is None else float(np.unique(labels, return_counts=True)[1].max() / len(labels))
-    compare = metric.of if isinstance(metric, Metric) else task.loss if metric == LOSS else None
+    if not isinstance(metric, Metric) and metric != LOSS:
+        return None
+    compare = metric.of if isinstance(metric, Metric) else task.loss
     if task.step or task.test_step or not callable(compare) or accumulates(compare):
         return None
     batch = (data.targets,) if isinstance(data, Samples) else data.example(min(len(data), MOST_READ))

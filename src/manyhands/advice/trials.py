@@ -124,7 +124,7 @@ class Trials:
         return outcome
 
     def _folder(self, trial: Trial, experiment: Experiment) -> RunFolder:
-        """Its name follows from the content of the run. A damaged folder stays as it is."""
+        """The folder of a trial, whose name follows from the content of the run. A damaged folder stays as it is."""
         run, digest = experiment.specification, digest_of(experiment)[:8] + self.device.profile.digest[:4]
         name = f"{plain_name(str(run.strategy))[:60]}-x{run.size}-seed{run.seed}-{digest}"
         return RunFolder(free_path((self.folder if trial.final else self.folder / TUNING) / name, _is_usable))

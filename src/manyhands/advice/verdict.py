@@ -28,14 +28,14 @@ def ranked(entrants: Sequence[Entrant]) -> list[Entrant]:
 
 
 def mean_seconds(entrant: Entrant) -> float | None:
-    """To the target, of the runs that have reached it: with fresh seeds if it has had any."""
+    """The mean seconds to the target of the runs that have reached it: those with fresh seeds, if there are any."""
     times = [outcome.seconds for outcome in entrant.finals or entrant.best_trials if outcome.reached]
     return fmean(times) if times else None
 
 
 @dataclass(frozen=True, kw_only=True)
 class Verdict:
-    """Of a race in which a finalist has reached the target."""
+    """The recommendation from a race in which a finalist has reached the target."""
 
     race: Race
     bandwidth: float

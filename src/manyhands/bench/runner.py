@@ -181,7 +181,7 @@ class Runner:
         return self._pool.call(function, experiment, repeats, nodes=run.size)
 
     def _without(self, run: Specification, *, link: bool = False, compute: bool = False) -> Specification:
-        """The same simulated run, but communication or computation takes no time."""
+        """A copy of a simulated run in which communication (``link``) or computation takes no time."""
         cluster = run.cluster.require(Simulated)
         scaled = DeviceProfile.load(cluster.profile).scaled(
             compute=NOTHING if compute else 1.0, link=NOTHING if link else 1.0

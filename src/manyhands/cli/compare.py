@@ -489,7 +489,8 @@ def _print_next(contents: "Contents") -> None:
     elif ".py:" in task and cluster.get("profile") == Simulated.profile and run.workers > 1 and not run.acts:
         network = f"{cluster['bandwidth']},{cluster['latency']}".removesuffix(f",{Simulated.latency}")
         words = ["--task", task, "--workers", "1", str(run.workers), "--network", network]
-        words += ["--partition", run.partition_text] * (run.partition_text != "iid")
+        if run.partition_text != "iid":
+            words += ["--partition", run.partition_text]
         command = shell.join(["manyhands", "advise", *words, "--budget", "10min"])
         print(f"\nNext, get a recommendation with a measured step and tuned learning rates:\n  {command}\n")
 

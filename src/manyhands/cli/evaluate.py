@@ -64,7 +64,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _samples(count: int) -> str:
-    return f"{count:,} sample{'s' * (count != 1)}"
+    return "1 sample" if count == 1 else f"{count:,} samples"
 
 
 def _of_test(options: Evaluate) -> "Evaluation":

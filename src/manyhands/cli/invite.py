@@ -79,7 +79,7 @@ def _invite(keys: "Keys", names: Sequence[str], options: Invite) -> list[str]:
     for name in names:
         file = _file(name, options)
         keys.invite(name, address, timedelta(options.days), file)
-        replaced = "; the earlier one is not valid any more" * (name in before)
+        replaced = "; the earlier one is not valid any more" if name in before else ""
         lines.append(f"{file}: for port {address['port']} of {address['host']}, {options.days:g} days{replaced}")
     return [*lines, "Give each site its file, and nobody else."]
 

@@ -138,7 +138,8 @@ class Reader:
         many, label, about = is_list(option.kind), singular(option.name).upper(), option.help.replace("%", "%%")
         shown = option.takes if "|" in option.takes else label
         self._parser.add_argument(option.name, nargs="*" if many else "?", metavar=shown, help=about)
-        shown += " ..." * many
+        if many:
+            shown += " ..."
         self.positional.append(shown if option.default is MISSING else f"[{shown}]")
         return partial(_read, option, label)
 

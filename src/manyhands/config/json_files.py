@@ -140,7 +140,7 @@ def _line_of_repeated_key(text: str) -> int:
 
 
 def _printable(value: Any) -> Any:
-    """The same value with question marks for the characters that cannot be printed."""
+    """A copy of a JSON value with question marks for the characters that cannot be printed."""
     if isinstance(value, dict):
         return {_printable(key): _printable(part) for key, part in value.items()}
     if isinstance(value, list):

@@ -40,7 +40,8 @@ class Option:
     @property
     def flag(self) -> str:
         """``--strategy.local-epochs``; if the option is on by default, the flag switches it off: ``--no-shuffle``."""
-        return f"--{self.prefix}{'no-' * (plain(self.default) is True)}{self.name.removeprefix(self.prefix)}"
+        negation = "no-" if plain(self.default) is True else ""
+        return f"--{self.prefix}{negation}{self.name.removeprefix(self.prefix)}"
 
     @property
     def follows_recipe(self) -> bool:
@@ -103,8 +104,11 @@ def _own_docs(kind: type) -> dict[str, str]:
         return {}
     # Parse only the fields, which precede the methods: inspect takes ten times as long to find a class.
     start = re.search(rf"^class {kind.__name__}\b", source, re.MULTILINE)
-    end = _END_OF_FIELDS.search(source, start.end()) if start else None
-    tree = syntax.parse(f"{source[start.start() : end.start() if end else None]}\n    ..." if start else "")
+    if start is None:
+        return {}
+    end = _END_OF_FIELDS.search(source, start.end())
+    fields_source = source[start.start() : end.start() if end else None]
+    tree = syntax.parse(f"{fields_source}\n    ...")
     docs: dict[str, str] = {}
     for pair in (pair for node in tree.body if isinstance(node, ast.ClassDef) for pair in pairwise(node.body)):
         match pair:

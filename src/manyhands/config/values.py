@@ -141,7 +141,10 @@ class Family(dict[str, type[T]]):
         return f"{member.name}:{shown}" if shown else member.name
 
     def parse(self, text: str) -> T:
-        """The inverse of ``str``; raises UserError that lists the members or the options."""
+        """The member that a text such as ``local-sgd:period=8`` describes; the inverse of ``str``.
+
+        Raises UserError that lists the members or the options.
+        """
         name, _, options = text.strip().partition(":")
         member = self.member(name)
         try:

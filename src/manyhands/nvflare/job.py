@@ -57,7 +57,7 @@ class Job:
 
     @property
     def least_sites(self) -> int:
-        """With fewer, the job neither starts nor goes on."""
+        """The number of sites below which the job neither starts nor goes on."""
         return self.quorum or len(self.sites)
 
     def specification(self) -> Specification:
@@ -71,7 +71,7 @@ class Job:
 
     @classmethod
     def read(cls, folder: Path) -> Self:
-        """That in the folder ``config`` of a job; raises UserError if it is damaged."""
+        """Read a job from its folder ``config``. Raises UserError if it is damaged."""
         job: Self = _made(cls, read_json(folder / JOB), folder / JOB)
         return job
 
@@ -108,13 +108,16 @@ class Settings:
     threads: Annotated[int, Bounds(least=1, most=1024)] = SiteOptions.threads
 
     def options(self, state: Path) -> SiteOptions:
-        """Those of a site that keeps its files in this folder."""
+        """The options of a site that keeps its files in the folder ``state``."""
         chosen = {name: value for name, value in vars(self).items() if name not in ("task", "code")}
         return SiteOptions(**chosen, state=state, account=state.with_name(ACCOUNT))
 
     @classmethod
     def load(cls, folder: Path, participant: str) -> Self:
-        """Those of a participant in its folder ``local``, where its Python files may be too. This runs its ``code``."""
+        """Read the settings of a participant from its folder ``local``, and run their ``code``.
+
+        The participant's Python files may be in that folder too.
+        """
         file = folder / SETTINGS
         advice = f'write {{"{participant}": {{"task": "mine.py:task"}}}} into it'
         content = read_json(file, missing=f": {advice}")

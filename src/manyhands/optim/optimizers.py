@@ -107,7 +107,7 @@ class Optimizer(Component):
     def step_used(
         self, parameters: Tensor, gradient: Tensor, state: State, lr: float, decay_mask: Mask, shapes: Shapes
     ) -> None:
-        """As `step`, but skip the tensors without a gradient, as torch does: their values and their state stay.
+        """Take a step that skips the tensors without a gradient, as torch does: their values and their state stay.
 
         Once that has happened, each tensor has its own copy of the scalars in the state, such as the number of steps.
         """
@@ -134,7 +134,10 @@ class Optimizer(Component):
     def step_all(
         self, parameters: Tensor, gradient: Tensor, state: State, lr: float, decay_mask: Mask, shapes: Shapes
     ) -> None:
-        """As `step_used`, if every tensor is known to have a gradient. To find that out would wait for a GPU."""
+        """Take a step in which every tensor is known to have a gradient.
+
+        `step_used` finds that out itself, but has to wait for a GPU to do so.
+        """
         step = self.step_used if any(name.endswith(_EACH) for name in state) else self.step
         step(parameters, gradient, state, lr, decay_mask, shapes)
 
@@ -464,7 +467,7 @@ class Muon(AdamMoments):
     """shrink weights by this share of the learning rate in each step, except for norms and biases"""
 
     def init(self, parameters: Tensor) -> State:
-        """That of AdamW, and ``momentum`` [T] of zeros."""
+        """The state of AdamW, and ``momentum`` [T] of zeros."""
         return super().init(parameters) | {"momentum": parameters.new_zeros(parameters.shape)}
 
     def _step(

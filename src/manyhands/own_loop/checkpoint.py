@@ -39,7 +39,7 @@ def state_of(steps: Steps, weights: list[Tensor]) -> State:
 
 
 def restore(steps: Steps, state: Mapping[str, Any]) -> None:
-    """The inverse of `state_of`."""
+    """Put the training back into a state that `state_of` has saved."""
     node = steps.node
     _restore_frozen(steps.weights, state["frozen"])
     node.restore(deepcopy(state["numbers"]), state["kept"])
@@ -95,7 +95,7 @@ def _restore_frozen(weights: SharedWeights, saved: list[Tensor | int]) -> None:
 
 
 def _generators(device: torch.device) -> State:
-    """Those from which dropout and augmentation draw."""
+    """The states of the random generators from which dropout and augmentation draw."""
     return {
         "python": random.getstate(),
         "numpy": tree_map_only(np.ndarray, np.ndarray.tolist, np.random.get_state(legacy=False)),

@@ -263,7 +263,7 @@ def print_error(error: BaseException, usual: Callable[..., object]) -> None:
 
 
 def _end_unfinished() -> None:
-    """The other ranks may still be saving a checkpoint, so they go on."""
+    """End a job that the script has not finished. The other ranks go on, because they may be saving a checkpoint."""
     if job := Job.current:
         text = "the script has ended without run.finish(), so the model may not have the workers' mean"
         if job.parts and job.place.rank == 0:

@@ -104,7 +104,10 @@ def _has_alias(tensor: Tensor) -> bool:
 
 
 def _with_own_storage(part: Tensor) -> Tensor:
-    """The same memory. Given a view, ``torch.save`` would write the whole vector, and safetensors would refuse it."""
+    """A tensor that shares the memory of a view, but has a storage of its own.
+
+    Given a view, ``torch.save`` would write the whole vector, and safetensors would refuse it.
+    """
     # Compiled GPU kernels assume that a storage begins at a multiple of 16 bytes.
     if part.numel() and (part.is_cpu or (part.is_cuda and part.data_ptr() % 16 == 0)):
         return from_dlpack(part).as_strided(part.shape, part.stride())

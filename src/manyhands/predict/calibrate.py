@@ -215,8 +215,9 @@ def _joined(rounds: Sequence[list[Json]]) -> list[Json]:
 
 
 def _joined_talks(rounds: Sequence[Json]) -> Json:
-    """The same for the results of `probes.time_communication`."""
-    return rounds[0] | {kind: _joined([one[kind] for one in rounds]) for kind in ("messages", "all_reduce", "asked")}
+    """The results of `probes.time_communication` for one node, joined from all rounds."""
+    kinds = ("messages", "all_reduce", "asked")
+    return rounds[0] | {kind: _joined([results[kind] for results in rounds]) for kind in kinds}
 
 
 def _add_trainings(
@@ -284,7 +285,7 @@ def _trained(strategy: Strategy, experiment: Experiment, batch: int, pool: Proce
 def _predicted(
     strategy: Strategy, profile: DeviceProfile, experiment: Experiment, batch: int, options: Processes
 ) -> float:
-    """The same from dry runs."""
+    """Seconds of computing per step and node, as dry runs predict them for a training of two nodes."""
     specification = replace(
         _training(strategy, experiment, batch), cluster=as_simulated(Path("nominal"), profile, options)
     )

@@ -309,7 +309,7 @@ class EpochPredictor:
 
     @property
     def steps(self) -> int:
-        """In a whole epoch."""
+        """The number of steps in a whole epoch."""
         return self.outline.plan.steps_per_epoch
 
     def predict(self, profile: DeviceProfile) -> EpochCost:
@@ -357,7 +357,7 @@ class EpochPredictor:
         return least + (self.steps - least) % cycle
 
     def _short(self, steps: int, profile: DeviceProfile) -> NDArray[np.float64]:
-        """As `EpochCost`, for the whole training with this many steps per epoch."""
+        """The `_totals` of a dry run of the whole training, shortened to this many steps per epoch."""
         if profile is self.profile and steps in self._totals:
             return self._totals[steps]
         outline = self.outline.shortened(steps)
@@ -368,7 +368,10 @@ class EpochPredictor:
 
 
 def _totals(outline: Outline, result: DryRun) -> NDArray[np.float64]:
-    """As `EpochCost`, for all epochs together; but last the number of epochs that the workers have done."""
+    """The fields of `EpochCost` for all epochs of a dry run together.
+
+    The last entry is not the steps, but the number of epochs that the workers have done.
+    """
     workers, servers = ([result.ledgers[rank] for rank in ranks] for ranks in (outline.workers, outline.servers))
     kinds = ("compute", "exposed", "waiting", "compression")
     times = [sum([getattr(ledger, kind) for ledger in workers]) / 1e9 for kind in kinds]

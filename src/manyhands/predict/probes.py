@@ -155,7 +155,9 @@ def time_communication(place: ProcessRank, runtime: Runtime, sizes: Sequence[int
                 other_data.add_(1)
                 dist.barrier()
                 for name, value in trial(node, tensor).items():
-                    result.setdefault(name, []).extend([value] * (repeat >= 0))
+                    values = result.setdefault(name, [])
+                    if repeat >= 0:
+                        values.append(value)
         return results
 
     return {

@@ -74,7 +74,10 @@ class Case:
         return self.workers + parse_strategy(self.strategy).servers
 
     def specification(self, cluster: Processes | Simulated) -> Specification:
-        """The same for the real run and for its prediction, so that both have the same exchanges in the same steps."""
+        """The run of this case on a cluster.
+
+        The real run and its prediction both use it, so that they have the same exchanges in the same steps.
+        """
         strategy = parse_strategy(self.strategy)
         return Specification(
             task=self.task,

@@ -74,9 +74,9 @@ def advice_sheet(content: Json, name: str = "", *, trusted: bool = False) -> She
     tables = [_choices(content["by_bandwidth"])] if content["by_bandwidth"] else []
     tables += [_trained(content, content["options"])] if content["options"] else []
     shown = _lines(content, trusted)
-    hidden = [f"The commands run code from a file, so only {ADVICE} has them."] * (
-        len(shown) < len(_lines(content, True))
-    )
+    notes = list(content["notes"])
+    if len(shown) < len(_lines(content, True)):
+        notes.append(f"The commands run code from a file, so only {ADVICE} has them.")
     return Sheet(
         name=name,
         title=title.rstrip("."),
@@ -92,7 +92,7 @@ def advice_sheet(content: Json, name: str = "", *, trusted: bool = False) -> She
             ("profile", f"{profile['name']} ({profile['digest']})"),
             ("budget", f"{numbers.duration(budget['spent'])} of {numbers.duration(float(budget['seconds']))}"),
         ],
-        notes=[*content["notes"], *hidden],
+        notes=notes,
     )
 
 
@@ -182,16 +182,18 @@ def _spans(found: Json) -> list[tuple[int, float, float]]:
     return [(choice, own[0][1], own[-1][1]) for choice, own in ((choice, list(own)) for choice, own in groups)]
 
 
-def _choices(found: Json) -> Table:
-    is_estimated = not all(row["finalist"] for row in found["settings"])
+def _choices(by_bandwidth: Json) -> Table:
+    words = ""
+    if not all(row["finalist"] for row in by_bandwidth["settings"]):
+        words = "* marks an estimate for a setting that was no finalist. Ask again for that network."
     return Table(
         key="by_bandwidth",
         title="The winner by bandwidth",
-        words="* marks an estimate for a setting that was no finalist. Ask again for that network." * is_estimated,
+        words=words,
         header=["Winner", "From", "To"],
         rows=[
-            [_name(found["settings"][choice]), format_rate(low / 8), format_rate(high / 8)]
-            for choice, low, high in _spans(found)
+            [_name(by_bandwidth["settings"][choice]), format_rate(low / 8), format_rate(high / 8)]
+            for choice, low, high in _spans(by_bandwidth)
         ],
     )
 

@@ -56,12 +56,12 @@ class Answers:
 
     @property
     def columns(self) -> tuple[Column, ...]:
-        """Those of the table in a terminal."""
+        """The columns of the table in a terminal."""
         return (sweep_columns if self.varies_workers else columns)(self.target, self.headline)
 
     @property
     def wide_columns(self) -> tuple[Column, ...]:
-        """Those of the table on a page. If the workers vary, it is the table of that sweep, too."""
+        """The columns of the table on a page. If the workers vary, it is the table of that sweep, too."""
         return (wide_columns if self.varies_workers else columns)(self.target, self.headline)
 
     @property

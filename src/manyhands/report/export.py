@@ -141,7 +141,7 @@ def _plain(text: str) -> str:
 
 
 def _markdown(text: str) -> str:
-    """As text, in which no column, HTML or link can start."""
+    """Escape a text for Markdown, so that no column, HTML or link can start in it."""
     for mark in "\\`*_[]|":
         text = text.replace(mark, f"\\{mark}")
     return _plain(text).replace("&", "&amp;").replace("<", "&lt;")

@@ -70,7 +70,7 @@ def _nothing_learned(rows: Sequence[Row], who_has: str) -> str:
     than = "guessing" if measure.share and guessed(best.series.runs[0]) else "before the training"
     if not who_has:
         return f"No model has learned anything: the best test {measure.name}, {_score(best)}, is no better than {than}."
-    score = f"{'at best ' * (len(rows) > 1)}{_score(best)}"
+    score = f"at best {_score(best)}" if len(rows) > 1 else _score(best)
     return f"{who_has} learned nothing: a test {measure.name} of {score} is no better than {than}."
 
 
@@ -194,7 +194,7 @@ def _is_sure(speedups: Sequence[float]) -> bool:
 
 def _about(rows: Sequence[Row]) -> str:
     """The word before a ratio of estimated times."""
-    return "about " * any(row.time and row.time.is_rough for row in rows)
+    return "about " if any(row.time and row.time.is_rough for row in rows) else ""
 
 
 def _spread(ratios: Sequence[float], seeds: int) -> str:
@@ -323,8 +323,13 @@ def _communicating(row: Row) -> float:
 def _spend(rows: Sequence[Row], *, one: bool) -> str:
     """``spends 69 % of its time on communication and waiting``."""
     least = min(map(_communicating, rows))
-    share = numbers.percent(least, 0) if len(rows) == 1 else "most" if least > MOSTLY else "part"
-    slow = " for slow workers" * any(row.series.runs[0].stragglers for row in rows)
+    if len(rows) == 1:
+        share = numbers.percent(least, 0)
+    elif least > MOSTLY:
+        share = "most"
+    else:
+        share = "part"
+    slow = " for slow workers" if any(row.series.runs[0].stragglers for row in rows) else ""
     spend, whose = ("spends", "its") if one else ("spend", "their")
     return f"{spend} {share} of {whose} time on communication and waiting{slow}"
 

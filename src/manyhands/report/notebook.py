@@ -84,10 +84,11 @@ def run_sentence(run: RunView) -> str:
         return f"{who} has no results.{state}"
     row, headline = kept_row(run.record, run.history), run.headline
     amount, unit = (row["round"], "round") if row.get("round") else (row["epoch"] or 0, "epoch")
-    length = f"{amount:.4g} {unit}{'s' * (amount != 1)} and {numbers.timed(row['seconds'], run.clock)}"
+    units = unit if amount == 1 else f"{unit}s"
+    length = f"{amount:.4g} {units} and {numbers.timed(row['seconds'], run.clock)}"
     if (score := row.get(headline.key)) is None:
         return f"{who} has trained for {length}.{state}"
-    whose = " on the clients’ own models" * run.has_own_models
+    whose = " on the clients’ own models" if run.has_own_models else ""
     return f"{who} has a test {headline.name} of {numbers.measured(headline, score)}{whose} after {length}.{state}"
 
 
@@ -100,7 +101,7 @@ def run_html(run: RunView) -> str:
     table = Table(
         key="history",
         title=series[0].data_and_model,
-        words=f"These are {len(rows)} of {len(run.history)} evaluations." * (len(rows) < len(run.history)),
+        words=f"These are {len(rows)} of {len(run.history)} evaluations." if len(rows) < len(run.history) else "",
         header=[*(axis.title.capitalize() for axis in axes), f"{series[0].timing.capitalize()} time"],
         rows=[[axis.write(row.get(axis.key)) for axis in (*axes, TIME)] for row in rows],
     )
@@ -134,7 +135,7 @@ def study_html(contents: Contents, last: str) -> str:
 
 
 def _ranking(answers: Answers) -> Table:
-    columns = [one for one in answers.columns if any(one.text(row) != numbers.NONE for row in answers.shown)]
+    columns = [column for column in answers.columns if any(column.text(row) != numbers.NONE for row in answers.shown)]
 
     def rows() -> Iterator[list[str]]:
         for reason, group in (("", answers.rows), *answers.apart):
@@ -147,7 +148,7 @@ def _ranking(answers: Answers) -> Table:
     return Table(
         key="ranking",
         title=f"{answers.task}, {answers.circumstances}",
-        words=OWN_WORDS * any(row.series.runs[0].has_own_models for row in answers.shown),
+        words=OWN_WORDS if any(row.series.runs[0].has_own_models for row in answers.shown) else "",
         header=[column.heading for column in columns],
         rows=list(rows()),
     )

@@ -104,7 +104,7 @@ def _is_even(series: Sequence[Series]) -> bool:
 
 
 def _timelines(contents: Contents) -> list[Figure]:
-    """Those of the best and the worst series of each task."""
+    """The timelines of the best and the worst series of each task."""
     figures = []
     for opening in contents.openings:
         ranked = [row.series.label for row in opening.answers.rivals if row.series.workers > 1]

@@ -89,7 +89,8 @@ def _step(row: Json) -> str:
 
 
 def _described(row: Json) -> str:
-    plan = f"{row['name']}{', interleaved,' * (row['chunks'] > 1)} with micro-batches of {row['micro_batch']}"
+    name = f"{row['name']}, interleaved," if row["chunks"] > 1 else row["name"]
+    plan = f"{name} with micro-batches of {row['micro_batch']}"
     return f"{plan} and recomputation" if row["recompute"] == "full" else plan
 
 
@@ -103,13 +104,17 @@ def _on_fewer(content: Json, best: Json) -> str:
     part, whole = best["cluster"], content["cluster"]
     if part["gpus"] == 1 or part["per_host"] < whole["per_host"]:
         key, unit = "gpus", "GPU"
+    elif part["hosts"] * whole["sites"] >= whole["hosts"]:
+        key, unit = "sites", "site"
     else:
-        key, unit = ("sites", "site") if part["hosts"] * whole["sites"] >= whole["hosts"] else ("hosts", "host")
+        key, unit = "hosts", "host"
     subject = f"one {unit} is" if part[key] == 1 else f"{part[key]:,} {unit}s are"
     ratio = content["advised"]["seconds"] / best["seconds"]
+    factor = f"{_three_digits(ratio)} times" if ratio > 1.01 else "just"
+    where = " there" if part["gpus"] > 1 else ""
     return (
-        f"{subject} {f'{_three_digits(ratio)} times' if ratio > 1.01 else 'just'} as fast as {whole[key]:,}, for a "
-        f"batch of {content['batch']:,}. Use {_described(best)}{' there' * (part['gpus'] > 1)}: {_step(best)}"
+        f"{subject} {factor} as fast as {whole[key]:,}, for a batch of {content['batch']:,}. "
+        f"Use {_described(best)}{where}: {_step(best)}"
     )
 
 
@@ -175,9 +180,13 @@ def _job(content: Json) -> str:
     model, cluster = content["model"], content["cluster"]
     context = f" of {model['context']:,} tokens" if model["context"] else ""
     host = "a host" if cluster["hosts"] > 1 else "one host, without a network"
-    links = [f"{format_rate(cluster['inside'])} within {host}"] * (cluster["per_host"] > 1)
-    links += [f"{format_rate(cluster['network'])} for each of {cluster['hosts']} hosts"] * (cluster["hosts"] > 1)
-    links += [f"{format_rate(cluster['uplink'])} for each of {cluster['sites']} sites"] if cluster["uplink"] else []
+    links = []
+    if cluster["per_host"] > 1:
+        links.append(f"{format_rate(cluster['inside'])} within {host}")
+    if cluster["hosts"] > 1:
+        links.append(f"{format_rate(cluster['network'])} for each of {cluster['hosts']} hosts")
+    if cluster["uplink"]:
+        links.append(f"{format_rate(cluster['uplink'])} for each of {cluster['sites']} sites")
     links += [f"GPU {rank} taking {factor:g} times as long" for rank, factor in cluster["slow"].items()]
     trained = f" ({model['trained']:,} trained)" if model.get("trained", inf) < model["parameters"] else ""
     return (
@@ -191,9 +200,12 @@ def _trust(content: Json) -> str:
     cluster = content["cluster"]
     if cluster["checked"]:
         between = min(cluster["network"], cluster["uplink"] or inf) if cluster["hosts"] > 1 else inf
-        other = ", which had faster networks" * (between < FAST)
-        other += ". For a mixture of experts, the range is a guess" * content["model"].get("experts", False)
-        return f"Predicted, not measured. {cluster['title']} was checked against {cluster['checked']}{other}."
+        check = f"{cluster['title']} was checked against {cluster['checked']}"
+        if between < FAST:
+            check += ", which had faster networks"
+        if content["model"].get("experts", False):
+            check += ". For a mixture of experts, the range is a guess"
+        return f"Predicted, not measured. {check}."
     return f"Predicted, not measured. {cluster['title']} was not checked against measurements: the range is a guess."
 
 
@@ -214,16 +226,20 @@ def _commands(content: Json) -> Iterator[tuple[str, str]]:
         yield f"Accelerate. In your script, {'; '.join(best['remarks']['accelerate'])}:", best["accelerate"]
     elif best["torchtitan"]:
         differences = "; ".join(best["remarks"]["torchtitan"])
-        yield f"torchtitan 0.2{f', which can be slower ({differences})' * bool(differences)}:", best["torchtitan"]
+        caveat = f", which can be slower ({differences})" if differences else ""
+        yield f"torchtitan 0.2{caveat}:", best["torchtitan"]
 
 
 def _differences(row: Json, best: Json) -> str:
     """Where the command of ``manyhands train`` for a plan does not have the figures of the best plan."""
-    own, said = row["in_train"], ""
-    if own["memory"] != best["memory"] or own["seconds"] not in (None, best["seconds"]):
-        time = f" and {numbers.duration(own['seconds'])} per step" if own["seconds"] else ""
-        said = f". It needs {numbers.size(own['memory'])}{time}{', and may run out of memory' * own['tight']}"
-    return said if own["seconds"] else f"{said}. It sends a pipeline's messages {GLOO}"
+    in_train, text = row["in_train"], ""
+    if in_train["memory"] != best["memory"] or in_train["seconds"] not in (None, best["seconds"]):
+        text = f". It needs {numbers.size(in_train['memory'])}"
+        if in_train["seconds"]:
+            text += f" and {numbers.duration(in_train['seconds'])} per step"
+        if in_train["tight"]:
+            text += ", and may run out of memory"
+    return text if in_train["seconds"] else f"{text}. It sends a pipeline's messages {GLOO}"
 
 
 def _assumptions(content: Json) -> Iterator[str]:
@@ -265,7 +281,8 @@ def _notes(content: Json, rows: Sequence[Json]) -> Iterator[str]:
         yield "Not searched: hybrid sharding, context and expert parallelism, offloading."
     if impossible := [row for row in content["impossible"] if row["name"] != "DDP"]:
         first = f"{impossible[0]['name']}: {impossible[0]['why']}"
-        yield f"Skipped: {first}{f'; and {len(impossible) - 1} more' * (len(impossible) > 1)}."
+        more = f"; and {len(impossible) - 1} more" if len(impossible) > 1 else ""
+        yield f"Skipped: {first}{more}."
     if not content["ddp"]:
         yield "Plain DDP is impossible: the batch cannot be divided among all GPUs."
     if content["cluster"]["float16"]:
@@ -338,9 +355,9 @@ def plan_sheet(content: Json, name: str = "") -> Sheet:
         columns[kind] = _size_of(kind)
     rows, rates = _completed(content, content["plans"]), content["by_bandwidth"]
     by_rate: dict[str, Callable[[Json], str]] = {
-        "bandwidth": lambda row: format_rate(row["bits_per_second"] / 8) + " (yours)" * row["own"],
+        "bandwidth": lambda row: format_rate(row["bits_per_second"] / 8) + (" (yours)" if row["own"] else ""),
         "plan": lambda row: row["name"],
-        "step": lambda row: "≥ " * ("best" in row["at_least"]) + numbers.duration(row["best"]),
+        "step": lambda row: ("≥ " if "best" in row["at_least"] else "") + numbers.duration(row["best"]),
         "--layout": lambda row: row["layout"],
     }
     why: dict[str, Callable[[Json], str]] = {"mesh": lambda row: row["name"], "why": lambda row: row["why"]}

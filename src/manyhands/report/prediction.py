@@ -103,7 +103,8 @@ def terminal_advice(content: Json) -> None:
     _print([estimate_sentence(content)])
     terminal.console().print(for_terminal(["strategy", *ADVISED], lines, gap=0))
     _print([_reference(content)])
-    _print_notes(f"{len(options) - SHOWN} more in advice.json." * (len(options) > SHOWN), *_estimate_notes(content))
+    hidden = f"{len(options) - SHOWN} more in advice.json." if len(options) > SHOWN else ""
+    _print_notes(hidden, *_estimate_notes(content))
     _print([*map(refusal, content["not_predicted"]), WITH_BUDGET])
 
 
@@ -116,21 +117,24 @@ def estimate_sentence(content: Json) -> str:
 
     first = content["options"][0]
     sure = next((row for row in content["options"] if not row["optimistic"]), None)
-    found = [f"{named(sure)} looks fastest"] if sure else []
-    found += [f"{named(first)} may be {'faster' if sure else 'fastest'}"] * first["optimistic"]
-    return f"A quick estimate: at {numbers.network(first['bandwidth'], first['latency'])}, {', but '.join(found)}."
+    claims = [f"{named(sure)} looks fastest"] if sure else []
+    if first["optimistic"]:
+        claims.append(f"{named(first)} may be {'faster' if sure else 'fastest'}")
+    return f"A quick estimate: at {numbers.network(first['bandwidth'], first['latency'])}, {', but '.join(claims)}."
 
 
 def _estimate_notes(content: Json) -> list[str]:
     profile = content["profile"]["name"]
-    return [
+    notes = [
         f"Times are simulated, not measured, for {'an invented core' if profile == 'nominal' else profile}.",
         "goodput = throughput · statistical efficiency, N(m₀)/N(m), N(m) = Σ Δ (φ + m)/(φ + m₀), m = workers · batch.",
         "This assumes a learning rate that suits the batch: see lr in advice.json.",
         "* at best: the theory assumes exact mean gradients, and the cost of this strategy’s other steps is unknown.",
         "± is half of a 95 % interval from profile, noise scale and evaluations, not from seeds or the model of time.",
-        *["The profile has no spread: times are less certain than they look."] * (not any(content["spreads"].values())),
     ]
+    if not any(content["spreads"].values()):
+        notes.append("The profile has no spread: times are less certain than they look.")
+    return notes
 
 
 def _reference(content: Json) -> str:
@@ -206,7 +210,7 @@ def estimate_sheet(content: Json, name: str = "") -> Sheet:
     """What a report shows of a quick estimate."""
     headings = [short.replace("-\n", "").replace("/\n", "/").replace("\n", " ").capitalize() for short in ADVISED]
     rows = [
-        [row["strategy"] + " *" * row["optimistic"], *(text(row) for text in ADVISED.values())]
+        [row["strategy"] + (" *" if row["optimistic"] else ""), *(text(row) for text in ADVISED.values())]
         for row in content["options"]
     ]
     table = Table(key="estimate", title="Ranking", words=_reference(content), header=["Strategy", *headings], rows=rows)

@@ -33,12 +33,12 @@ class Ranking:
 
     @property
     def network(self) -> str:
-        """That of all rows, on which their order depends; empty if they differ or it is not known."""
+        """The network of all rows, on which their order depends; empty if they differ or it is not known."""
         return _network(self.rows)
 
     @property
     def rivals(self) -> tuple[Row, ...]:
-        """Those rows that have the most usual number of workers, the best first."""
+        """The rows that have the most usual number of workers, the best first."""
         rows = [row for row in self.rows if row.series.workers > 1] or self.rows
         counts = [row.series.workers for row in rows if row.time] or [row.series.workers for row in rows]
         workers = _most(counts, max(counts)) if counts else 0

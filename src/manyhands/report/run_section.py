@@ -230,7 +230,7 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
             ]
         )
     header = ("Node", "Role", "Samples", *parts.values(), "Overlap", "Messages", "algbw")
-    words = TIME_WORDS + ACTING_WORDS * acts + _shown(MOST_NODES, len(nodes))
+    words = TIME_WORDS + (ACTING_WORDS if acts else "") + _shown(MOST_NODES, len(nodes))
     return Table(key=key, title=f"Ledger: time, {numbers.timing(run.clock)}", words=words, header=header, rows=rows)
 
 

@@ -258,7 +258,7 @@ def conditions(series: Sequence[Series]) -> tuple[str, ...]:
 
 
 def styled(series: Sequence[Series]) -> list[Series]:
-    """The same series, each with its colour and dash."""
+    """Give each series its colour and dash."""
     looks = styles([one.strategy for one in series])
     return [replace(one, colour=colour, dash=dash) for one, (colour, dash) in zip(series, looks, strict=True)]
 
@@ -325,7 +325,7 @@ def _text(key: str, value: object) -> str:
 
 
 def short(text: str) -> str:
-    """Its beginning, if it is long, such as the edges of a graph."""
+    """Cut a long text, such as the edges of a graph, down to its beginning."""
     return text if len(text) <= _MOST else f"{text[: _MOST - 1]}…"
 
 

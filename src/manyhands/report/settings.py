@@ -63,7 +63,8 @@ def is_scaled(run: RunView) -> bool:
 def learning_rate(run: RunView) -> str:
     """The rate after scaling, before any schedule. For a run that has not recorded it, the one that it was given."""
     lr = finite(run.specification.get("lr"))
-    given = numbers.NONE if lr is None else f"{lr:.4g}{' before scaling' * is_scaled(run)}"
+    remark = " before scaling" if lr is not None and is_scaled(run) else ""
+    given = numbers.NONE if lr is None else f"{lr:.4g}{remark}"
     return _rates(run) or given
 
 

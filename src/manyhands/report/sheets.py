@@ -50,7 +50,7 @@ def as_table(table: Json) -> Table:
 
 
 def from_table(table: Table) -> Json:
-    """The inverse of `as_table`."""
+    """A table in the JSON form that a sheet holds; `as_table` converts it back."""
     return {
         "key": table.key,
         "title": table.title,
@@ -61,7 +61,7 @@ def from_table(table: Table) -> Json:
 
 
 def kept_apart(sheets: Sequence[Sheet]) -> tuple[Sheet, ...]:
-    """The same sheets for one report. If two have the same table, their keys begin with the names of their folders."""
+    """Prepare sheets for one report. If two have the same table, their keys begin with the names of their folders."""
     counts = Counter(table["key"] for sheet in sheets for table in sheet.tables)
     return tuple(
         _prefixed(sheet, prefix) if any(counts[table["key"]] > 1 for table in sheet.tables) else sheet

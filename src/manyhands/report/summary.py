@@ -106,12 +106,12 @@ def _replies(rows: Sequence[Row]) -> str:
 
 def _privacy(rows: Sequence[Row]) -> str:
     """What differential privacy guarantees to the clients."""
-    guaranteed = [
-        f"{in_text(row.series.label)} with {guarantee(facts)}"
-        + " for each of their records" * (facts.get("privacy_unit") == "record")
-        for row in rows
-        if "epsilon" in (facts := row.series.runs[0].facts) and "delta" in facts
-    ]
+    guaranteed = []
+    for row in rows:
+        facts = row.series.runs[0].facts
+        if "epsilon" in facts and "delta" in facts:
+            unit = " for each of their records" if facts.get("privacy_unit") == "record" else ""
+            guaranteed.append(f"{in_text(row.series.label)} with {guarantee(facts)}{unit}")
     return f"Differential privacy of the clients: {', '.join(guaranteed)}." if guaranteed else ""
 
 

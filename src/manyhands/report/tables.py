@@ -50,7 +50,7 @@ def for_terminal(
 
 
 def _title(text: str) -> list["rich.text.Text"]:
-    """Its own lines: the title of a table in ``rich`` is never wider than the table."""
+    """A title as lines of its own, because ``rich`` never makes the title of a table wider than the table."""
     from rich.text import Text
 
     return [Text(wrapped(text), style="table.title")] if text else []
@@ -314,10 +314,15 @@ def _final(headline: Measure) -> Column:
         if headline == ACCURACY
         else "Mean over the test samples or episodes"
     )
+
+    def text(row: Row) -> str:
+        score = numbers.measured(row.series.headline, row.score)
+        return score + OWN if row.series.runs[0].has_own_models else score
+
     return Column(
         f"Final test {headline.name}",
         f"final\n{headline.name}",
-        lambda row: numbers.measured(row.series.headline, row.score) + OWN * row.series.runs[0].has_own_models,
+        text,
         f"{what} at the last evaluation. It is never the best of several evaluations: tests select nothing. "
         "With several seeds: mean ± 95 % interval, t(0.975; n − 1) · s / √n for n seeds with standard deviation s. An "
         "interval that rounds to zero is not shown. " + OWN_WORDS,

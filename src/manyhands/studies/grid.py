@@ -145,7 +145,7 @@ def cluster_named(text: str) -> Cluster:
 
 
 def with_known_rates(runs: Sequence[Specification]) -> list[Specification]:
-    """The same runs with the learning rates that were chosen for `FIRST`.
+    """Give the runs the learning rates that were chosen for `FIRST`.
 
     With skewed data, a strategy that was not in the search may diverge: SCAFFOLD does. Then all keep their defaults.
     """
@@ -195,11 +195,9 @@ def until_first_target(run: Specification, *, evenly: bool) -> Specification:
     One worker needs a quarter of the epochs of eight, and every speedup rests on its time: it is evaluated more often.
     """
     run = replace(run, until=FIRST.until, validation=run.validation or FIRST.validation)
-    return (
-        replace(run, evaluate_every=0.05 if isinstance(run.strategy, Single) else FIRST.evaluate_every)
-        if evenly
-        else run
-    )
+    if not evenly:
+        return run
+    return replace(run, evaluate_every=0.05 if isinstance(run.strategy, Single) else FIRST.evaluate_every)
 
 
 def _check_stragglers(cluster: Simulated, workers: int) -> None:

@@ -116,7 +116,7 @@ class _Helper:
                 return
 
     def interrupt(self) -> None:
-        """As Ctrl-C does."""
+        """Interrupt the helper's process, as Ctrl-C does."""
         interrupt(self._process)
 
     def close(self) -> None:

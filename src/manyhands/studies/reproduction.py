@@ -69,7 +69,7 @@ class Published:
     """which rates, targets and stops are our own choice, and on which data we chose them"""
 
     def verdict(self, name: str, ours: Estimate | None) -> Verdict:
-        """That of one of the numbers, by the `RULE`."""
+        """The verdict on our estimate of one published number, by the `RULE`."""
         if ours is None:
             return "not run"
         if self.unknown_settings:
@@ -109,7 +109,7 @@ class Reproduction:
 
     @property
     def name(self) -> str:
-        """As on the command line."""
+        """The name of the reproduction on the command line."""
         return self.path.stem.replace("_", "-")
 
     @property

@@ -189,7 +189,9 @@ def _cost(trial: RunView) -> tuple[float, float, float]:
     if score is None:
         return inf, inf, inf
     loss = reading.final(trial, "validation_loss" if reading.is_validated(trial) else "test_loss")
-    return inf if seconds is None else seconds, -score if trial.headline.higher_is_better else score, loss or 0.0
+    time_cost = inf if seconds is None else seconds
+    score_cost = -score if trial.headline.higher_is_better else score
+    return time_cost, score_cost, loss or 0.0
 
 
 def _names(methods: Sequence[Specification]) -> list[str]:

@@ -18,8 +18,8 @@ def check_processes(count: int) -> None:
     """Raise UserError if this machine has too few cores or too little memory for so many processes."""
     advice = "use fewer --workers, or simulate them"
     cores = available_cores()
-    there = f"{cores} core{'s' * (cores > 1)}"
-    limits.PROCESSES.check(count / cores, f"this needs {count:,} processes on {there}", advice)
+    unit = "cores" if cores > 1 else "core"
+    limits.PROCESSES.check(count / cores, f"this needs {count:,} processes on {cores} {unit}", advice)
     check_memory(count * limits.BYTES_OF_A_PROCESS, f"{count:,} processes need at least", "number of --workers")
 
 

@@ -89,7 +89,7 @@ def seconds_of_others() -> float:
 
 @cache
 def processor_name() -> str:
-    """Such as ``AMD EPYC 7B13`` or ``Apple M2``."""
+    """The name of the processor, such as ``AMD EPYC 7B13`` or ``Apple M2``."""
     with suppress(OSError, subprocess.SubprocessError):
         if sys.platform == "darwin":
             command = ["/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string"]

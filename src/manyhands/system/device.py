@@ -75,7 +75,9 @@ def faster_device(seconds: Callable[[torch.device], float], at_once: int, nodes:
     except RuntimeError as error:  # such as a GPU that is too old for this torch, or full
         is_full = isinstance(error, torch.OutOfMemoryError)
         problem = "has too little memory" if is_full else f"fails with {str(error).partition(chr(10))[0]}"
-        warning = f"the run trains on the CPU, because the GPU {problem}" + f": {_LESS_MEMORY}" * is_full
+        warning = f"the run trains on the CPU, because the GPU {problem}"
+        if is_full:
+            warning += f": {_LESS_MEMORY}"
         terminal.warn([warning], always=True)
         return CPU, f"auto: the GPU {problem}"
     why = f"auto: a training step takes {format_seconds(on_gpu)} on the GPU"

@@ -100,7 +100,10 @@ def keep_freed_memory(below: int = 2**30) -> None:
 
 @contextmanager
 def freeing_at_once() -> Iterator[None]:
-    """The opposite, for a while. Small objects that stay between freed tensors would make the heap grow with each."""
+    """Make the C library return freed memory to the system at once, while the context lasts.
+
+    Otherwise, small objects that stay between freed tensors would make the heap grow with each tensor.
+    """
     before = _kept
     _keep(2**17, 2**20)
     try:
@@ -119,7 +122,10 @@ def _keep(block: int, top: int) -> None:
 
 
 def keep_heaps_of_threads() -> None:
-    """The same for other threads than the first. glibc gives them heaps of 64 MiB, and returns each that is empty."""
+    """Make the C library keep the freed memory of other threads than the first.
+
+    glibc gives them heaps of 64 MiB, and returns each heap that is empty.
+    """
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
         top_pad = -2
         ctypes.CDLL(None).mallopt(top_pad, 2**26)

@@ -8,7 +8,7 @@ LOOPBACK = "127.0.0.1"
 
 
 def interface_names() -> list[str]:
-    """Their names, as Gloo knows them. On Windows, those of `socket.if_nameindex` are others."""
+    """The names of the network interfaces, as Gloo knows them. On Windows, `socket.if_nameindex` gives others."""
     import psutil
 
     return list(psutil.net_if_addrs())

@@ -84,7 +84,7 @@ class Background:
 
     @property
     def status(self) -> int | None:
-        """Its exit status; None while it runs."""
+        """The exit status of the process; None while it runs."""
         return self._process.poll()
 
     def last_output(self, most: int) -> str:
@@ -99,7 +99,7 @@ class Background:
         return content.decode(errors="replace")
 
     def interrupt(self) -> None:
-        """As Ctrl-C in its own terminal would."""
+        """Interrupt the process, as Ctrl-C in its own terminal would."""
         if sys.platform == "win32":
             try:
                 self._process.send_signal(signal.CTRL_BREAK_EVENT)

@@ -81,14 +81,14 @@ def redirected(
 
 
 def _devices_in(values: Iterable[Any]) -> set[torch.device]:
-    """Those of all tensors among some arguments. ``tree_leaves`` would take longer than a small operation."""
-    found = set()
+    """The devices of all tensors among some arguments. ``tree_leaves`` would take longer than a small operation."""
+    devices = set()
     for value in values:
         if isinstance(value, Tensor):
-            found.add(value.device)
+            devices.add(value.device)
         elif isinstance(value, list | tuple | dict):
-            found |= _devices_in(value.values() if isinstance(value, dict) else value)
-    return found
+            devices |= _devices_in(value.values() if isinstance(value, dict) else value)
+    return devices
 
 
 def _numbered(device: torch.device) -> torch.device:

@@ -90,7 +90,7 @@ class Spill:
             return self._note(self._in_file(tensor.shape, tensor.dtype, content), 0, size)
 
     def zeros(self, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
-        """As `hold` for new zeros on the CPU. If there is no room for them, they are never in memory."""
+        """New zeros on the CPU, in memory or in a file. If there is no room for them, they are never in memory."""
         size = prod(shape) * dtype.itemsize
         with self._lock:
             if size < LEAST or self.in_memory + size <= self._room:

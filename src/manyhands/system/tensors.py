@@ -29,9 +29,9 @@ def to_float64(tensor: "Tensor") -> "Tensor":
 
 def shard(size: int, place: int, shards: int) -> slice:
     """One of ``shards`` parts of a vector of this size, as in `Tensor.tensor_split`."""
-    each, longer = divmod(size, shards)
-    start = place * each + min(place, longer)
-    return slice(start, start + each + (place < longer))
+    length, longer = divmod(size, shards)
+    start = place * length + min(place, longer)
+    return slice(start, start + length + (place < longer))
 
 
 def trainable(module: "nn.Module") -> "list[nn.Parameter]":
@@ -51,7 +51,7 @@ def count_parameters(module: "nn.Module") -> int:
 
 
 def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor]]":
-    """The tensors that a model changes itself, such as batch statistics, each with its layer and its name in it.
+    """The buffers that a model changes itself, such as batch statistics, each with its layer and its name in it.
 
     The examination before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
     """
@@ -66,7 +66,7 @@ def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor
 
 
 def floating(module: "nn.Module") -> "list[Tensor]":
-    """The tensors of `statistics_of`: they belong to the weights, in this order, after the parameters."""
+    """The buffers that `statistics_of` finds. They belong to the weights, in this order, after the parameters."""
     return [tensor for _, _, tensor in statistics_of(module)]
 
 

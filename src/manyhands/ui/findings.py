@@ -11,7 +11,7 @@ KINDS = {ADVICE: "advice", PLAN: "plan", PREDICTION: "prediction"}
 
 
 def title_and_sentence(file: Path) -> tuple[str, str]:
-    """For one of the `KINDS`; raises UserError if the file is damaged."""
+    """The title and the main sentence of a file of one of the `KINDS`. Raises UserError if it is damaged."""
     if file.name == PLAN:
         sheet = plan_sheet(read_plan(file.parent))
     elif file.name == PREDICTION:

@@ -68,7 +68,7 @@ class Form:
         return Reading(words=(self.command, *filled.words), value=value, errors=errors, note=note)
 
     def fill(self, value: Json) -> dict[str, str]:
-        """The inverse of `read`: texts by flag for a value in its JSON form, without defaults."""
+        """The texts of the fields, by flag, for a value in its JSON form. Fields at their default are skipped."""
         return _fill(self._options, value)
 
     def place(self, message: str) -> str:
@@ -127,7 +127,8 @@ class _Filled:
         given = text.split() if is_list(option.kind) else [text]
         value = read_texts(option.flag, option.kind, given)
         if option.kind is bool:  # the text says whether the flag is given, which may switch the option off
-            self.words.extend([option.flag] * value)
+            if value:
+                self.words.append(option.flag)
             return not option.default if value else option.default
         if value != option.default or (option.follows_recipe and recipe_of(self.texts.get("--task", ""))):
             self.words.extend([option.flag, *given])

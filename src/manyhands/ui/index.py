@@ -110,7 +110,7 @@ class Index:
         self.studies[study] = self.studies[study] | {"colours": dict(zip(ids, colours, strict=True))}
 
     def colour(self, id_: str) -> str:
-        """That of a run in the report of its study, or else that of its strategy."""
+        """The colour of a run in the report of its study, or else the colour of its strategy."""
         run = self.runs[id_]
         return str(self.studies.get(run["study"], {}).get("colours", {}).get(id_, run["colour"]))
 
@@ -145,11 +145,11 @@ class Index:
         return [id_ for id_ in self.studies.get(study, {}).get("runs", sorted(inside)) if id_ in inside]
 
     def in_order(self, ids: Sequence[str]) -> list[str]:
-        """As the report of their folder has them, which decides the colours."""
+        """Sort runs as the report of their folder does. This order decides their colours."""
         places = {
             id_: (study, place)
-            for study, own in list(self.studies.items())
-            for place, id_ in enumerate(own.get("runs", ()))
+            for study, summary in list(self.studies.items())
+            for place, id_ in enumerate(summary.get("runs", ()))
         }
         return sorted(ids, key=lambda id_: places.get(id_, (id_, 0)))
 
@@ -228,7 +228,7 @@ class Index:
 
 
 def _without_results(folder: Path, record: Json) -> RunView:
-    """As much of a run as decides its series."""
+    """A view of a run with only what decides its series."""
     return with_later_options(
         RunView(
             folder=folder,

@@ -53,8 +53,9 @@ class Job:
         if status in (None, 0) or self.interrupted:
             return None
         lines = [line for line in self.said.splitlines() if line.strip()]
-        ours = [line.removeprefix(ERROR) for line in lines if line.startswith(ERROR)]
-        return ours[-1] if ours else lines[-1] if lines else f"the command ended with status {status}"
+        if errors := [line.removeprefix(ERROR) for line in lines if line.startswith(ERROR)]:
+            return errors[-1]
+        return lines[-1] if lines else f"the command ended with status {status}"
 
     def to_json(self) -> Json:
         return {
@@ -103,8 +104,10 @@ class Launcher:
             raise UserError(f"{id_} is already running")
         if (folder / "run.json").exists():
             # A run that was started here has run its code already; one that was only resumed here may be of others.
-            trusted = known is not None and ("--resume" not in known.words or "--trust" in known.words)
-            return self._run(folder, ["train", "--resume", str(folder), *["--trust"] * trusted], new=False)
+            words = ["train", "--resume", str(folder)]
+            if known is not None and ("--resume" not in known.words or "--trust" in known.words):
+                words.append("--trust")
+            return self._run(folder, words, new=False)
         if known is None:
             raise UserError(f"{id_} was not started here: run its command again in a terminal")
         return self._run(folder, known.words, new=False)

@@ -65,7 +65,8 @@ class Views:
         folder = self.index.folder(id_)
         summary = self.index.runs.get(id_)
         if summary is None:
-            raise UserError(f"{id_} is {'a study, ' * (id_ in self.index.studies)}not a run")
+            what = "a study, not a run" if id_ in self.index.studies else "not a run"
+            raise UserError(f"{id_} is {what}")
         colour = self.index.colour(id_)
         detail = self._keep((id_, scale), (self.index.stamp(id_), colour), lambda: self._detail(folder, scale, colour))
         return {"run": summary | {"colour": colour}, **detail}

@@ -130,7 +130,7 @@ class BlockTopK(Sparse):
         return blocks.reshape(-1, tiling.size)
 
     def _numbers(self, blocks: "Tensor", tiling: "Tiling") -> "Tensor":
-        """The inverse of `_blocks`."""
+        """Put blocks, or their frequencies, together to the flat numbers of the matrices; the inverse of `_blocks`."""
         down, across = tiling.counts
         blocks = blocks.view(-1, across, tiling.height, tiling.width)
         if self.dct:
@@ -175,7 +175,7 @@ class Tiling(NamedTuple):
 
     @property
     def blocks(self) -> int:
-        """Those of all matrices."""
+        """The number of blocks in all matrices."""
         numbers: int = sum(layer.stop - layer.start for layer in self.layers)
         return prod(self.counts) * numbers // (self.rows * self.columns)
 

@@ -137,7 +137,7 @@ class Compression(Value):
         return 1.0
 
     def usual_quality(self, shapes: tuple[tuple[int, ...], ...]) -> float:
-        """As `quality`, but for normally distributed numbers instead of the worst vector."""
+        """The δ of `quality` for normally distributed numbers instead of the worst vector."""
         return self.quality(shapes)
 
     def encode(self, vector: "Tensor", stream: Stream) -> "Tensor":

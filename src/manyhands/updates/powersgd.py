@@ -109,7 +109,7 @@ class PowerSGD(Compression):
     def _join(
         self, p: "Sequence[Tensor]", q: "Sequence[Tensor]", rest: "Tensor", shapes: tuple[tuple[int, ...], ...]
     ) -> "Tensor":
-        """The inverse of `_split`, where the matrices are P Qᵀ."""
+        """One vector of the matrices P Qᵀ and all other numbers; the inverse of `_split`."""
         layout = _layout(shapes, self.rank)
         products = iter([left @ right.T for left, right in zip(p, q, strict=True)])
         others = iter(

@@ -53,7 +53,7 @@ class Privacy(Value):
         return {}
 
     def spent(self, phases: Sequence[tuple[float, int]]) -> dict[str, float | str]:
-        """The same for a run in which the rate has changed: each phase has its rate and its rounds."""
+        """The guarantee of a run in which the rate of participation has changed: each phase has its rate and rounds."""
         return self.facts(max(rate for rate, _ in phases), sum(rounds for _, rounds in phases))
 
 
@@ -242,7 +242,7 @@ class SecureAggregation:
         return torch.tensor([[other, self._seed(rank, other)] for other in (rank, *missing)])
 
     def _seed(self, rank: int, other: int) -> int:
-        """That of the mask that two clients share, or of a client's own mask."""
+        """The seed of the mask that two clients share, or of a client's own mask."""
         pair = min(rank, other), max(rank, other)
         return int(seeds.stream(self.seed, "mask", self.number, *pair).integers(2**63))
 
@@ -287,5 +287,5 @@ def _mask(seed: int, size: int) -> "Tensor":
 
 
 def _sign(rank: int, other: int) -> int:
-    """Of two clients that share a mask, one adds it and the other subtracts it."""
+    """The sign of a mask that two clients share: one adds it, and the other subtracts it."""
     return 1 if rank <= other else -1

@@ -1,4 +1,4 @@
-"""Statistics in messages: the numbers that a model changes itself, such as the variances of batch norm and counters.
+"""Statistics in messages: the buffers that a model changes itself, such as the variances of batch norm and counters.
 
 They are the end of every vector that has them. They are measurements on scales of their own, not steps of an optimizer:
 an error that is small for a gradient can make a variance negative. So they are only ever averaged.
@@ -19,7 +19,7 @@ def split(vector: "Tensor", statistics: int) -> "tuple[Tensor, Tensor]":
 
 
 def join(parameters: "Tensor", statistics: "Tensor") -> "Tensor":
-    """The inverse of `split`."""
+    """One vector of the parameters and the statistics after them; the inverse of `split`."""
     import torch
 
     return torch.cat([parameters, statistics]) if len(statistics) else parameters
@@ -38,7 +38,7 @@ def attach(payload: "Tensor", statistics: "Tensor") -> "Tensor":
 
 
 def detach(message: "Tensor", statistics: int) -> "tuple[Tensor, Tensor]":
-    """The inverse of `attach`, for at least one statistic."""
+    """Split a message that `attach` has made into its payload and its statistics. There must be at least one."""
     import torch
 
     payload, end = split(message, -(-4 * statistics // message.element_size()))

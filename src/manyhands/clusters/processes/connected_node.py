@@ -196,7 +196,7 @@ class ConnectedNode(Node):
     def _in_background(
         self, vector: Tensor, sizes: Sequence[int], collective: HalfRing, name: str
     ) -> Started[list[Tensor]]:
-        """As `_exchange`, while this node computes. Its time is hidden until the node waits for it."""
+        """Start an exchange that runs while this node computes. Its time is hidden until the node waits for it."""
         timer, exchange = self.timer, self._start_exchange(vector, sizes, collective, self.workers)
         timer.lap("exposed", name)
         start, ends = timer.moment(), list[Moment]()

@@ -33,7 +33,7 @@ class Connections:
 
     @property
     def nccl(self) -> dist.ProcessGroup | None:
-        """That of all workers, if each has a GPU of its own."""
+        """The NCCL group of all workers, if each has a GPU of its own."""
         return self._nccl.get(self._workers)
 
     def group_for(self, ranks: Ranks, tensor: Tensor) -> dist.ProcessGroup | None:

@@ -137,7 +137,7 @@ def beat_of(thread: int) -> Beat:
 
 
 def _beat_in_users_code(innermost: FrameType) -> Beat:
-    """It works, unless it is in a call such as ``dist.barrier()``."""
+    """The beat of a process in the user's code: it works, unless it is in a call such as ``dist.barrier()``."""
     if innermost.f_globals is vars(dist.distributed_c10d):
         for frame, line in traceback.walk_stack(innermost):
             package = frame.f_globals.get("__name__", "").partition(".")[0]
@@ -230,12 +230,16 @@ class Monitor:
         if complete := [(ranks, nccl) for ranks, nccl in groups if groups.count((ranks, nccl)) == len(ranks)]:
             return self._long_operation(*min(complete, key=lambda group: group[1]), timeouts)
         waits = [f"node {rank} {beat.text}" for rank, beat in self._beats.items()]
-        some = "; ".join(waits[:4] + [f"{len(waits) - 4} more wait"] * (len(waits) > 4))
+        some = "; ".join(waits[:4])
+        if len(waits) > 4:
+            some += f"; {len(waits) - 4} more wait"
         return f"all nodes have waited for each other for {self._timeout:g} s (--cluster.timeout): {some}"
 
     def _long_operation(self, ranks: tuple[int, ...], nccl: bool, timeouts: int) -> str:
         """All these nodes are in one operation. With Gloo, data moves then, over a link that may be slow."""
-        who = f"nodes {', '.join(map(str, ranks[:8]))}{', …' * (len(ranks) > 8)}"
+        who = f"nodes {', '.join(map(str, ranks[:8]))}"
+        if len(ranks) > 8:
+            who += ", …"
         limit = NCCL_TIMEOUTS * self._timeout
         if nccl and timeouts >= NCCL_TIMEOUTS:
             return (

@@ -25,7 +25,10 @@ FORGETFUL = (AllReduce, Pipeline, Single, TensorParallel, Zero)
 
 @dataclass(eq=False)
 class Holding:
-    """Of a process whose node has all weights. ``group``: the coordinators, if there are several."""
+    """What a process holds of the model if its node has all weights.
+
+    ``group``: the coordinators, if there are several.
+    """
 
     runtime: Runtime
     node: ProcessNode
@@ -78,7 +81,7 @@ class Holding:
 
 @dataclass(eq=False)
 class DividedHolding(Holding):
-    """The same if the model is divided. The weights of the run go to a file, one window at a time."""
+    """What a process holds of a divided model. The weights of the run go to a file, one window at a time."""
 
     division: Division
 

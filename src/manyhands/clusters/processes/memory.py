@@ -23,7 +23,7 @@ class ReusedVectors:
         self._storages: list[torch.UntypedStorage] = []
 
     def empty(self, size: int, like: Tensor) -> Tensor:
-        """As ``like.new_empty(size)``."""
+        """An uninitialized vector, as from ``like.new_empty(size)``. A large one on the CPU reuses free memory."""
         if not like.is_cpu or (needed := size * like.itemsize) < LARGE_VECTOR:
             return like.new_empty(size)
         free = sorted((one for one in self._storages if torch._C._storage_Use_Count(one._cdata) == 1), key=len)

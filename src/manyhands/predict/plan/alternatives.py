@@ -22,7 +22,7 @@ USUAL_LORA = Lora(rank=16)
 
 
 class SmallerCluster(NamedTuple):
-    """The same model and batch on some of the GPUs, with the plan that a search advises there."""
+    """A job on only some of its GPUs, with the plan that a search advises there. Model and batch stay the same."""
 
     job: TrainingJob
     plan: PredictedPlan
@@ -104,6 +104,6 @@ def _leaner(job: TrainingJob, adapted: Callable[[Lora], Model]) -> Iterator[tupl
 
 
 def _least_memory(job: TrainingJob) -> float:
-    """In bytes; infinite if the GPUs cannot share the job."""
+    """The bytes that the fullest GPU needs with the most frugal layout; infinite if the GPUs cannot share the job."""
     frugal = (replace(mesh, zero=3, recompute="full") for mesh in meshes_of(job)[0])
     return min((needs_of(job, layout) for layout in frugal), default=inf)

@@ -96,7 +96,10 @@ class Answer:
     def _advised(self) -> PredictedPlan:
         """The only plan that was asked for, or else the fastest that leaves room in the memory, if any does."""
         first, *others = self.ranking.plans
-        return self._with_room if (others or self.searched) and self._with_room else first
+        has_choice = bool(others) or self.searched
+        if has_choice and self._with_room:
+            return self._with_room
+        return first
 
     def _is_tight(self, plan: PredictedPlan) -> bool:
         return plan.fits and plan.needs > TIGHT * self.job.machines.memory
@@ -186,7 +189,7 @@ class Answer:
 
 
 def _seconds(job: TrainingJob, plans: Sequence[PredictedPlan]) -> dict[ParallelLayout, float]:
-    """In a job with other links: of the first plan, and of those like the others that could be the fastest.
+    """The seconds of a step in a job with other links, for the first plan and for those that could be the fastest.
 
     Without a pipeline, micro-batches and recomputation are chosen again. Long pipelines get a lower bound.
     """

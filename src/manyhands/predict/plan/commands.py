@@ -124,7 +124,7 @@ def _flags(axis: str, value: Strategy | Optimizer) -> list[str]:
 
 
 class ProgramSettings(NamedTuple):
-    """For another program."""
+    """The command or options with which another program, such as Accelerate, runs a plan."""
 
     words: str
     remarks: list[str]
@@ -160,7 +160,9 @@ def accelerate_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSett
         return None
     machines, zero, parts = job.machines, layout.sharded, layout.accumulate(job.batch)
     mixes = layout.itemsize < job.state_itemsize
-    precision = "no" if not mixes else "fp16" if _in_float16(job, layout) else "bf16"
+    precision = "no"
+    if mixes:
+        precision = "fp16" if _in_float16(job, layout) else "bf16"
     words = [f"accelerate launch --num_machines {machines.hosts} --num_processes {machines.size}"]
     remarks = [f"use a batch size of {layout.micro_batch}", *_for_script(job, layout)]
     if machines.hosts > 1:
@@ -239,7 +241,7 @@ def torchtitan_settings(job: TrainingJob, layout: ParallelLayout) -> ProgramSett
 
 
 def _float32_in_torchtitan(job: TrainingJob, layout: ParallelLayout) -> list[str]:
-    """Where it has wider numbers than the plan. A divided model gets mixed precision only from FSDP."""
+    """Where torchtitan has wider numbers than the plan. A divided model gets mixed precision only from FSDP."""
     gpu = job.machines.profile.gpu
     if layout.precision != "mixed":
         return []
@@ -247,5 +249,8 @@ def _float32_in_torchtitan(job: TrainingJob, layout: ParallelLayout) -> list[str
         return ["it has no float16"]
     if layout.data > 1:
         return ["it sends gradients in float32"]
-    alone = "without data parallelism, it computes in float32; --training.dtype bfloat16 has 16 bits for everything"
-    return [alone] * (layout.tensor * layout.pipeline > 1 and job.state_itemsize == 4)
+    if layout.tensor * layout.pipeline > 1 and job.state_itemsize == 4:
+        return [
+            "without data parallelism, it computes in float32; --training.dtype bfloat16 has 16 bits for everything"
+        ]
+    return []

@@ -53,7 +53,7 @@ class TrainingJob:
 
     @cached_property
     def in_train(self) -> "TrainingJob":
-        """The same job as ``manyhands train`` computes and stores it."""
+        """This job as ``manyhands train`` computes and stores it."""
         return self if self.model.is_task and not self.stated else replace(self, model=self.model.as_task, stated={})
 
     def memory_format(self, precision: Precision) -> MemoryFormat:

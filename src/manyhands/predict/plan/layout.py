@@ -82,7 +82,7 @@ class ParallelLayout:
         return batch // (self.data * self.micro_batch)
 
     def __str__(self) -> str:
-        """As ``--layout`` takes it."""
+        """The layout as a text that ``--layout`` accepts."""
         usual, always = asdict(ParallelLayout()), ("data", "micro_batch", "recompute")
         given = {key: value for key, value in asdict(self).items() if value != usual[key] or key in always}
         return ",".join(f"{key.replace('_', '-')}={value}" for key, value in given.items())

@@ -77,8 +77,10 @@ class Machines:
 
 
 def memory_for_tensors(profile: DeviceProfile, given: str) -> float:
-    """In bytes. Only of GPUs is it known."""
-    return bytes_of(given) if given else USABLE * profile.gpu.memory if profile.gpu else inf
+    """The bytes that a device has for tensors. Unless they are ``given``, only a GPU has a known limit."""
+    if given:
+        return bytes_of(given)
+    return USABLE * profile.gpu.memory if profile.gpu else inf
 
 
 def _tier(workers: int, network: NetworkKind) -> Tier:

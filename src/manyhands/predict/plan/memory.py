@@ -16,17 +16,21 @@ def needs_of(job: TrainingJob, layout: ParallelLayout) -> float:
 
 
 def memory_of(job: TrainingJob, layout: ParallelLayout) -> dict[str, float]:
-    """The same by kind."""
-    parts, found = min(layout.accumulate(job.batch), 3 * layout.pipeline), []  # more are never under way
+    """The bytes of the fullest GPU at its peak, by kind: weights, gradients, optimizer and activations."""
+    parts = min(layout.accumulate(job.batch), 3 * layout.pipeline)  # more are never under way
+    by_stage = []
     for stage, waiting in zip(stages_of(job, layout), _waiting(layout.schedule, layout.pipeline, parts), strict=True):
         state = _state_in_train(job, stage, layout, waiting) if job.is_for_train else _state(job, stage, layout)
         state["weights"] += _frozen(stage, layout)
-        found.append(state | {"activations": _activations(stage, layout, waiting)})
-    return max(found, key=lambda memory: sum(memory.values()))
+        by_stage.append(state | {"activations": _activations(stage, layout, waiting)})
+    return max(by_stage, key=lambda memory: sum(memory.values()))
 
 
 def _state(job: TrainingJob, stage: Stage, layout: ParallelLayout) -> dict[str, float]:
-    """As in Rajbhandari et al. 2020, but with gradients as wide as the optimizer's state, as PyTorch keeps them."""
+    """The bytes of the weights, gradients and optimizer state of a stage, as in Rajbhandari et al. 2020.
+
+    Unlike there, gradients are as wide as the optimizer's state, because PyTorch keeps them so.
+    """
     whole, size = sum(chunk.parameters for chunk in stage), job.state_itemsize
     share, zero = whole / layout.data, layout.sharded
     exact = size if size > layout.itemsize else 0  # the optimizer's own weights

@@ -70,7 +70,7 @@ def predict_methods(
 
 
 def _predict(job: TrainingJob, plans: Sequence[PredictedPlan], strategy: Strategy) -> StrategyPlan:
-    """With the fastest copies of these plans that leave room for what the strategy keeps.
+    """Predict a strategy with the fastest copies of these plans that leave room for what it keeps.
 
     Raises UserError if there are none, or if the strategy is not for such a job.
     """
@@ -94,7 +94,10 @@ def _without_others(plan: PredictedPlan) -> float:
 
 @lru_cache(maxsize=16)
 def _for_itself(job: TrainingJob, layout: ParallelLayout) -> PredictedPlan:
-    """The same mesh with what is fastest for one copy, which has no all-reduce to hide, and with room for `KEPT`."""
+    """A plan for this mesh that is tuned for one copy of the model, and leaves room for `KEPT`.
+
+    One copy has no all-reduce to hide.
+    """
     holders = layout.tensor * layout.pipeline
     room = TIGHT * job.machines.memory - KEPT * job.model.trained / holders
     machines = replace(job.machines, size=holders, memory=room, sites=1, uplink=None, slow={})

@@ -137,7 +137,7 @@ class Model:
 
     @property
     def has_adapters(self) -> bool:
-        """Or anything else that leaves most of it frozen."""
+        """Whether the model has LoRA adapters, or anything else that leaves most of it frozen."""
         return bool(self.lora) or self.frozen > self.trained
 
     @cached_property
@@ -153,7 +153,10 @@ class Model:
 
     @property
     def flops(self) -> float:
-        """Of both passes of a sample, without recomputation: what MFU counts (Chowdhery et al. 2022, appendix B)."""
+        """The FLOPs of the forward and backward pass of a sample, without recomputation.
+
+        This is what MFU counts (Chowdhery et al. 2022, appendix B).
+        """
         return (1 + 2 * self.backward) * sum(block.flops for block in self.blocks) - self.work.frozen
 
 

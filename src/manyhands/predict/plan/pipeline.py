@@ -57,7 +57,7 @@ class StageChain:
         return [end + own - short.ends[0] for own in short.ends]
 
     def simulate(self, parts: int) -> "PipelineStep":
-        """With all passes and messages."""
+        """Simulate a step of ``parts`` micro-batches with all its passes and messages."""
         step = PipelineStep(self, parts)
         step.run()
         return step

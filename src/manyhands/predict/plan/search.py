@@ -84,7 +84,7 @@ def best_with(job: TrainingJob, fields: Fields) -> PredictedPlan:
 
 
 def tuned(job: TrainingJob, layout: ParallelLayout) -> PredictedPlan:
-    """The same layout with the best micro-batches and recomputation."""
+    """The plan for a layout after its micro-batches and recomputation are tuned."""
     return best_with(job, {key: value for key, value in asdict(layout).items() if key not in _TUNED})
 
 
@@ -107,7 +107,10 @@ def plain_ddp(job: TrainingJob, given: Fields) -> PredictedPlan | None:
 
 
 def fastest(job: TrainingJob, layouts: Iterable[ParallelLayout], hopeless: float = inf) -> PredictedPlan:
-    """Of at least one layout. It simulates the most promising, and those that could beat both that and ``hopeless``."""
+    """The plan for the fastest of the layouts, of which there must be at least one.
+
+    This simulates the most promising layout, and then only those that could beat both it and ``hopeless``.
+    """
     bounds = {layout: StepModel(job, layout).least_seconds for layout in layouts}
     first, *others = sorted(bounds, key=bounds.__getitem__)
     best = PredictedPlan.of(job, first)
@@ -184,7 +187,7 @@ def _text(mesh: ParallelLayout) -> str:
 
 
 def _stages_of_zero(mesh: ParallelLayout) -> list[int]:
-    """Those that differ from each other."""
+    """The stages of ZeRO that differ from each other on this mesh."""
     return sorted({replace(mesh, zero=zero).sharded for zero in (0, 1, 2, 3)})
 
 

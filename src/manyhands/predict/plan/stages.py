@@ -68,7 +68,7 @@ class Chunk:
 
     @cached_property
     def checkpoints(self) -> float:
-        """The same with recomputation."""
+        """The numbers that recomputation keeps for each sample that waits for its backward pass."""
         return self.inputs + sum(block.outputs for block in self.body.blocks[:-1])
 
     @cached_property

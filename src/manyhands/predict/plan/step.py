@@ -71,13 +71,13 @@ class StepModel:
 
     @property
     def compute_seconds(self) -> float:
-        """In which an average GPU computes."""
-        passes = self._parts * sum(one.compute for own in self._passes for one in own)
+        """The seconds of a step in which an average GPU computes."""
+        passes = self._parts * sum(chunk.compute for stage in self._passes for chunk in stage)
         return (passes + sum(map(self._update, self._stages))) / len(self._stages)
 
     @property
     def update_seconds(self) -> float:
-        """Of the optimizer at the fullest GPU."""
+        """The seconds of the optimizer's step at the fullest GPU."""
         return max(map(self._update, self._stages))
 
     @property
@@ -90,7 +90,7 @@ class StepModel:
 
     @property
     def bytes_sent(self) -> float:
-        """By the GPU that sends most."""
+        """The bytes of a step from the GPU that sends most."""
         layout, found = self.layout, []
         for number, stage in enumerate(self._stages):
             exchanged = sum(size * count for chunk in stage for size, count in chunk.exchanges.items())
@@ -119,7 +119,7 @@ class StepModel:
 
     @cached_property
     def _passes(self) -> list[list[Passes]]:
-        """By stage and chunk."""
+        """The passes of each chunk, by stage."""
         return [[self._passes_of(chunk) for chunk in stage] for stage in self._stages]
 
     def _passes_of(self, chunk: Chunk, slower: float = 1.0) -> Passes:

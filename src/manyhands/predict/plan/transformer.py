@@ -41,7 +41,7 @@ class Transformer:
     """the layers that attend to all tokens nevertheless"""
 
     def model(self, name: str, context: int | None, lora: Lora | None = None) -> Model:
-        """With so many tokens in a sample. Raises UserError if ``lora`` names no layer."""
+        """The model with ``context`` tokens in a sample. Raises UserError if ``lora`` names no layer."""
         tokens = context or min(USUAL_CONTEXT, self.positions or USUAL_CONTEXT)
         model = Model(
             name=name,
@@ -51,7 +51,7 @@ class Transformer:
             tokens=tokens,
             task="" if lora else self._task(tokens),  # adapters are of no use on the random weights of that task
             check=self._check,
-            tied=self.vocabulary * self.width * (self.tied and not lora),
+            tied=self.vocabulary * self.width if self.tied and not lora else 0,
             traced=False,
             lora=lora,
         )

@@ -16,7 +16,12 @@ WAITING = 2.0
 def range_of(job: TrainingJob, plan: PredictedPlan) -> tuple[float, float]:
     """The least and the most seconds of a step. The most are for slower software, unless the user has stated theirs."""
     gpu, compute = job.machines.profile.gpu, plan.time.compute
-    factor = EXPERTS if job.model.has_experts else gpu.error if gpu else UNCHECKED
+    if job.model.has_experts:
+        factor = EXPERTS
+    elif gpu:
+        factor = gpu.error
+    else:
+        factor = UNCHECKED
     slower = {"memory_format": "contiguous"} if job.model.work.images else {}
     if job.software.kernels == "fused" and job.software.weights != "fp32":  # many programs for fine-tuning are eager
         slower["kernels"] = "eager"

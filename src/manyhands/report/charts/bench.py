@@ -38,7 +38,10 @@ def bench_figures(tables: Sequence[Json]) -> dict[str, list[Figure]]:
 
 
 def _true(figure: Figure) -> Figure:
-    """Its caption names bars only if it has some: a simulation is not repeated, and one seed has no interval."""
+    """The figure with a caption that names error bars only if it has some.
+
+    A simulation is not repeated, and one seed has no interval.
+    """
     drawn = figure.chart.spec["datasets"].get("lines", [])
     if any(low is not None for line in drawn if line["width"] != 1 for low in line["low"]):
         return figure

@@ -67,7 +67,7 @@ def client_figures(series: Sequence[Series]) -> list[Figure]:
     return [
         Figure(
             key="fairness",
-            title=f"Accuracy of the clients, from the worst{' tenth' * tenths} to the best",
+            title=f"Accuracy of the clients, from the {'worst tenth' if tenths else 'worst'} to the best",
             caption=f"{FAIRNESS} {GAIN_WORDS}",
             chart=chart,
         ),

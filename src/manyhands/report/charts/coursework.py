@@ -36,7 +36,10 @@ LARGEST_MATRIX = 100  # classes of a confusion matrix on paper, where it shows o
 
 
 def coursework_figures(rows: Sequence[Row]) -> list[Figure]:
-    """Those for which the runs have numbers; for each task and condition, as one chart would be too crowded."""
+    """The figures for coursework for which the runs have numbers.
+
+    Each task and condition gets its own, because one chart would be too crowded.
+    """
     found = []
     tasks = list(dict.fromkeys(row.series.task for row in rows))
     for task, of in zip(tasks, prefixes(tasks), strict=True):
@@ -79,7 +82,10 @@ def _of_classes(rows: Sequence[Row]) -> list[Figure]:
 
 
 def _of_condition(rows: Sequence[Row]) -> list[Figure]:
-    """They show simulated and real runs together: no chart has seconds, and a speedup is within one clock."""
+    """The figures of one condition.
+
+    They show simulated and real runs together: no chart has seconds, and a speedup is within one clock.
+    """
     shown, note = _choose(rows, MOST)
     series, families = [row.series for row in shown], {row.series.family for row in shown}
     target = rows[0].target

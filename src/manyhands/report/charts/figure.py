@@ -220,7 +220,7 @@ def _line(line: Line, x: Axis, y: Axis, *, faint: bool) -> Json:
 
 
 def _numbers(point: Point, *, log: bool) -> tuple[float | None, ...]:
-    """Its place, its value and the ends of its interval. A logarithmic axis has no place for zero."""
+    """The x of a point, its value and the ends of its interval. A logarithmic axis has no place for zero."""
     value, half = (point.y.mean, point.y.half) if isinstance(point.y, Estimate) else (point.y, None)
     if value is None or (log and value <= 0):
         return point.x, None, None, None

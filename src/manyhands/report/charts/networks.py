@@ -148,7 +148,7 @@ class ByNetwork:
         return list(map(self._winner, self.times)).index(self._winner(network))
 
     def _as_fast(self, network: str) -> list[str]:
-        """The others whose difference to the fastest could be due to chance."""
+        """The names of the series whose difference to the fastest on this network could be due to chance."""
         best, seconds = self.fastest(network), partial(seconds_to_target, target=self.target)
         times = {one: _on(one, network).by_seed(seconds) for one in self.series if self.time(network, one)}
         others = [one for one in times if best in times and one not in (best, *self.baselines)]
@@ -253,7 +253,7 @@ def _networks(series: Series) -> list[str]:
 
 
 def _on(series: Series, network: str) -> Series:
-    """The same series with the times of another network."""
+    """A copy of the series with the times of another network."""
 
     def retimed(run: RunView) -> RunView:
         times = next(one for one in run.record["networks"] if one["name"] == network)

@@ -129,7 +129,7 @@ def _window(nodes: Sequence[Lane], skipped: int) -> tuple[int, int]:
 
 
 def _joined(node: Lane, gap: float) -> Lane:
-    """The same node, if it did many steps, with a single span for all steps between two pauses longer than ``gap``."""
+    """If a node did many steps, join all steps between two pauses longer than ``gap`` into a single span."""
     if len(node.steps) <= MOST_STEPS:
         return node
     groups: list[list[Span]] = []

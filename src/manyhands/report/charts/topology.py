@@ -165,7 +165,7 @@ def _grid(mesh: tuple[int, int, int]) -> Places:
 
 
 def _spread(place: int, count: int, reach: float) -> float:
-    """One of several equal steps from -reach to reach."""
+    """The position at ``place`` among ``count`` evenly spaced ones from -reach to reach."""
     return round(reach * (2 * place / (count - 1) - 1), 4) if count > 1 else 0.0
 
 
