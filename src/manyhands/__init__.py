@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from manyhands.advice.advisor import advise as advise
     from manyhands.advice.folder import Advice as Advice
     from manyhands.clusters.backend import Backend as Backend
+    from manyhands.clusters.sites.joining import join as join
     from manyhands.comparison import Study as Study
     from manyhands.comparison import compare as compare
     from manyhands.errors import RunError as RunError
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from manyhands.experiment.cluster import Simulated as Simulated
     from manyhands.experiment.cluster import Sites as Sites
     from manyhands.experiment.specification import Specification as Specification
-    from manyhands.lab import join as join
     from manyhands.lab import replay as replay
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
@@ -71,7 +71,7 @@ _HOMES = {
     "advise": "manyhands.advice.advisor",
     "compare": "manyhands.comparison",
     "distribute": "manyhands.own_loop.run",
-    "join": "manyhands.lab",
+    "join": "manyhands.clusters.sites.joining",
     "load_model": "manyhands.trained.model",
     "load_task": "manyhands.tasks.registry",
     "register": "manyhands.strategies.base",

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from manyhands.clusters.run import as_chosen
+from manyhands._compat.legacy import Legacy
 from manyhands.errors import UserError
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Simulated, Sites
@@ -15,12 +15,12 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import choose_hardware
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification, read_specification
-from manyhands.experiment.stored import as_begun, task_as_begun
 from manyhands.preparation import prepare_as
 from manyhands.runs.client_models import INDEX, ClientModels, has_own_models, only_shared, rank_of
 from manyhands.runs.folder import RunFolder
 from manyhands.system import terminal
 from manyhands.tasks.task import Task
+from manyhands.trainer.run_record import with_chosen_hardware
 from manyhands.training.evaluation import Evaluation
 
 
@@ -112,15 +112,17 @@ def _ranks(experiment: Experiment, client: str | int | None, names: list[list[st
 
 def _runtime(run: RunFolder, specification: Specification, task: Task | None, data_dir: Path | None) -> Runtime:
     record = run.read_run()
-    evaluates = record.get("kernels", {}).get("chosen") == "winograd"  # most compute only gradients
-    specification = replace(as_chosen(run, specification), kernels="auto" if evaluates else "torch")
-    task = task_as_begun(record, specification, task, data_dir)
-    experiment = as_begun(record, prepare_as(Experiment, specification, task, data_dir, trains=False))
+    kernels_evaluate = record.get("kernels", {}).get("chosen") == "winograd"  # most compute only gradients
+    specification = with_chosen_hardware(specification, record)
+    specification = replace(specification, kernels="auto" if kernels_evaluate else "torch")
+    legacy = Legacy(record)
+    task = legacy.restore_task(specification, task, data_dir)
+    experiment = legacy.restore(prepare_as(Experiment, specification, task, data_dir, trains=False))
     return Runtime(experiment, choose_hardware(experiment))
 
 
 class _CheckpointedModels:
-    """As `ClientModels`, for a run that has the weights of its clients only in its last checkpoint."""
+    """The models of the clients, for a run that has their weights only in its last checkpoint."""
 
     def __init__(self, run: RunFolder, runtime: Runtime, checkpoint: Checkpoint) -> None:
         self._checkpoint, self._learner, self._evaluator = checkpoint, runtime.make_learner(), Evaluator(runtime)

@@ -1,6 +1,6 @@
 """From a specification and a task to an experiment: the data that it uses, its model, and the task's defaults."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -12,21 +12,12 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
 from manyhands.clusters.backend import backend_of
-from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.sites.checks import check_specification
-from manyhands.clusters.sites.experiments import (
-    SitesExperiment,
-    without_data,
-)
-from manyhands.clusters.sites.server_task import server_experiment
 from manyhands.errors import UserError
 from manyhands.experiment import checks, fidelity
-from manyhands.experiment.cluster import Sites
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.placement import holds_shares
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification
 from manyhands.experiment.split import with_classes_of_data
-from manyhands.experiment.stored_tables import check_pretrained
 from manyhands.experiment.table_defaults import with_table_defaults
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
@@ -40,33 +31,56 @@ from manyhands.system.machine_memory import check_memory
 from manyhands.system.paging import is_paging, paged
 from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.partition import Groups, Iid
-from manyhands.tasks.profile import Traits
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.sources import Items
+from manyhands.tasks.tables.schema import SCHEMA, Schema
 from manyhands.tasks.task import Metric, Task
-from manyhands.training.inspection.adoption import Adopted, adopt, build, made_once
+from manyhands.training.inspection.adoption import Adopted, adopt, made_once
 from manyhands.training.inspection.examination import examine
 from manyhands.training.inspection.models import structure
 from manyhands.training.parallel.recomputation import blocks_to_recompute
 from manyhands.training.reader import holds_open_files
-from manyhands.training.torch_optimizer import base_lr, optimizer_for
 
 AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
 
 
 def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
     """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
-    if isinstance(specification.cluster, Sites):
-        experiment = server_experiment(specification, task, _prepare_server)
-    else:
+    experiment = backend_of(specification.cluster).prepare(specification, task)
+    if experiment is None:
         experiment = prepare_as(Experiment, specification, task, data_dir)
     _check_memory(experiment)
     return experiment
 
 
-def outline(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Outline:
-    """As `prepare`, for a dry run, which does not need the partition of the samples."""
-    return prepare_as(Outline, specification, task, data_dir)
+def prepare_as(
+    kind: type[AnyExperiment],
+    specification: Specification,
+    task: Task | None,
+    data_dir: Path | None,
+    trains: bool = True,
+) -> AnyExperiment:
+    """An experiment of some kind, after all checks. If it never ``trains``, its batches are not checked."""
+    backend = backend_of(specification.cluster)
+    if backend.starts_processes:
+        check_processes(specification.nodes)
+
+    task = task or load_task(specification.task, data_dir, augment=specification.augment)
+    if not task.has_data:
+        raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
+    task = _with_data(task, specification)
+    if backend.starts_processes:
+        task = _for_other_processes(task)
+    fidelity.check_own_update(specification, task)
+    fidelity.check_loss_mean(specification)
+
+    with paged(holds_shares(specification) and not kind.is_dry_run):
+        task = _examined(adopt(task), specification, predicts=kind.is_dry_run)
+        experiment = _checked(kind, specification, task, trains)
+    backend.check(experiment)
+    if specification.device != "auto":
+        read_device(specification.device)
+    return experiment
 
 
 class Preparations:
@@ -78,16 +92,13 @@ class Preparations:
         """each examined task, and its seed if it works only for one"""
 
     def prepare(self, specification: Specification) -> Experiment:
-        """As `prepare`."""
-        experiment = self._prepare_as(Experiment, specification)
+        """The experiment of one run. Raises UserError if the specification is impossible."""
+        experiment = self.prepare_as(Experiment, specification)
         _check_memory(experiment)
         return experiment
 
-    def outline(self, specification: Specification) -> Outline:
-        """As `outline`, for a task that this machine can train."""
-        return self._prepare_as(Outline, specification)
-
-    def _prepare_as(self, kind: Callable[..., AnyExperiment], run: Specification) -> AnyExperiment:
+    def prepare_as(self, kind: type[AnyExperiment], run: Specification) -> AnyExperiment:
+        """An experiment of some kind, such as that of a dry run, for a task that this machine can train."""
         if holds_shares(run) or not self._task.has_data or self._task.acting:
             return prepare_as(kind, run, self._task, None)
         data = run.samples, run.test_samples, run.validation, run.partition.assigning.by_class
@@ -96,66 +107,25 @@ class Preparations:
         fidelity.check_loss_mean(run)
         if key not in self._known or self._known[key][1] not in (None, run.seed):
             adopted = adopt(_with_data(self._task, run))
-            self._known[key] = _examined(adopted, run, predicts=False), run.seed if adopted.loads else None
+            only_seed = run.seed if adopted.loads else None
+            self._known[key] = _examined(adopted, run, predicts=False), only_seed
         experiment = _checked(kind, run, self._known[key][0], trains=True)
         backend_of(run.cluster).check(experiment)
         return experiment
 
 
-def _prepare_server(specification: Specification, given: Task) -> Experiment:
-    """The experiment of a server of sites, which never looks at data. The checks that need samples are the sites'."""
-    check_specification(specification)
-    fidelity.check_own_update(specification, given)
-    fidelity.check_loss_mean(specification)
-    task = _adapted(adopt(without_data(given)), specification)
-    lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
-    task = replace(task, traits=Traits(lr=lr))
-    specification = replace(_for_task(specification, task), evaluate_untrained=True)
-    experiment = SitesExperiment(specification, task, clients=given.clients)
-    checks.check_server(experiment)
-    backend_of(specification.cluster).check(experiment)
-    return experiment
-
-
-def prepare_as(
-    kind: Callable[..., AnyExperiment],
-    specification: Specification,
-    task: Task | None,
-    data_dir: Path | None,
-    trains: bool = True,
-) -> AnyExperiment:
-    """An experiment of some kind, after all checks; without ``trains``, not those of its batches."""
-    backend = backend_of(specification.cluster)
-    if backend.starts_processes:
-        check_processes(specification.nodes)
-    task = task or load_task(specification.task, data_dir, augment=specification.augment)
-    if not task.has_data:
-        raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
-    task = _with_data(task, specification)
-    task = _for_other_processes(task) if backend.starts_processes else task
-    fidelity.check_own_update(specification, task)
-    fidelity.check_loss_mean(specification)
-    with paged(holds_shares(specification) and kind is not Outline):
-        task = _examined(adopt(task), specification, predicts=kind is Outline)
-        experiment = _checked(kind, specification, task, trains)
-    backend.check(experiment)
-    if specification.device != "auto":
-        read_device(specification.device)
-    return experiment
-
-
 def _examined(adopted: Adopted, specification: Specification, *, predicts: bool) -> Task:
     """The task with what its model shows. `Preparations` lists the options on which that depends."""
-    task = examine(_adapted(adopted, specification), adopted, batch_size=specification.batch_size, predicts=predicts)
+    task = examine(
+        with_trained_model(adopted, specification), adopted, batch_size=specification.batch_size, predicts=predicts
+    )
     task = with_classes_of_data(task, specification, adopted.task.classes)
     return fidelity.with_loss_weights(task) if specification.loss_mean == "global" else task
 
 
-def _checked(
-    kind: Callable[..., AnyExperiment], specification: Specification, task: Task, trains: bool
-) -> AnyExperiment:
+def _checked(kind: type[AnyExperiment], specification: Specification, task: Task, trains: bool) -> AnyExperiment:
     """The experiment of an examined task."""
-    specification = _for_task(specification, task)
+    specification = with_task_defaults(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
         specification = replace(specification, evaluate_untrained=True)  # so there is a checkpoint from the start
@@ -201,8 +171,8 @@ def _for_other_processes(task: Task) -> Task:
     return task.without_open_files(partial(holds_open_files, when_sent=True))
 
 
-def _adapted(adopted: Adopted, specification: Specification) -> Task:
-    """The task with the model that the run trains."""
+def with_trained_model(adopted: Adopted, specification: Specification) -> Task:
+    """The task with the model that the run trains: pretrained or with LoRA adapters, if the run asks for that."""
     task = adopted.task
     if specification.pretrained:
         task = _pretrained(adopted, RunFolder(Path(specification.pretrained)))
@@ -211,16 +181,19 @@ def _adapted(adopted: Adopted, specification: Specification) -> Task:
     return made_once(task, specification.seed) if adopted.loads else task
 
 
-def _for_task(specification: Specification, task: Task) -> Specification:
+def with_task_defaults(specification: Specification, task: Task) -> Specification:
     """The specification with the defaults that the task has."""
     specification = with_table_defaults(specification, task)
     optimizer = specification.optimizer or (FromTask() if callable(task.optimizer) else task.optimizer)
-    lr = specification.lr or (task.traits.lr if task.traits and isinstance(optimizer, FromTask) else None)
+    lr = specification.lr or None
+    if not lr and task.traits and isinstance(optimizer, FromTask):
+        lr = task.traits.lr
     partition, strategy = specification.partition, specification.strategy
     if task.clients and isinstance(partition, Iid) and specification.size > 1 and not strategy.pools_data:
         partition = Groups()
-        whole = not (isinstance(strategy, DividedModel) or specification.mesh)
-        if whole and specification.size > (clients := len(task.clients)):
+        has_whole_models = not (isinstance(strategy, DividedModel) or specification.mesh)
+        clients = len(task.clients)
+        if has_whole_models and specification.size > clients:
             if specification.size != specification.cluster.default_workers:
                 raise UserError(f"{task.name} has {clients} clients, not {specification.size}: use --workers {clients}")
             specification = replace(specification, workers=clients)
@@ -232,8 +205,8 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     if task.loader and (replaced := task.loader.replaced(specification.batch_size)):
         yield replaced
     if callable(task.optimizer) and not isinstance(specification.optimizer, FromTask):
-        own = "optimizer and scheduler" if task.scheduler else "optimizer"
-        yield f"the run uses --optimizer {specification.optimizer} instead of the task's {own} (--optimizer torch)"
+        unused = "optimizer and scheduler" if task.scheduler else "optimizer"
+        yield f"the run uses --optimizer {specification.optimizer} instead of the task's {unused} (--optimizer torch)"
     if 1 < specification.size < len(task.clients):
         yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
     if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
@@ -255,15 +228,31 @@ def _pretrained(adopted: Adopted, run: RunFolder) -> Task:
         task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
 
     check_pretrained(run.path, task)
-    own = adopted.outline.state_dict(keep_vars=True)
-    if own.keys() != state.keys() or any(
-        not is_lazy(one) and one.shape != state[name].shape for name, one in own.items()
+    expected = adopted.outline.state_dict(keep_vars=True)
+    if expected.keys() != state.keys() or any(
+        not is_lazy(tensor) and tensor.shape != state[name].shape for name, tensor in expected.items()
     ):
         raise UserError(
             f"--pretrained {run.path} has a different model from {task.name}: choose a run of the same model"
         )
     stored = TensorFile(run.path.resolve() / "model.safetensors") if is_paging() else state  # each process reads it
     return task.with_model(partial(_load, state=stored))
+
+
+def check_pretrained(run: Path, task: Task) -> None:
+    """Raise UserError if the inputs and outputs of a run's model would mean something else in a table's task."""
+    if not (task.schema and task.encoding and (run / SCHEMA).exists()):
+        return
+
+    def meaning(schema: Schema) -> list[object]:
+        return [schema.classes, *((column.name, column.categories) for column in schema.inputs)]
+
+    stored = Schema.read(run)
+    has_other_scaling = task.encoding.scaled and stored.scaling != task.schema.scaling
+    if has_other_scaling or meaning(stored) != meaning(task.schema):
+        raise UserError(
+            f"--pretrained {run} has other columns, categories or scaling: give the task schema={run / SCHEMA}"
+        )
 
 
 def _load(model: Module, state: Mapping[str, Tensor]) -> Module:
@@ -276,11 +265,13 @@ def _check_memory(experiment: Experiment) -> None:
     """Raise UserError if the weights and a gradient alone need more memory than this machine has."""
     layout, specification = experiment.layout, experiment.specification
     numbers = layout.parameters + layout.buffers + layout.frozen
-    nodes: float = specification.nodes if backend_of(specification.cluster).starts_processes else 1
+    starts_processes = backend_of(specification.cluster).starts_processes
+    copies: float = specification.nodes if starts_processes else 1
     if holds_shares(specification):
         if specification.device != "cpu" and torch.accelerator.is_available():
             return  # the shares are in the memory of GPUs
         copies = 1 if experiment.placement.one_at_a_time else experiment.mesh.copies
-        nodes = copies if backend_of(specification.cluster).starts_processes else copies / specification.size
+        if not starts_processes:
+            copies /= specification.size
     purpose = f"{experiment.task.name} has {numbers:,} weights. Training needs at least"
-    check_memory(4 * (2 * numbers - layout.frozen) * nodes, purpose, "model")
+    check_memory(4 * (2 * numbers - layout.frozen) * copies, purpose, "model")

@@ -9,8 +9,6 @@ from math import isfinite
 
 from manyhands.bench.results import Progress
 from manyhands.errors import BusyError, RunError
-from manyhands.experiment.recorder import Observer, Row
-from manyhands.experiment.run_bar import RunBar
 from manyhands.experiment.specification import Specification
 from manyhands.report.clients import counted
 from manyhands.report.numbers import count, measured, timed
@@ -19,6 +17,8 @@ from manyhands.studies.grid import ScoredOn
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
 from manyhands.system.threads import alongside
+from manyhands.trainer.callback import Callback, Row
+from manyhands.trainer.display import RunBar
 
 LONG = 3600.0
 """seconds from which the user is told how long the work will take"""
@@ -105,8 +105,8 @@ class Watcher:
         whole.follow(lambda: (self._done + sum(line.share for line in list(self._lines))) / runs)
 
     @contextmanager
-    def run(self, label: str, specification: Specification) -> Iterator[Observer]:
-        """Show one run; yields the observer that receives its rows."""
+    def run(self, label: str, specification: Specification) -> Iterator[Callback]:
+        """Show one run; yields the callback that receives its rows."""
         outcome, start = "stopped", time.monotonic()
         with terminal.bar(label, specification.total, f"{specification.strategy.unit}s") as line:
             self._lines.append(line)
@@ -167,7 +167,7 @@ class Watcher:
 
 
 class _OfRun(RunBar):
-    """Also shows the time of a run, and keeps its outcome for the line at its end."""
+    """A bar that also shows the time of its run, and keeps its outcome for the line at its end."""
 
     def __init__(
         self, line: Bar, label: str, clock: str, warns: bool, scored_on: ScoredOn, briefing: Briefing | None
@@ -175,7 +175,7 @@ class _OfRun(RunBar):
         super().__init__(line, label, warns=warns, briefing=briefing)
         self._scored_on, self._clock, self.outcome = scored_on, clock, ""
 
-    def __call__(self, row: Row) -> None:
+    def on_evaluation(self, row: Row) -> None:
         skipped, headline = _skipped(row), self._headline
         score = row.get(headline.validation_key if self._scored_on == "validation" else headline.key)
         data = "test" if self._scored_on == "test" else "validation"

@@ -12,10 +12,11 @@ from torch import Tensor, nn
 
 from briefed import without_briefing
 from manyhands import Specification, Task, lab
+from manyhands._compat.legacy import Legacy
+from manyhands._compat.revisions import REVISIONS, Revision, revised
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
-from manyhands.experiment.revisions import REVISIONS, Revision, revised
-from manyhands.experiment.source import source_of, updated
+from manyhands.experiment.source import source_of
 from manyhands.report.contents import read_run
 from manyhands.report.series import collect_series
 from manyhands.runs.folder import RunFolder
@@ -104,9 +105,14 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     stored = run.read_run()["source"]
     now = source_of(specification, lab.prepare(specification, lazy).task, Dense())
     assert stored["data"] != now["data"]
-    assert updated(stored, now, lab.prepare(specification, lazy).task) == stored | {"data": now["data"]}
+    assert Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, lazy).task) == stored | {
+        "data": now["data"]
+    }
     samples[0][40] = 0
-    assert updated(stored, now, lab.prepare(specification, replace(lazy, train=Items())).task) == stored
+    assert (
+        Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, replace(lazy, train=Items())).task)
+        == stored
+    )
 
 
 def test_an_option_that_a_release_lacked_had_its_default(tmp_path: Path) -> None:

@@ -7,9 +7,10 @@ import pytest
 from torch import nn
 
 from manyhands import Specification, Task, lab
+from manyhands._compat.legacy import Legacy
+from manyhands._compat.stored_tables import stored_table
 from manyhands.errors import UserError
-from manyhands.experiment.stored import task_as_begun
-from manyhands.experiment.stored_tables import check_pretrained, stored_table
+from manyhands.preparation import check_pretrained
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
 
@@ -67,8 +68,8 @@ def test_a_run_without_a_schema_keeps_the_columns_of_its_frames_in_place():
     moved = frame[["c", "label", "a", "b"]]
     task = Task(model=lambda: nn.Linear(3, 2), train={"north": frame, "south": moved}, test=moved)
     record = {"specification": {"task": task.name}}
-    begun = task_as_begun(record, Specification(), task, None)
+    begun = Legacy(record).restore_task(Specification(), task, None)
     assert begun.train.inputs[::2].tolist() == [[1, 2, 3], [3, 1, 2]]
     assert begun.test.inputs[0].tolist() == [3, 1, 2]
-    today = task_as_begun(record | {"understood": {"schema": task.schema.to_json()}}, Specification(), task, None)
+    today = Legacy(record | {"understood": {"schema": task.schema.to_json()}}).restore_task(Specification(), task, None)
     assert today.train.inputs.tolist() == [[1, 2, 3]] * 4

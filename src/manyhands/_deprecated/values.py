@@ -1,11 +1,11 @@
-"""Old members and options of the parts of a specification, other than strategies, and old arguments of `train`."""
+"""Old members and options of the parts of a specification, other than strategies."""
 
 from functools import wraps
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from manyhands._deprecated.imports import after_import
-from manyhands._deprecated.members import Function, OldMembers, with_old_keywords
+from manyhands._deprecated.members import Function, OldMembers
 from manyhands._deprecated.warning import warn
 
 if TYPE_CHECKING:
@@ -72,11 +72,6 @@ def _take_old_executors(module: ModuleType) -> None:
         initialise(self, **options)
 
     module.Simulated.__init__ = init
-
-
-@after_import("lab")
-def _take_fleet(module: ModuleType) -> None:
-    vars(module)["train"] = with_old_keywords(module.train, fleet="pool")
 
 
 @after_import("clusters.processes.pool")

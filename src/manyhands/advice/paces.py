@@ -7,6 +7,7 @@ import numpy as np
 from manyhands.advice.question import Device, Question
 from manyhands.advice.settings import Setting
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.config.units import bytes_per_second
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
@@ -80,6 +81,6 @@ class Paces:
         if shares and (known := self._outlines.get(key)):
             similar = replace(known.specification, strategy=run.strategy, cluster=run.cluster)
             return known.inform(replace(known, specification=similar))
-        outline = replace(self._question.preparations.outline(run), counts_activations=False)
+        outline = replace(self._question.preparations.prepare_as(Outline, run), counts_activations=False)
         self._outlines[key] = outline
         return outline

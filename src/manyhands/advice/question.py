@@ -10,7 +10,7 @@ from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.source import source_of
+from manyhands.experiment.source import fingerprint_of, source_of
 from manyhands.experiment.specification import Specification
 from manyhands.measures import Measure
 from manyhands.optim.schedule import Constant
@@ -163,7 +163,7 @@ class Device:
 
 def digest_of(experiment: Experiment) -> str:
     """What two runs share if they have the same options, code and data, wherever their profile is."""
-    source = source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
+    source = fingerprint_of(experiment)
     options = experiment.specification.to_json()
     del options["cluster"]["profile"]
     return identity(options, source)

@@ -8,8 +8,6 @@ from pathlib import Path
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.question import Device, Question, digest_of
 from manyhands.advice.settings import Setting
-from manyhands.clusters.backend import backend_of
-from manyhands.clusters.run import run_experiment
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.experiment import Experiment
@@ -21,6 +19,8 @@ from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.system import terminal
 from manyhands.tasks.registry import plain_name
+from manyhands.trainer.callback import Callback, Row
+from manyhands.trainer.trainer import Trainer
 
 FEW_TESTS = 64
 """test samples of a run: it must have some, but they select nothing"""
@@ -132,7 +132,7 @@ class Trials:
     def _train(self, experiment: Experiment, folder: RunFolder, watch: "_Watch") -> None:
         try:
             with terminal.silenced():  # a learning rate that is too large deserves no warning here
-                run_experiment(experiment, backend_of(experiment.specification.cluster), folder.path, watch)
+                Trainer(folder.path, observer=watch).run(experiment)
         except _Enough as reason:
             folder.update_run(status="stopped", error=f"advise stopped it {reason}")
         except OutOfTime:
@@ -157,7 +157,7 @@ def _is_usable(path: Path) -> bool:
 
 
 @dataclass
-class _Watch:
+class _Watch(Callback):
     """Observes the evaluations of a trial, and stops it."""
 
     trial: Trial
@@ -167,7 +167,7 @@ class _Watch:
     _reached_at: float = 0.0
     """epochs or rounds"""
 
-    def __call__(self, row: Json) -> None:
+    def on_evaluation(self, row: Row) -> None:
         if not self._reached_at and self._reaches(row):
             self._reached_at = row["completed"]
         if self._reached_at:
@@ -178,7 +178,7 @@ class _Watch:
             raise _Enough("at its limit")
         self.budget.check(self.deadline)
 
-    within_epoch = __call__
+    on_early_evaluation = on_evaluation
 
     def _reaches(self, row: Json) -> bool:
         score, target = row.get(self.metric.validation_key), self.trial.target

@@ -15,12 +15,12 @@ from pathlib import Path
 from manyhands import lab
 from manyhands.bench.results import BenchFolder, ResultColumn, ResultTable, Row, Spread, number, percent
 from manyhands.errors import RunError, UserError
-from manyhands.experiment.recorder import Observer
 from manyhands.experiment.specification import Specification
 from manyhands.optim.schedule import LrScaling, lr_scale
 from manyhands.runs.reading import RunView, final
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
+from manyhands.trainer.callback import Observer
 
 Show = Callable[[str, Specification], AbstractContextManager[Observer | None]]
 """shows the progress of a run with this label"""

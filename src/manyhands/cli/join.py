@@ -49,13 +49,13 @@ def run(argv: Sequence[str]) -> int:
 
     import torch
 
-    from manyhands import lab
+    from manyhands.clusters.sites.joining import join as join_run
 
     for name in options.code:
         _install(name)
     torch.set_num_threads(options.site.threads)
     try:
-        folder = lab.join(
+        folder = join_run(
             options.invitation,
             task=options.task,
             options=options.site,

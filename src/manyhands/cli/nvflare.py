@@ -44,14 +44,13 @@ def run(argv: Sequence[str]) -> int:
     if not options.sites:
         raise UserError("name NVFlare's clients with --sites, e.g. --sites north south")
 
-    from manyhands.clusters.run import as_chosen
     from manyhands.clusters.sites.checks import job_of
-    from manyhands.experiment.specification import read_specification
     from manyhands.nvflare.job import Job
     from manyhands.runs.folder import RunFolder
+    from manyhands.trainer.run_record import stored_specification
 
     folder = RunFolder(options.run)
-    specification = as_chosen(folder, read_specification(folder, trust=options.trust, task="custom/task"))
+    specification = stored_specification(folder, trust=options.trust, task="custom/task")
     if specification.pretrained:
         raise UserError(
             "a job cannot name the folder of --pretrained: load these weights in the server's model instead"

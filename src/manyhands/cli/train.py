@@ -159,7 +159,7 @@ def _train(
 
 def _warn_if_revised(original: Path, folder: Path) -> None:
     """Say why a run may differ from the one that it has repeated, whose record is in the file ``original``."""
-    from manyhands.experiment.revisions import revised
+    from manyhands._compat.revisions import revised
 
     if original.resolve() != (folder / "run.json").resolve():
         now = RunFolder(folder).read_run().get("source", {}).get("revisions", ())

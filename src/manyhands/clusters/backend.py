@@ -15,9 +15,11 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import Hardware, choose_hardware
 from manyhands.experiment.records import partition_json
 from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.specification import Specification
 from manyhands.experiment.writer import Run
 from manyhands.nodes.calls import CALLS, Call
 from manyhands.runs.folder import RunFolder
+from manyhands.tasks.task import Task
 
 
 class Backend(ABC):
@@ -29,6 +31,10 @@ class Backend(ABC):
     """whether it sends the task to a process for each node on this machine, where each needs memory of its own"""
     begins_again: ClassVar[bool] = False
     """whether it can `run` a second time, from the start, after a `LateChange`"""
+
+    def prepare(self, specification: Specification, task: Task | None) -> Experiment | None:
+        """The checked experiment, for a cluster whose data are elsewhere. With None, this process loads the data."""
+        return None
 
     def check(self, experiment: Experiment) -> None:
         """Raise UserError if this cluster cannot run the experiment. Nothing has been written yet."""
@@ -44,9 +50,9 @@ class Backend(ABC):
         return experiment
 
     def follow(self, experiment: Experiment) -> bool:
-        """For clusters on which several programs run the same command, of which only one has the folder.
+        """Do this program's part of a run whose folder another program has, and return True; otherwise return False.
 
-        In all others, do their part of the run and return True.
+        Only clusters on which several programs run the same command need this, as under torchrun.
         """
         return False
 
@@ -55,14 +61,14 @@ class Backend(ABC):
         return nullcontext(experiment)
 
     def dismiss(self, experiment: Experiment) -> None:  # noqa: B027 - most clusters have nobody who follows
-        """Tell those programs that the run has finished already."""
+        """Tell the programs that `follow` that the run has finished already."""
 
     def choose_hardware(self, experiment: Experiment) -> Hardware:
-        """For the `Runtime` of this process. If only other processes train, each of them makes its own."""
+        """The hardware for the `Runtime` of this process. Other processes that train choose their own."""
         return choose_hardware(experiment)
 
     def describe(self, runtime: Runtime) -> Json:
-        """Its entries in ``run.json``. May still raise UserError."""
+        """The cluster's entries in ``run.json``. May still raise UserError."""
         return runtime.hardware.to_json()
 
     def describe_data(self, experiment: Experiment) -> Json:

@@ -1,4 +1,4 @@
-"""Settings that a started run keeps. They override the profile of its task."""
+"""What a run keeps from its start, although a new run would find or do something else."""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -13,14 +13,19 @@ from manyhands.training.state import mark
 
 @dataclass(frozen=True, kw_only=True)
 class Beginning:
-    """A run keeps these to its end, because its weights and checkpoints depend on them."""
+    """Overrides that a run keeps to its end, because its weights and checkpoints depend on them.
+
+    A new run has none, unless it begins again with more ``statistics``. `manyhands._compat.legacy` sets the others.
+    """
 
     scales_bytes: bool | None = None
-    """replaces the trait"""
+    """whether inputs of type uint8 are divided by 255; None: as the profile says"""
     statistics: tuple[str, ...] = ()
     """the names of buffers that are in the vector of weights, although the examination has seen no change in them"""
     all_buffers: bool = False
     """whether that vector has all buffers of real numbers, and no others"""
+    one_block: bool = False
+    """whether ZeRO takes the whole model as one block"""
     mixed_clock: bool = False
     """whether a simulated GPU takes the time of mixed precision, whatever the run computes in"""
 

@@ -16,7 +16,7 @@ import numpy as np
 from torch import Tensor
 
 from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.recorder import Clients, Model, RunProgress
+from manyhands.experiment.recorder import Clients, Model
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
@@ -24,6 +24,7 @@ from manyhands.system.tensors import evaluation_mode
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.images import are_images, picture
 from manyhands.tasks.sources import Source
+from manyhands.trainer.callback import RunProgress
 from manyhands.training.evaluation import ByClient, Evaluation
 from manyhands.training.learner import Learner
 from manyhands.training.tally import Tallies, whole_metrics

@@ -1,10 +1,10 @@
 """A specification with its task: all that follows from them, and is the same in every process and on any hardware."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, InitVar, dataclass, field, fields, replace
 from functools import cached_property, partial
 from math import ceil
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import numpy as np
 from torch import nn
@@ -40,17 +40,24 @@ class Experiment:
     _: KW_ONLY
     membership: Mapping[str, Any] = field(default_factory=dict)
     """who has crashed so far, see `Members.state`"""
-    one_block: bool = False
-    """see `Architecture.one_block`"""
+    one_block: InitVar[bool] = False
+    """sets `Beginning.one_block`"""
     beginning: Beginning = field(default_factory=Beginning)
-    """what `begun_with` has changed"""
+    """the overrides that `begun_with` has applied"""
+
+    is_dry_run: ClassVar[bool] = False
+    """whether it only predicts times and bytes, so that its model and samples need no values"""
+
+    def __post_init__(self, one_block: bool) -> None:
+        if one_block:
+            object.__setattr__(self, "beginning", replace(self.beginning, one_block=True))
 
     def __getstate__(self) -> dict[str, Any]:
         """Another process finds out the rest by itself."""
-        return {one.name: getattr(self, one.name) for one in fields(self)}
+        return {given.name: getattr(self, given.name) for given in fields(self)}
 
     def begun_with(self, beginning: Beginning) -> Self:
-        """The experiment of a run that has begun like this."""
+        """The experiment with the overrides of a run that has begun."""
         if beginning == self.beginning:
             return self
         return replace(self, task=beginning.applied_to(self.task), beginning=beginning)
@@ -68,7 +75,7 @@ class Experiment:
 
     @cached_property
     def architecture(self) -> Architecture:
-        return Architecture(self.task, self.loss, self.one_block, pages=holds_shares(self.specification))
+        return Architecture(self.task, self.loss, self.beginning.one_block, pages=holds_shares(self.specification))
 
     @cached_property
     def placement(self) -> Placement:
@@ -80,7 +87,7 @@ class Experiment:
 
     @cached_property
     def layout(self) -> Layout:
-        """Of the whole model."""
+        """Where the parameters and buffers of the whole model lie in the vector of weights."""
         return Layout.of(self.architecture.meta_module)
 
     @property
@@ -93,7 +100,7 @@ class Experiment:
         """The layers that normalise over the batches of all workers, with their numbers of channels."""
         syncs = self.specification.size > 1 and self.task.syncs_norms
         layers = self.architecture.meta_module.named_modules() if syncs else ()
-        return {name: one.num_features for name, one in layers if isinstance(one, SyncBatchNorm) and one.training}
+        return {name: norm.num_features for name, norm in layers if isinstance(norm, SyncBatchNorm) and norm.training}
 
     # ---- who takes part
 
@@ -157,10 +164,11 @@ class Experiment:
         is_small = max(split.sizes) < batch_size and spec.size > 1
         for rank, places in enumerate(split.train):
             if loader and len(places):
-                own = loader.drawing(places)
+                drawing = loader.drawing(places)
                 # A worker keeps its only batch if it is the run's batch size or many workers that make it too small.
-                drops = own.drops_last and not (own.length < batch_size and (is_small or own.kept))
-                drawings[rank] = replace(own, drops_last=drops or spec.drop_last, batch_size=batch_size)
+                keeps_only_batch = drawing.length < batch_size and (is_small or drawing.kept)
+                drops_last = spec.drop_last or (drawing.drops_last and not keeps_only_batch)
+                drawings[rank] = replace(drawing, drops_last=drops_last, batch_size=batch_size)
         return drawings
 
     @property
@@ -175,21 +183,25 @@ class Experiment:
     @cached_property
     def plan(self) -> Plan:
         spec = self.specification
-        joint = spec.strategy.cohort_size(spec.size) if spec.strategy.joint_steps else self.mesh.holders
-        scale = lr_scale(spec.lr_scaling, joint * spec.accumulate)
-        steps = spec.steps_per_epoch(samples := self._epoch_samples)
-        # In an epoch, each copy of the model takes ceil(samples / copies), as with torch's DistributedSampler.
-        holders = self.mesh.holders
-        last = ceil(samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
-        rises = min(spec.warm_up, spec.total) * (steps if spec.strategy.unit == "epoch" else 1)
+        counts_epochs, holders = spec.strategy.unit == "epoch", self.mesh.holders
+        joint_workers = spec.strategy.cohort_size(spec.size) if spec.strategy.joint_steps else holders
+        scale = lr_scale(spec.lr_scaling, joint_workers * spec.accumulate)
+        samples = self._epoch_samples
+        steps = spec.steps_per_epoch(samples)
+        warm_up_steps, last_batch = min(spec.warm_up, spec.total), None
+        if counts_epochs:
+            warm_up_steps *= steps
+            # In an epoch, each copy of the model takes ceil(samples / copies), as with torch's DistributedSampler.
+            left = ceil(samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
+            last_batch = left * self.draws_for // holders
         return Plan(
             total=spec.total,
             steps_per_epoch=steps,
             lr=spec.chosen_lr * scale,
             schedule=spec.schedule,
             warm_up=min(1.0, spec.warm_up / spec.total),
-            warm_up_start=1 / (scale if scale > 1 else max(1.0, rises)),
-            last_batch=last * self.draws_for // holders if spec.strategy.unit == "epoch" else None,
+            warm_up_start=1 / (scale if scale > 1 else max(1.0, warm_up_steps)),
+            last_batch=last_batch,
         )
 
     @property
@@ -197,12 +209,14 @@ class Experiment:
         """The most steps that an optimizer takes in an epoch or round."""
         spec, strategy = self.specification, self.specification.strategy
         if strategy.unit == "epoch":
-            at_server = strategy.evaluates_while_training and not strategy.workers_keep_weights
-            return self.plan.steps_per_epoch * (spec.size if at_server and not strategy.joint_steps else 1)
-        passes = getattr(strategy, "local_epochs", 1) * ceil(
-            max(one.kept for one in self.drawings) / spec.samples_per_step
-        )
-        return (getattr(strategy, "local_steps", 0) or passes) if strategy.steps_locally else 1
+            steps_at_server = strategy.evaluates_while_training and not strategy.workers_keep_weights
+            if steps_at_server and not strategy.joint_steps:
+                return self.plan.steps_per_epoch * spec.size
+            return self.plan.steps_per_epoch
+        if not strategy.steps_locally:
+            return 1
+        batches = ceil(max(drawing.kept for drawing in self.drawings) / spec.samples_per_step)
+        return getattr(strategy, "local_steps", 0) or getattr(strategy, "local_epochs", 1) * batches
 
     @property
     def with_plan(self) -> Callable[[nn.Module], nn.Module]:
@@ -223,8 +237,10 @@ class Experiment:
         if spec.strategy.unit == "epoch":
             whole.append(self.plan.last_batch or 1)
         elif not getattr(spec.strategy, "local_steps", 0):  # a client goes through all its samples
-            return {one.kept if spec.strategy.steps_locally else one.length for one in self.drawings} - {0}
-        return {min(size, one.kept or one.length) for size in whole for one in self.drawings if one.length}
+            steps_locally = spec.strategy.steps_locally
+            return {drawing.kept if steps_locally else drawing.length for drawing in self.drawings} - {0}
+        available = {drawing.kept or drawing.length for drawing in self.drawings if drawing.length}
+        return {min(size, samples) for size in whole for samples in available}
 
     @property
     def batch_sizes(self) -> set[int]:
@@ -246,7 +262,7 @@ class Experiment:
 
     @cached_property
     def optimizer(self) -> Optimizer:
-        """That of the nodes. Raises UserError if it is the task's own, and fails."""
+        """The optimizer of the nodes. Raises UserError if it is the task's own, and fails."""
         chosen = self.specification.chosen_optimizer
         if not isinstance(chosen, FromTask):
             return chosen

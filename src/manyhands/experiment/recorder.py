@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isfinite, nan
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -21,6 +21,7 @@ from manyhands.runs.format import EarlyRow, OrderRow
 from manyhands.runs.statistics import spread, worst_decile
 from manyhands.system import terminal
 from manyhands.system.spill import rest
+from manyhands.trainer.callback import Callback, Row
 from manyhands.training.evaluation import Evaluation
 
 DIGITS = 5
@@ -29,10 +30,6 @@ DIGITS = 5
 BEST, BEST_PERSONAL = "best/weights", "best/personal/"
 """in a checkpoint: the weights that ``--keep best`` would save; those of a client end with its rank"""
 
-Row = dict[str, Any]
-Observer = Callable[[Row], None]
-"""called with each new row of the history"""
-
 
 class Model(NamedTuple):
     """What a run evaluates and saves."""
@@ -40,51 +37,6 @@ class Model(NamedTuple):
     weights: Tensor
     personal: Mapping[int, Tensor]
     """by rank: the weights that clients keep for themselves, if they have trained any"""
-
-
-class RunProgress(NamedTuple):
-    """How far a run is."""
-
-    training: float
-    """the share of the training that is done, 0 to 1; NaN before it has started"""
-    tested: int = 0
-    """test samples that the evaluation under way has seen, or the last one"""
-    to_test: int = 0
-    """of how many"""
-
-
-@runtime_checkable
-class Follower(Protocol):
-    """An observer that also wants the progress between two rows."""
-
-    def __call__(self, row: Row) -> None: ...
-
-    def follow(self, progress: Callable[[], RunProgress]) -> None:
-        """Called before the training. ``progress`` can be called at any time and from any thread."""
-
-
-@runtime_checkable
-class Starter(Protocol):
-    """An observer that also wants to know what is known before the training."""
-
-    def start(self, record: dict[str, Any], *, resumed: bool) -> None:
-        """Called with the content of ``run.json``."""
-
-
-@runtime_checkable
-class Briefed(Protocol):
-    """An observer that also wants to know what the run has understood, and what computes it."""
-
-    def brief(self, record: dict[str, Any]) -> None:
-        """Called before the training, once ``run.json`` has the device and the kernels that the nodes really use."""
-
-
-@runtime_checkable
-class EarlyObserver(Protocol):
-    """An observer that also wants the evaluations within epochs."""
-
-    def within_epoch(self, row: Row) -> None:
-        """Called with each new row of ``early.jsonl``."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -153,7 +105,7 @@ class Recorder:
     specification: Specification
     epoch_length: int
     """in samples, or in steps in environments"""
-    observer: Observer | None = None
+    callback: Callback = field(default_factory=Callback)
     repeated: int | None = None
     """if this run repeats another one: the epochs or rounds that the other one had, whatever the metrics say now"""
     acts: bool = False
@@ -167,13 +119,6 @@ class Recorder:
     _validated: list[Row] = field(default_factory=list)
     """the rows after the first epoch or round, if there are validation data"""
     _headline: Measure = ACCURACY
-
-    def follow(self, progress: Callable[[], RunProgress]) -> None:
-        """Tell the observer that the training begins: `Briefed` gets the record, and a `Follower` the progress."""
-        if isinstance(self.observer, Briefed):
-            self.observer.brief(self.folder.read_run())
-        if isinstance(self.observer, Follower):
-            self.observer.follow(progress)
 
     def go_on_from(self, checkpoint: Checkpoint) -> None:
         """Remove the rows that were written after the checkpoint."""
@@ -252,7 +197,8 @@ class Recorder:
         }
         if validation := evaluation.validation:
             self._headline = validation.metrics[0]
-            self._validated += [row] * bool(completed)
+            if completed:
+                self._validated.append(row)
             if completed and self.specification.keep == "best" and model and self._best_row() is row:
                 self.best = model.weights.to("cpu", copy=True)
                 self.best_personal = {rank: _copied(own) for rank, own in model.personal.items()}
@@ -272,8 +218,7 @@ class Recorder:
         if over or completed == self.specification.evaluation_period:  # early on, for those who watch the run
             traces = {rank: node.trace for rank, node in enumerate(nodes)}
             write_trace(self.folder, traces, self.specification.cluster.clock, self.specification.size)
-        if self.observer:
-            self.observer(row)
+        self.callback.on_evaluation(row)
         return over
 
     def warn(self, warning: str) -> None:
@@ -286,8 +231,7 @@ class Recorder:
         """Append an evaluation within an epoch to ``early.jsonl``."""
         row = row | _measured(evaluation)
         self.folder.append_row(EARLY, row)
-        if isinstance(self.observer, EarlyObserver):
-            self.observer.within_epoch(row)
+        self.callback.on_early_evaluation(row)
 
     def _over(self, completed: int, evaluation: Evaluation, *, paid: bool) -> bool:
         if self.repeated is not None:

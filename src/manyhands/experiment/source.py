@@ -4,7 +4,7 @@
 that a strategy, an optimizer, a model or another part of the run uses, there or in other files that it imports.
 Comments, docstrings and layout do not count, nor does the code that only lists the runs of a study. Of installed
 packages, the whole files count that define these parts. The files and the version of manyhands do not count, only its
-revisions of behaviour (`manyhands.experiment.revisions`). The values that objects were made with count too
+revisions of behaviour (`manyhands._compat.revisions`). The values that objects were made with count too
 (`manyhands.experiment.arguments`).
 """
 
@@ -26,18 +26,18 @@ from types import CodeType, FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from manyhands import __version__
+from manyhands._compat.revisions import revisions_of
 from manyhands.config import syntax
 from manyhands.config.json_files import Json
 from manyhands.config.own_code import NEVER_YOURS, is_installed, is_yours
 from manyhands.config.values import parts_of
-from manyhands.errors import UserError
 from manyhands.experiment import arguments
-from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification
 
 if TYPE_CHECKING:
     from torch import nn
 
+    from manyhands.experiment.experiment import Experiment
     from manyhands.tasks.task import Task
 
 ALL = "*"
@@ -49,6 +49,11 @@ _WRAPPED = ("__wrapped__", "__func__", "fget", "fset")
 """where static methods, properties and cached functions have the function itself"""
 _OF_DATACLASSES = ("<string>", dataclasses.__file__, reprlib.__file__)
 """files of the methods that ``dataclass`` makes; since Python 3.13, ``reprlib`` wraps one of them"""
+
+
+def fingerprint_of(experiment: "Experiment") -> Json:
+    """The entry ``source`` of ``run.json`` for an experiment."""
+    return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
 
 
 def source_of(specification: Specification, task: "Task", model: "nn.Module") -> dict[str, Any]:
@@ -69,7 +74,7 @@ def source_of(specification: Specification, task: "Task", model: "nn.Module") ->
         "revisions": revisions_of(specification, task, model),
         "files": _digests(codes) | _lambdas(given) | _settings(task),
         "arguments": _arguments(specification, task, model, given),
-        "data": _data(task, task.train.digest, task.test.digest),
+        "data": data_digest(task, task.train.digest, task.test.digest),
         "sampling": task.loader.digest if task.loader else "",
         "model": _digest(str(model), *_weights(specification, task)),
         "own": [name for part in parts if (name := _own_name(part))],
@@ -95,44 +100,13 @@ def _is_built_in(task: "Task") -> bool:
     return task.given_model is None and _code(task.original_model).__module__.partition(".")[0] == "manyhands"
 
 
-def _data(task: "Task", train: str, test: str, *, with_classes: bool = True) -> str:
+def data_digest(task: "Task", train: str, test: str, *, with_classes: bool = True) -> str:
     """A digest of the data of a task, from those of its samples."""
     groups = "" if task.groups is None else str(list(task.groups))
     groups += "" if task.test_groups is None else str(task.test_groups.tolist())
     about = repr((tuple(task.classes) * with_classes, task.mean, task.std, task.augmentation))
     about += "" if task.validation is None else task.validation.digest
     return _digest(train, test, groups, about)
-
-
-def updated(before: Json | None, now: Json, task: "Task") -> Json | None:
-    """A stored source, with today's digest of the data if they are the same.
-
-    Version 0.1.0 read a Dataset whole, and version 0.2.0 found no classes if the training batches mix them.
-    """
-    if before is None or before["data"] == now["data"]:
-        return before
-    if before["data"] == _data(task, task.train.digest, task.test.digest, with_classes=False):
-        return before | {"data": now["data"]}
-    if (mixed := _with_mixed_validation(task)) and before["data"] in (
-        _data(mixed, task.train.digest, task.test.digest, with_classes=known) for known in (True, False)
-    ):
-        return before | {"data": now["data"]}
-    if "revisions" in before:
-        return before
-    with suppress(UserError):
-        if before["data"] == _data(task, task.train.in_memory.digest, task.test.in_memory.digest):
-            return before | {"data": now["data"]}
-    return before
-
-
-def _with_mixed_validation(task: "Task") -> "Task | None":
-    """The task if its validation data were collated like the training data from which they are split off."""
-    from manyhands.tasks.sources import Items
-
-    train, held = task.train, task.validation
-    if not (isinstance(train, Items) and isinstance(held, Items) and held.dataset is train.dataset):
-        return None
-    return dataclasses.replace(task, validation=dataclasses.replace(held, collate=train.collate))
 
 
 def _settings(task: "Task") -> dict[str, str]:
@@ -177,16 +151,6 @@ def _code(function: Callable[..., Any]) -> Code:
     return function if isinstance(function, type | FunctionType) else type(function)
 
 
-def stored_options(record: Json, specification: Json) -> Json:
-    """The specification of a stored run, to compare it with one of today."""
-    stored: Json = record["specification"]
-    if "memory" in (cluster := specification.get("cluster", {})) and isinstance(stored.get("cluster"), dict):
-        stored = stored | {"cluster": stored["cluster"] | {"memory": cluster["memory"]}}  # it changes no result
-    if "source" in record:
-        return stored
-    return stored | {"evaluate_untrained": specification["evaluate_untrained"]}  # no choice then; it changes no result
-
-
 def own_changes(before: Json, now: Json) -> str:
     """What has changed of your code, the data and the model: ``mine.py and the data changed``; empty if nothing has."""
     old, new = before["files"], now["files"]
@@ -194,20 +158,12 @@ def own_changes(before: Json, now: Json) -> str:
     if not files and sorted(old.values()) != sorted(new.values()):
         files = ["its code"]
     parts = [*files, *(f"the {part}" for part in ("data", "model") if before[part] != now[part])]
-    parts += ["the DataLoader"] * ("sampling" in before and before["sampling"] != now.get("sampling"))
+    if "sampling" in before and before["sampling"] != now.get("sampling"):
+        parts.append("the DataLoader")
     if not parts and "arguments" in before:
         old, new = before["arguments"], now["arguments"]
         parts = [f"the settings of '{name}'" for name in old | new if old.get(name) != new.get(name)]
     return f"{' and '.join(parts)} changed" if parts else ""
-
-
-def new_behaviour(record: Json, now: Json) -> str:
-    """What manyhands does differently for a stored run, which would have the source ``now`` today; empty if nothing."""
-    change = revised(record, now["revisions"])
-    is_own = now["files"] or record["specification"]["task"].startswith("custom/")
-    if not change and is_own and "source" not in record:
-        return "an earlier version of manyhands did not record its code"
-    return change
 
 
 def _digest(*texts: str) -> str:

@@ -50,7 +50,7 @@ _OTHER_NAMES = {
     "rounds": "rounds",
     "learning_rate": "lr",
 }
-"""of options in other libraries, where they may begin with ``num_``"""
+"""our name for each option of other libraries, where it may begin with ``num_``"""
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
 _BATCH_SIZE, _CONSTANT, _CROSS_ENTROPY = unstated(32), unstated(Constant()), unstated(CrossEntropy())
@@ -168,7 +168,9 @@ def _as_fields(options: dict[str, Any]) -> dict[str, Any]:
     if not (others := {name: options.pop(name) for name in list(options) if name not in known}):
         return options
     cluster = accept("--cluster", Cluster, options.get("cluster", Simulated()))
-    of_cluster = [field.name for field in fields(cluster)] + ["network"] * (type(cluster) is Simulated)
+    of_cluster = [field.name for field in fields(cluster)]
+    if type(cluster) is Simulated:
+        of_cluster.append("network")
     for name in others:
         if name not in of_cluster:
             raise UserError(f"unknown option '{name}'{_where_else(name) or perhaps(name, [*known, *of_cluster])}")
@@ -308,8 +310,11 @@ class Specification(Training, Variables):
         every = self.evaluate_every
         if isinstance(every, float) and every.is_integer():
             object.__setattr__(self, "evaluate_every", every := int(every))
-        limit = LARGEST if isinstance(every, int) else 1
-        if not (_STEPS.fullmatch(every) if isinstance(every, str) else 0 < every <= limit):
+        if isinstance(every, str):
+            is_valid = bool(_STEPS.fullmatch(every))
+        else:
+            is_valid = 0 < every <= (LARGEST if isinstance(every, int) else 1)
+        if not is_valid:
             raise UserError(
                 "--evaluate-every must be a whole number from 1, a fraction below 1, or steps such as 50steps, "
                 f"not {every!r:.40}"
@@ -350,8 +355,8 @@ class Specification(Training, Variables):
 
     def in_full_batches(self, samples: int, holders: int = 1) -> int:
         """How many of an epoch's samples fill batches; all if they fill none. ``holders``: workers that draw as one."""
-        each = ceil(samples * holders / self.size)
-        return each // (self.batch_size * holders) * self.batch_size * self.size or samples
+        per_copy = ceil(samples * holders / self.size)
+        return per_copy // (self.batch_size * holders) * self.batch_size * self.size or samples
 
     @property
     def chosen_optimizer(self) -> Optimizer:
@@ -373,7 +378,7 @@ class Specification(Training, Variables):
         return self.epochs or (recipe.epochs if recipe and not self.rounds else None)
 
     def resolved(self) -> "Specification":
-        """The same specification with the optimizer and rate in use, and a recipe's epochs, for ``run.json``."""
+        """The specification with the optimizer and rate in use, and a recipe's epochs, for ``run.json``."""
         return replace(self, optimizer=self.chosen_optimizer, lr=self.chosen_lr, epochs=self._chosen_epochs)
 
     @property
@@ -414,7 +419,7 @@ class Specification(Training, Variables):
 
     @classmethod
     def from_json(cls, data: Any) -> "Specification":
-        """The inverse of ``to_json``, also that of earlier versions; raises UserError that names a wrong field."""
+        """Read what `to_json` has written, in any version. Raises UserError, which names the wrong field."""
         data = migrated_specification(data) if isinstance(data, dict) else data
         specification: Specification = _from_json(cls, data, "the specification")
         return specification
@@ -426,7 +431,7 @@ Training.augment, Training.evaluate_early = plain(Training.augment), plain(Train
 
 
 def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh | None = None) -> Optimizer:
-    """That of the task's recipe, unless the strategy has its own, relies on the steps of SGD, or splits layers."""
+    """The recipe's optimizer, unless the strategy has its own, relies on the steps of SGD, or splits layers."""
     recipe = recipe_of(task)
     if recipe and strategy.default_optimizer == Strategy.default_optimizer and not strategy.divides_by_lr:
         by_tensor = strategy.divided_axis == "tensor" or (mesh and mesh.tensor > 1)
@@ -513,9 +518,10 @@ def read_specification(
         assert file
         if not trust and not loaded(file):
             raise UserError(f"{place} uses the code in {file}: read that file, then add --trust to run it")
-        found = getattr(loaded(file) or run_file(file, "the run uses its code"), name.rpartition(":")[2], None)
-        if isinstance(found, type) and issubclass(found, Value):
-            family_of(found).add(found)
+        module = loaded(file) or run_file(file, "the run uses its code")
+        part = getattr(module, name.rpartition(":")[2], None)
+        if isinstance(part, type) and issubclass(part, Value):
+            family_of(part).add(part)
     try:
         return Specification.from_json(data)
     except UserError as error:

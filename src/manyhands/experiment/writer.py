@@ -13,7 +13,7 @@ from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.early import EarlyRows, Snapshot, position
 from manyhands.experiment.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
 from manyhands.experiment.kernel_choice import Kernels
-from manyhands.experiment.recorder import Model, Observer, Recorder
+from manyhands.experiment.recorder import Model, Recorder
 from manyhands.experiment.records import for_the_report
 from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.ledger import Ledger, NodeAccount
@@ -25,6 +25,7 @@ from manyhands.runs.saved_model import save_model
 from manyhands.strategies.federated import Federated
 from manyhands.system import terminal
 from manyhands.system.paging import paged, windows
+from manyhands.trainer.callback import Callback, Observer, as_callback
 from manyhands.training.evaluation import Evaluation
 from manyhands.training.fallback import Fallbacks
 from manyhands.training.learner import Learner
@@ -39,7 +40,12 @@ class Run:
     resume: bool = False
     """whether it continues from the newest checkpoint in the folder"""
     repeated: int | None = None
-    """see `Recorder.repeated`"""
+    """in a replay: the number of epochs or rounds that the original had"""
+
+    @property
+    def callback(self) -> Callback:
+        """The observer as a `Callback`. Without an observer, it does nothing."""
+        return as_callback(self.observer)
 
 
 @dataclass(eq=False, slots=True)
@@ -64,7 +70,7 @@ class NodeReport:
     """of a coordinator that keeps them until the epoch ends; their weights are the tensors ``snapshot/STEP``"""
 
     def to_json(self, *, traced: bool) -> Json:
-        """All but the tensors, for another process; ``traced``: with the trace, which can be large."""
+        """The report without its tensors, for another process; ``traced``: with the trace, which can be large."""
         return {
             "numbers": self.numbers,
             "trace": self.account.trace.state() if traced else None,
@@ -77,7 +83,7 @@ class NodeReport:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], tensors: dict[str, Tensor]) -> Self:
-        """The inverse of `to_json`."""
+        """The report that `to_json` has written in another process, with its tensors."""
         account = NodeAccount.from_state(data["numbers"])
         account.trace = Trace.from_state(data["trace"]) if data["trace"] else Trace()
         return cls(
@@ -108,7 +114,7 @@ class RunWriter:
             run.folder,
             experiment.specification,
             experiment.task.epoch_length,
-            run.observer,
+            run.callback,
             run.repeated,
             acts=bool(experiment.task.acting),
         )
@@ -124,7 +130,7 @@ class RunWriter:
             self._note_kernels(run)
 
     def _note_hardware(self, run: Run) -> None:
-        """Add it to ``run.json`` if the cluster did not know it before, or if the run goes on with other hardware."""
+        """Add the hardware to ``run.json`` if the cluster did not know it at first, or if the device has changed."""
         record, hardware = run.folder.read_run(), self._runtime.hardware.to_json()
         if "device" not in record and not run.resume:
             run.folder.update_run(**hardware)
@@ -157,8 +163,9 @@ class RunWriter:
         return checkpoint
 
     def follow(self, lead: Callable[[], Node]) -> None:
-        """Let the observer ask how far the run is. ``lead`` gives the first coordinator."""
-        self.recorder.follow(lambda: self.evaluator.progress(lead().progress))
+        """Tell the callback that the training begins. ``lead`` gives the first coordinator, which knows the progress."""
+        record = self.recorder.folder.read_run()
+        self.recorder.callback.on_train_begin(record, lambda: self.evaluator.progress(lead().progress))
 
     @property
     def scores(self) -> list[float]:
@@ -175,7 +182,7 @@ class RunWriter:
             self.recorder.record_early(row, self.evaluator.sum_up(parts, {})[0])
 
     def _evaluate_held(self, reports: Sequence[NodeReport]) -> None:
-        """The snapshots that nodes have kept until now. They leave the reports: checkpoints do not have them."""
+        """Evaluate the snapshots that nodes have kept, and remove them from the reports, and so from checkpoints."""
         away = [] if self._strategy.servers else [reports[rank].account for rank in self.experiment.members.away]
         for rank in self.experiment.coordinators:
             for snapshot in reports[rank].snapshots:
@@ -251,7 +258,7 @@ class RunWriter:
             for account in accounts:
                 account.ledger.fill(now)  # the node may have been in the middle of something
         best = self.recorder.best
-        if best is not None and (model.personal or not all(a.equal(b.cpu()) for a, b in windows(best, model.weights))):
+        if best is not None and (model.personal or _differ(best, model.weights)):
             model = Model(best.to(model.weights.device), self.recorder.best_personal)
             evaluation = self._evaluate(model)
         self.recorder.finish(
@@ -268,9 +275,11 @@ class RunWriter:
         tester, (weights, personal) = self._tester, model
         if self.evaluator.personal is not None and self.experiment.task.has_data:  # sites save their own
             names = self.experiment.split.names
-            owned = [*personal.items(), *[(None, None)] * (len(personal) < len(names))]
+            by_client: list[tuple[int | None, Tensor | None]] = [*personal.items()]
+            if len(personal) < len(names):
+                by_client.append((None, None))  # one model for all clients that have never trained
             mixed = partial(self.evaluator.with_own, weights, initial=tester.initial_weights)
-            states = ((rank, tester.named_tensors(mixed(own))) for rank, own in owned)
+            states = ((rank, tester.named_tensors(mixed(own))) for rank, own in by_client)
             write_client_models(folder, tester.state_dict(weights), states, names)
         with paged(self.experiment.architecture.pages):  # adapters are merged into new tensors
             save_model(tester, weights, folder)
@@ -287,7 +296,9 @@ class RunWriter:
         self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None
     ) -> Checkpoint:
         """The state of the run, without writing it."""
-        tensors = {f"{rank}/{name}": own for rank, one in enumerate(reports) for name, own in one.tensors.items()}
+        tensors = {
+            f"{rank}/{name}": tensor for rank, report in enumerate(reports) for name, tensor in report.tensors.items()
+        }
         return Checkpoint(
             completed=completed,
             rows=self.recorder.rows,
@@ -334,7 +345,7 @@ class RunWriter:
                 node.forget()
 
     def reports_of(self, nodes: Sequence[Node], now: int) -> list[NodeReport]:
-        """Their accounts and states. What is under way at workers that do not pause is left out: they start anew."""
+        """The account and state of each node. Workers that do not pause start anew, so their rollouts are left out."""
         reports, untouched = [], Ledger(waiting=now)
         for node in nodes:
             node.read_losses()
@@ -347,6 +358,11 @@ class RunWriter:
 
     def _one_by_one(self, jobs: Sequence[Job]) -> list[Any]:
         return [job(self._tester) for job in jobs]
+
+
+def _differ(on_cpu: Tensor, weights: Tensor) -> bool:
+    """Compares piece by piece, because the vectors may be in files."""
+    return not all(first.equal(second.cpu()) for first, second in windows(on_cpu, weights))
 
 
 def _has_begun(node: Node) -> bool:

@@ -17,15 +17,13 @@ from nvflare.apis.impl.controller import Controller
 from nvflare.apis.shareable import Shareable
 from nvflare.apis.signal import Signal
 
-from manyhands import lab
-from manyhands.clusters.run import check_same, run_experiment
 from manyhands.clusters.sites.backend import SitesBackend
 from manyhands.clusters.sites.transport import Connection
 from manyhands.errors import RunError, UserError
 from manyhands.nvflare.background import TICK, run_unless
 from manyhands.nvflare.job import SERVER, TASK, Job, Settings
 from manyhands.nvflare.pipe import PATIENCE, TOPIC, Pipe, ended
-from manyhands.runs.folder import RunFolder
+from manyhands.trainer.trainer import Trainer
 
 
 class Pipes:
@@ -97,17 +95,16 @@ class SitesController(Controller):  # type: ignore[misc]
         job = Job.read(Path(workspace.get_app_config_dir(job_id)))
         settings = Settings.load(Path(workspace.get_site_config_dir()), SERVER)
         folder = Path(workspace.get_root_dir()) / TASK / job.name
-        experiment = lab.prepare(replace(job.specification(), task=settings.task))
-        if RunFolder(folder).is_begun():
-            check_same(folder, experiment)
         pipes = Pipes(fl_ctx.get_engine(), job.sites, lambda site, ticket: self._invite(site, ticket, fl_ctx))
+        trainer = Trainer(folder, backend=SitesBackend(pipes))
+        experiment = trainer.prepare(replace(job.specification(), task=settings.task))
 
         def is_stopped() -> bool:
             if len(job.sites) - len(self._failed) < job.least_sites:  # they cannot return to this job
                 raise RunError(f"the run cannot go on without {', '.join(self._failed)}: their own output says why")
             return bool(abort_signal.triggered)
 
-        if run_unless(is_stopped, lambda: run_experiment(experiment, SitesBackend(pipes), folder, None)):
+        if run_unless(is_stopped, lambda: trainer.run(experiment)):
             result = Path(workspace.get_run_dir(job_id)) / job.name
             shutil.copytree(folder, result, ignore=shutil.ignore_patterns("checkpoints"), dirs_exist_ok=True)
             end = time.monotonic() + PATIENCE

@@ -11,7 +11,7 @@ from nvflare.apis.fl_context import FLContext
 from nvflare.apis.shareable import Shareable, make_reply
 from nvflare.apis.signal import Signal
 
-from manyhands import lab
+from manyhands.clusters.sites.joining import take_part
 from manyhands.errors import RunError, UserError
 from manyhands.nvflare.background import run_unless
 from manyhands.nvflare.job import SERVER, TASK, Job, Settings
@@ -59,6 +59,6 @@ class SiteExecutor(Executor):  # type: ignore[misc]
             settings = Settings.load(Path(workspace.get_site_config_dir()), name)
             torch.set_num_threads(settings.threads)
             connect = Dialler(fl_ctx.get_engine(), ticket).connect
-            lab.take_part(name.lower(), connect, settings.task, settings.options(state))
+            take_part(name.lower(), connect, settings.task, settings.options(state))
 
         run_privately(work, state / OUTPUT)

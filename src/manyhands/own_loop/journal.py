@@ -15,7 +15,7 @@ from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.early import position_among
-from manyhands.experiment.recorder import Row, counted_by, logged_by, write_ledger, write_trace
+from manyhands.experiment.recorder import counted_by, logged_by, write_ledger, write_trace
 from manyhands.experiment.specification import Specification
 from manyhands.measures import ACCURACY, LOSS
 from manyhands.nodes.ledger import NodeAccount
@@ -23,6 +23,7 @@ from manyhands.own_loop.node import ScriptNode
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import HISTORY, RunFolder, disk_errors, free_path
 from manyhands.runs.format import timestamp
+from manyhands.trainer.callback import Row
 
 FILES = (HISTORY, "ledger.json", "trace.json", "run.json")
 

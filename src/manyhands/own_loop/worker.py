@@ -14,7 +14,6 @@ from manyhands.clusters.processes.peers import Ending
 from manyhands.clusters.processes.wire import add_up, expecting
 from manyhands.config.json_files import Json
 from manyhands.errors import RunError, UserError
-from manyhands.experiment.recorder import Row
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import Trace
 from manyhands.own_loop import checkpoint
@@ -23,6 +22,7 @@ from manyhands.own_loop.journal import Journal
 from manyhands.own_loop.steps import Steps
 from manyhands.runs.format import FORMAT
 from manyhands.system.tensors import to_float64
+from manyhands.trainer.callback import Row
 from manyhands.training.state import checksum
 
 PIECE = 2**20

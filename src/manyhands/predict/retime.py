@@ -11,13 +11,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from manyhands import lab
+from manyhands._compat.legacy import Legacy
 from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.operations import write_operations
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.recorder import write_ledger, write_trace
-from manyhands.experiment.revisions import revised, revisions_of
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.predict.configurations import task_to_time
 from manyhands.predict.networks import NetworkKind
@@ -77,7 +77,7 @@ def retime(
     seconds = {row.completed: row.seconds for row in result.rows}
     if missing := [row for row in history if row.get("completed") not in seconds]:
         raise UserError(f"{run} has a row for {missing[0].get('completed')}, but this version does not evaluate there")
-    if change := revised(record, revisions_of(specification, experiment.task, experiment.architecture.meta_module)):
+    if change := Legacy(record).revised(specification, experiment):
         warning = f"retimed although {change}: its history may not fit the new times"
         terminal.warn([f"{run} is {warning}"])
         record["warnings"] = list(dict.fromkeys([*record.get("warnings", ()), f"this run was {warning}"]))

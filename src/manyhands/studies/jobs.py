@@ -14,12 +14,13 @@ from typing import Any
 
 import torch
 
+from manyhands.config.json_files import Json
 from manyhands.errors import RunError
-from manyhands.experiment.recorder import Briefed, Follower, Observer, Row, RunProgress, Starter
 from manyhands.system import terminal
 from manyhands.system.cores import available_cores, own_cores
 from manyhands.system.forks import fork, interrupt, portable, stand_apart, why_no_fork
 from manyhands.system.machine_memory import free_memory
+from manyhands.trainer.callback import Callback, Observer, Row, RunProgress, as_callback
 
 MEMORY = 2**30
 """bytes that should be free for each run"""
@@ -91,11 +92,9 @@ class _Helper:
 
     def run(self, place: int, observer: Observer | None) -> None:
         """Train a run, and pass on what it tells its observer."""
-        now = RunProgress(nan)
+        callback, now = as_callback(observer), RunProgress(nan)
         with suppress(OSError):  # if the process has died while it was idle, there is no answer either
             self._pipe.send(place)
-        if isinstance(observer, Follower):
-            observer.follow(lambda: now)
         while True:
             try:
                 kind, content = self._pipe.recv()
@@ -104,12 +103,12 @@ class _Helper:
                 raise RunError("its process was ended, perhaps for lack of memory") from None
             if kind == "progress":
                 now = content
-            elif kind == "start" and isinstance(observer, Starter):
-                observer.start(content[0], resumed=content[1])
-            elif kind == "brief" and isinstance(observer, Briefed):
-                observer.brief(content)
-            elif kind == "row" and observer:
-                observer(content)
+            elif kind == "start":
+                callback.on_start(content[0], resumed=content[1])
+            elif kind == "train_begin":
+                callback.on_train_begin(content, lambda: now)  # noqa: B023 - it must see the newest progress
+            elif kind == "evaluation":
+                callback.on_evaluation(content)
             elif kind == "end":
                 if content is not None:
                     raise content
@@ -124,8 +123,8 @@ class _Helper:
         self._process.join()
 
 
-class _Teller:
-    """The observer in the process of a run: tells everything to the one who watches."""
+class _Teller(Callback):
+    """The callback in the process of a run: sends its events to the process that shows them."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe, self._lock, self._over = pipe, threading.Lock(), threading.Event()
@@ -134,16 +133,14 @@ class _Teller:
         with self._lock:
             self._pipe.send((kind, content))
 
-    def start(self, record: dict[str, Any], *, resumed: bool) -> None:
+    def on_start(self, record: Json, *, resumed: bool) -> None:
         self.tell("start", (record, resumed))
 
-    def brief(self, record: dict[str, Any]) -> None:
-        self.tell("brief", record)
+    def on_evaluation(self, row: Row) -> None:
+        self.tell("evaluation", row)
 
-    def __call__(self, row: Row) -> None:
-        self.tell("row", row)
-
-    def follow(self, progress: Callable[[], RunProgress]) -> None:
+    def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
+        self.tell("train_begin", record)
         threading.Thread(target=self._report, args=(progress,), daemon=True).start()
 
     def _report(self, progress: Callable[[], RunProgress]) -> None:

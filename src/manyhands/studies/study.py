@@ -10,10 +10,10 @@ from tempfile import TemporaryDirectory
 from typing import Any, Protocol
 
 from manyhands import lab
+from manyhands._compat.legacy import Legacy
 from manyhands.errors import BusyError, RunError, UserError
 from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.recorder import Observer
-from manyhands.experiment.source import new_behaviour, own_changes, source_of, stored_options, updated
+from manyhands.experiment.source import fingerprint_of, own_changes
 from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
 from manyhands.runs.format import StudyRecord, identity, timestamp, without_memory
@@ -26,6 +26,7 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, plain_name
 from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.task import Task
+from manyhands.trainer.callback import Observer
 
 Retime = Callable[[RunFolder, Simulated, Task, Path], None]
 """writes a finished run, with its times on the network of a cluster, into a new folder; may raise UserError"""
@@ -57,7 +58,7 @@ def run_study(
 
     A run is known by its content: its specification, and its data and code (`manyhands.experiment.source`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
-    again if a fix of manyhands concerns it (`manyhands.experiment.revisions`). Runs that no longer belong to the study
+    again if a fix of manyhands concerns it (`manyhands._compat.revisions`). Runs that no longer belong to the study
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
@@ -189,7 +190,7 @@ class _Planned:
         if isinstance(task.original_model, TableModel) and not task.optimizer:
             specification = specification.resolved()  # the defaults for a table would favour some strategies
         experiment = lab.prepare(specification, task)
-        source = source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
+        source = fingerprint_of(experiment)
         content = json.loads(json.dumps(experiment.specification.to_json()))
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
         return cls(specification=specification, content=content, source=source, task=used, given=task)
@@ -199,12 +200,13 @@ class _Planned:
         return identity(without_memory(with_defaults(self.content)), self.source)
 
     def has_options_of(self, record: dict[str, Any]) -> bool:
-        return stored_options(record, self.content) == self.content
+        return Legacy(record).options(self.content) == self.content
 
     def why_not(self, record: dict[str, Any]) -> str:
         """Why a stored run with the same options is not this one: ``mine.py changed``; empty if it is."""
-        before = updated(record.get("source"), self.source, self.task)
-        return (before and own_changes(before, self.source)) or new_behaviour(record, self.source)
+        legacy = Legacy(record)
+        stored = legacy.fingerprint(self.source, self.task)
+        return (stored and own_changes(stored, self.source)) or legacy.correction(self.source)
 
     @property
     def name(self) -> str:

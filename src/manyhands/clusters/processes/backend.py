@@ -136,11 +136,10 @@ def _take_part(experiment: Experiment, meeting: Meeting, stage: Stage | None, ru
     form_group(meeting.place, store)
     if stage:
         chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}
-        store.set("stage", json.dumps([stage, chosen, experiment.one_block, asdict(experiment.beginning)]))
-    stage, chosen, one_block, beginning = json.loads(store.get("stage"))
+        store.set("stage", json.dumps([stage, chosen, asdict(experiment.beginning)]))
+    stage, chosen, beginning = json.loads(store.get("stage"))
     if stage != "finished":
-        specification = replace(experiment.specification, **chosen)
-        experiment = replace(experiment, specification=specification, one_block=one_block)
+        experiment = replace(experiment, specification=replace(experiment.specification, **chosen))
         experiment = experiment.begun_with(Beginning(**beginning | {"statistics": tuple(beginning["statistics"])}))
         run_node(experiment, meeting.place, store, run, resume=stage == "stopped")
     with waiting():

@@ -34,13 +34,13 @@ from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.members import Members
-from manyhands.experiment.recorder import Briefed, Follower, Observer, RunProgress, Starter
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.system.machine_memory import return_freed_memory
 from manyhands.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
 from manyhands.system.paging import paged
 from manyhands.system.processes import cause_of_end, is_computing, starter, wait_for_any
 from manyhands.system.signals import interrupts_blocked
+from manyhands.trainer.callback import Observer, RunProgress, as_callback
 
 GRACE = 5.0
 """seconds for processes to end by themselves after one has failed"""
@@ -148,22 +148,18 @@ class ProcessPool:
         self._fit(options, nodes)
         self._measure(options, folder)
         return_freed_memory()  # that of the examination
-        shown, progress, briefed = len(folder.read_history()), RunProgress(nan), False
-        watched = isinstance(observer, Follower | Briefed)
-        if isinstance(observer, Follower):
-            observer.follow(lambda: progress)
+        callback, shown = as_callback(observer), len(folder.read_history())
+        progress: RunProgress | None = None
 
         def look(store: Store) -> None:
-            nonlocal shown, progress, briefed
-            if isinstance(observer, Briefed) and not briefed and store.check([PROGRESS]):
-                observer.brief(folder.read_run())  # the lead notes its hardware there before it reports any progress
-                briefed = True
-            if watched:
-                progress = read_progress(store)
+            nonlocal shown, progress
+            if store.check([PROGRESS]):  # the lead notes its hardware in run.json before it reports any progress
+                has_begun, progress = progress is not None, read_progress(store)
+                if not has_begun:
+                    callback.on_train_begin(folder.read_run(), lambda: progress or RunProgress(nan))
             rows = folder.read_history()
             for row in rows[shown:]:
-                if observer:
-                    observer(row)
+                callback.on_evaluation(row)
             shown = len(rows)
 
         if resume:
@@ -171,14 +167,16 @@ class ProcessPool:
         before = folder.newest_checkpoint()
         while True:
             current = replace(experiment, membership=experiment.members.state())
-            arguments = current, folder, resume, watched
+            arguments = current, folder, resume, observer is not None
             try:
                 results = self._call_workers(train, arguments, nodes, options, grouped=False, look=look)
             except Killed as error:
                 if (newest := folder.newest_checkpoint()) == before:
                     raise
                 before = newest
-                _tell(f"{str(error).removesuffix(STOPPED)}; all go on from the last checkpoint", folder, observer)
+                warning = f"{str(error).removesuffix(STOPPED)}; all go on from the last checkpoint"
+                folder.update_run(warnings=[*folder.read_run().get("warnings", []), warning], resumed=True)
+                callback.on_warning(warning)
             else:
                 if (stopped := next(filter(None, results), None)) is None:
                     return
@@ -372,14 +370,6 @@ def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], lat
         running = [str(rank) for rank, code in enumerate(codes) if code is None and not workers[rank].results]
         texts = [failure.text for failure in failures]
         raise RunError(f"node {', '.join(running)} is lost: {texts[0]}" if running else "; ".join(texts))
-
-
-def _tell(news: str, folder: RunFolder, observer: Observer | None) -> None:
-    """Add a warning to a run, whose servers and workers begin again."""
-    record = folder.read_run()
-    folder.update_run(warnings=[*record.get("warnings", []), news], resumed=True)
-    if isinstance(observer, Starter):
-        observer.start(record | {"warnings": [news]}, resumed=False)
 
 
 def _listen(port: int) -> socket.socket:

@@ -7,13 +7,13 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from math import nan
 from typing import Any, Self, TypeVar
 
 from torch._C._distributed_c10d import Store
 
-from manyhands.experiment.recorder import Row, RunProgress
+from manyhands.config.json_files import Json
 from manyhands.nodes.message import NOTHING
+from manyhands.trainer.callback import Callback, RunProgress
 
 T = TypeVar("T")
 
@@ -79,8 +79,8 @@ class StoreChannel:
             self._store.add(f"taken/{pool}", 2**40)
 
 
-class ProgressWriter:
-    """An observer, and a context manager, that tells the launcher how much of the training is done.
+class ProgressWriter(Callback):
+    """A callback, and a context manager, that tells the launcher how much of the training is done.
 
     It ignores the rows of the history, because the launcher reads them in the run folder.
     """
@@ -98,10 +98,7 @@ class ProgressWriter:
         if self._thread:
             self._thread.join()
 
-    def __call__(self, row: Row) -> None:
-        pass
-
-    def follow(self, progress: Callable[[], RunProgress]) -> None:
+    def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
         """Write the progress to the store regularly, in another thread."""
 
         def write() -> None:
@@ -115,5 +112,5 @@ class ProgressWriter:
 
 
 def read_progress(store: Store) -> RunProgress:
-    """How far the run is."""
-    return RunProgress(*json.loads(store.get(PROGRESS))) if store.check([PROGRESS]) else RunProgress(nan)
+    """How far the run is, once a `ProgressWriter` has written it."""
+    return RunProgress(*json.loads(store.get(PROGRESS)))

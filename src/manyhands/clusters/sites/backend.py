@@ -8,6 +8,7 @@ from datetime import datetime
 from pathlib import Path
 
 from manyhands import seeds
+from manyhands._compat.stored_tables import stored_schema
 from manyhands.clusters.backend import Backend
 from manyhands.clusters.sites import agreement, checks, comparison, delivery
 from manyhands.clusters.sites.experiments import SitesExperiment, as_tried
@@ -24,7 +25,7 @@ from manyhands.clusters.sites.messages import (
 )
 from manyhands.clusters.sites.privacy import check_privacy
 from manyhands.clusters.sites.server import Server
-from manyhands.clusters.sites.server_task import TableExperiment
+from manyhands.clusters.sites.server_task import TableExperiment, server_experiment
 from manyhands.clusters.sites.transport import Transport, require_libraries
 from manyhands.config.json_files import Json, read_json
 from manyhands.errors import RunError, UserError
@@ -33,13 +34,14 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU, Hardware
 from manyhands.experiment.records import ALL_SAMPLES
 from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.stored_tables import stored_schema
+from manyhands.experiment.specification import Specification
 from manyhands.experiment.writer import Run
 from manyhands.runs.folder import SITES, RunFolder
 from manyhands.runs.format import SitesModelRecord, SitesRecord, timestamp
 from manyhands.runs.migrations import stamped
 from manyhands.system import terminal
 from manyhands.tasks.registry import is_table
+from manyhands.tasks.task import Task
 
 
 def transport_of(options: Sites) -> Transport:
@@ -63,6 +65,9 @@ class SitesBackend(Backend):
         self._job: Json | None = None
         """what it adds to the terms; None until the sites have agreed on a schema"""
         self._server: Server | None = None
+
+    def prepare(self, specification: Specification, task: Task | None) -> Experiment:
+        return server_experiment(specification, task)
 
     def check(self, experiment: Experiment) -> None:
         specification = experiment.specification

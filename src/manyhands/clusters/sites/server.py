@@ -38,7 +38,6 @@ from manyhands.errors import RunError
 from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.experiment.cluster import Sites
 from manyhands.experiment.evaluator import AtClient, Evaluator
-from manyhands.experiment.recorder import RunProgress
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.writer import NodeReport, Run, RunWriter
 from manyhands.nodes.ledger import NodeAccount
@@ -47,6 +46,7 @@ from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Kind, Trace, limit_for
 from manyhands.runs.folder import CHECKPOINTS
 from manyhands.tasks.sources import digest_of
+from manyhands.trainer.callback import RunProgress
 from manyhands.training.evaluation import ByClient, Evaluation
 from manyhands.training.learner import Learner
 
@@ -147,9 +147,12 @@ class Server:
         hub.begin = self._begin
         hub.largest = max(checks.largest_message(runtime.experiment.layout), 8 * len(classes) ** 2)
 
+    def _run_progress(self) -> RunProgress:
+        return RunProgress(self.node.progress if self.node else self._progress)
+
     def run(self) -> None:
         """Train to the end, from the beginning or from a checkpoint, and give the sites the final model."""
-        self._writer.recorder.follow(lambda: RunProgress(self.node.progress if self.node else self._progress))
+        self._run.callback.on_train_begin(self._run.folder.read_run(), self._run_progress)
         resume = self._run.resume
         while True:
             try:

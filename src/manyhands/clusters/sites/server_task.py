@@ -1,24 +1,31 @@
 """The task of a server. That of a table is complete only when it has a schema, which may come from the sites."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from manyhands.clusters.sites.experiments import SitesExperiment
+from manyhands._compat.stored_tables import stored_schema
+from manyhands.clusters.backend import backend_of
+from manyhands.clusters.sites.checks import check_specification
+from manyhands.clusters.sites.experiments import SitesExperiment, without_data
 from manyhands.errors import UserError
+from manyhands.experiment import checks, fidelity
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import Specification
-from manyhands.experiment.stored_tables import stored_schema
+from manyhands.preparation import with_task_defaults, with_trained_model
 from manyhands.runs.folder import RunFolder
+from manyhands.tasks.profile import Traits
 from manyhands.tasks.registry import HUB, NO_TABLE, is_table, outline_task, parse_name
 from manyhands.tasks.tables.schema import SCHEMA, Column, Schema
 from manyhands.tasks.task import Task
+from manyhands.training.inspection.adoption import adopt, build
+from manyhands.training.torch_optimizer import base_lr, optimizer_for
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class TableExperiment(SitesExperiment):
-    """That of a server for tables. Without a ``given`` schema, its task is a stand-in, which only serves the checks."""
+    """A server's experiment for tables. Without a ``given`` schema, its task is a stand-in for the checks."""
 
     given: Schema | None
     prepare: Callable[[Task], Experiment]
@@ -37,17 +44,16 @@ class TableExperiment(SitesExperiment):
         return self.prepare(earlier_task(self.specification.task))
 
 
-def server_experiment(
-    specification: Specification, task: Task | None, prepare: Callable[[Specification, Task], Experiment]
-) -> Experiment:
-    """``prepare`` makes it from a task, after all checks. The table that the specification names is not read."""
+def server_experiment(specification: Specification, task: Task | None) -> Experiment:
+    """The server's experiment, after all checks. The table that the specification names is not read."""
     name = specification.task
     if task or not is_table(name):
-        return prepare(specification, task or outline_task(name))
+        return _prepare(specification, task or outline_task(name))
     from manyhands.tasks.tables.task import given_schema, options_of_files, task_without_data
 
-    if parse_name(name)[0] == HUB + NO_TABLE and (own := options_of_files(name)):
-        raise UserError(f"only a site can choose {' and '.join(own)}: move that from the server's --task to each join")
+    if parse_name(name)[0] == HUB + NO_TABLE and (options := options_of_files(name)):
+        chosen = " and ".join(options)
+        raise UserError(f"only a site can choose {chosen}: move that from the server's --task to each join")
     given = given_schema(name)
     if not given and specification.pretrained:  # its weights mean something only with its own schema
         file = Path(specification.pretrained) / SCHEMA
@@ -55,5 +61,20 @@ def server_experiment(
     stand_in = Schema(
         target=Column(name="target", type="category", categories=("a", "b")), inputs=(Column(name="input"),)
     )
-    checked = prepare(specification, task_without_data(name, given or stand_in))
-    return TableExperiment(checked.specification, checked.task, given=given, prepare=partial(prepare, specification))
+    checked = _prepare(specification, task_without_data(name, given or stand_in))
+    return TableExperiment(checked.specification, checked.task, given=given, prepare=partial(_prepare, specification))
+
+
+def _prepare(specification: Specification, given: Task) -> Experiment:
+    """The experiment of a server, which never looks at data. The checks that need samples are the sites'."""
+    check_specification(specification)
+    fidelity.check_own_update(specification, given)
+    fidelity.check_loss_mean(specification)
+    task = with_trained_model(adopt(without_data(given)), specification)
+    lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
+    task = replace(task, traits=Traits(lr=lr))
+    specification = replace(with_task_defaults(specification, task), evaluate_untrained=True)
+    experiment = SitesExperiment(specification, task, clients=given.clients)
+    checks.check_server(experiment)
+    backend_of(specification.cluster).check(experiment)
+    return experiment

@@ -76,7 +76,7 @@ _PRODUCTS |= {"scaled_dot_product_attention", "conv1d", "conv2d", "conv3d", "con
 
 def _miscounted_operations(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Simulated times were right for models whose only products are those of dense and convolutional layers."""
-    from manyhands.experiment.earlier_guesses import names_in
+    from manyhands._compat.earlier_guesses import names_in
 
     if specification.cluster.clock != "simulated":
         return False
@@ -170,13 +170,13 @@ def _has(feature: str) -> Callable[[Specification, "Task", "nn.Module"], bool]:
 
 
 def _guessed_scaling(specification: Specification, task: "Task", model: "nn.Module") -> bool:
-    from manyhands.experiment.earlier_guesses import left_bytes_alone
+    from manyhands._compat.earlier_guesses import left_bytes_alone
 
     return task.profile is not None and task.profile.traits.scales_bytes != left_bytes_alone(task, model)
 
 
 def _guessed_buffers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
-    from manyhands.experiment.earlier_guesses import assigned_buffers
+    from manyhands._compat.earlier_guesses import assigned_buffers
 
     changes = task.profile.state.changes if task.profile else {}
     return not all(changes.values()) and not all(changes.get(path, True) for path in assigned_buffers(model))
@@ -288,17 +288,17 @@ def _kept_frozen_whole(specification: Specification, task: "Task", model: "nn.Mo
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
-"""and one that began before this keeps the scaling of its inputs, because its weights were trained on them"""
+"""a run that began before this revision keeps the scaling of its inputs, because its weights were trained on them"""
 TEST_LOADERS = 13
-"""one that began before this keeps the task's ``collate`` for all its data, because its source has that"""
+"""a run that began before this revision keeps the task's ``collate`` for all its data, because its source has that"""
 TESTS_ALL_CLIENTS = 14
-"""and one that began before this keeps its test samples, so that its rows can be compared"""
+"""a run that began before this revision keeps its test samples, so that its rows can be compared"""
 SYNCED_NORMS = 20
-"""one that began before this keeps SyncBatchNorm apart, because its strategy may be unable to synchronise it"""
+"""a run that began before this revision keeps SyncBatchNorm apart, because its strategy may be unable to synchronise it"""
 EQUAL_CLIENTS = 23
-"""and one that began before this keeps its pairs as samples, because its checkpoints count those"""
+"""a run that began before this revision keeps its pairs as samples, because its checkpoints count those"""
 GPU_CLOCK = 24
-"""and one that began before this keeps the rate of mixed precision, so that its times can be compared"""
+"""a run that began before this revision keeps the rate of mixed precision, so that its times can be compared"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),

@@ -2,15 +2,13 @@
 
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
 from manyhands.tasks.registry import is_table
-from manyhands.tasks.tables.model import TableModel
-from manyhands.tasks.tables.schema import SCHEMA, Schema
+from manyhands.tasks.tables.schema import Schema
 from manyhands.tasks.task import Samples, Task
 
 _FROM_A_TABLE = ("model", "schema", "encoding", "classes", "train", "test", "groups", "test_groups")
@@ -41,6 +39,8 @@ def with_stored_columns(record: Json, task: Task) -> Task:
     """The task for a stored run. A release without schemas has taken the columns of DataFrames by position."""
     if not task.encoding or stored_schema(record):
         return task
+    from manyhands.tasks.tables.model import TableModel
+
     if isinstance(task.original_model, TableModel):
         if task.encoding.corrected and (stored := stored_table(record, task.name)):
             return replace(task, **{name: getattr(stored, name) for name in _FROM_A_TABLE})
@@ -55,15 +55,3 @@ def with_stored_columns(record: Json, task: Task) -> Task:
             parts[part].inputs[start:end] = samples.inputs[start:end, list(order)]
     warn(["this run mixes up the columns of its DataFrames, whose order differs: a new run aligns them by name"])
     return replace(task, **parts, encoding=replace(task.encoding, orders=()))
-
-
-def check_pretrained(run: Path, task: Task) -> None:
-    """Raise UserError if the inputs and outputs of a run's model would mean something else in a task."""
-    if not (task.schema and task.encoding and (run / SCHEMA).exists()):
-        return
-    both = Schema.read(run), task.schema
-    before, now = ([one.classes, *((column.name, column.categories) for column in one.inputs)] for one in both)
-    if before != now or (task.encoding.scaled and both[0].scaling != both[1].scaling):
-        raise UserError(
-            f"--pretrained {run} has other columns, categories or scaling: give the task schema={run / SCHEMA}"
-        )

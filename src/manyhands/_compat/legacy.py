@@ -1,0 +1,201 @@
+"""`Legacy`: what a stored run keeps of the release that began it."""
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch.utils.data import Subset
+
+from manyhands._compat import revisions
+from manyhands._compat.earlier_guesses import assigned_buffers, left_bytes_alone
+from manyhands._compat.stored_tables import stored_table, with_stored_columns
+from manyhands.config.json_files import Json
+from manyhands.config.own_code import file_of
+from manyhands.errors import UserError
+from manyhands.experiment.beginning import Beginning
+from manyhands.experiment.cluster import Sites
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.source import data_digest
+from manyhands.experiment.specification import Specification
+from manyhands.measures import LOSS, headline_of
+from manyhands.system import terminal
+from manyhands.tasks.registry import load_task
+from manyhands.tasks.sources import Items
+from manyhands.tasks.task import Guess, Metric, Task
+
+
+@dataclass(frozen=True)
+class Legacy:
+    """Restores a stored run as it began, and translates its record so that it can be compared with one of today.
+
+    A run of this release needs only the schema of its table and its late statistics.
+    """
+
+    record: Json
+    """the content of its ``run.json``"""
+
+    def _began_before(self, revision: int) -> bool:
+        """Whether the record lacks a revision. It also lacks those that did not concern the run."""
+        return revision not in (self.record.get("source") or {}).get("revisions", ())
+
+    # ---- to go on with the run
+
+    def restore_task(self, specification: Specification, task: Task | None, data_dir: Path | None) -> Task | None:
+        """The task with the samples, layers and metric of the stored run; None if it can be loaded as usual."""
+        at_sites = isinstance(specification.cluster, Sites)
+        if task is None and not at_sites:  # a server of sites reads no table
+            task = stored_table(self.record, specification.task)
+        selects = specification.may_stop_early or specification.keep == "best"
+        may_differ = specification.test_samples or selects or not at_sites
+        if task is None and may_differ and file_of(specification.task):
+            task = load_task(specification.task, data_dir, augment=specification.augment)
+        if task is None:
+            return None
+
+        task = with_stored_columns(self.record, task)
+        if self._began_before(revisions.SYNCED_NORMS) and not at_sites:
+            task = replace(task, syncs_norms=False)
+        if self._began_before(revisions.EQUAL_CLIENTS) and task.inferred_clients:
+            task = _with_clients_as_samples(task)
+        if self._began_before(revisions.TESTS_ALL_CLIENTS) and specification.test_samples:
+            task = _with_first_tests(task, specification.test_samples)
+        if self._began_before(revisions.TEST_LOADERS) and task.collate and not at_sites:
+            task = _with_one_collate(task)
+        options = self.record["specification"]
+        if any(options.get(key) not in (None, 0, "last") for key in ("until", "patience", "keep")):
+            task = _with_stored_headline(task, self.record)
+        return task
+
+    def restore(self, experiment: Experiment) -> Experiment:
+        """The experiment with the blocks, the inputs, the clock and the vector of weights of the stored run."""
+        task, model = experiment.task, experiment.architecture.meta_module
+
+        def lacks(number: int) -> bool:
+            concerns = revisions.REVISIONS[number].concerns
+            return self._began_before(number) and concerns(experiment.specification, task, model)
+
+        has_guessed = "revisions" in (self.record.get("source") or {}) and lacks(revisions.OBSERVED_SCALING)
+        overrides = Beginning(
+            scales_bytes=left_bytes_alone(task, model) if has_guessed else None,
+            statistics=tuple(self.record.get("late_statistics", ())),
+            one_block=lacks(revisions.IN_BLOCKS),
+            mixed_clock=lacks(revisions.GPU_CLOCK),
+        )
+        restored = experiment.begun_with(overrides)
+        buffers = self.record.get("model", {}).get("buffers")
+        if buffers in (None, restored.layout.buffers):
+            return restored
+        earlier_rules = (
+            replace(overrides, statistics=tuple(assigned_buffers(model))),
+            replace(overrides, all_buffers=True),
+        )
+        for candidate in map(experiment.begun_with, earlier_rules):
+            if candidate.layout.buffers == buffers:
+                return candidate
+        return restored
+
+    # ---- to compare it with a run of today
+
+    def options(self, today: Json) -> Json:
+        """The stored specification, with the values of ``today`` for the options that change no result."""
+        stored: Json = self.record["specification"]
+        if "memory" in today.get("cluster", {}) and isinstance(stored.get("cluster"), dict):
+            stored = stored | {"cluster": stored["cluster"] | {"memory": today["cluster"]["memory"]}}
+        if "source" not in self.record:  # the first release offered no choice
+            stored = stored | {"evaluate_untrained": today["evaluate_untrained"]}
+        return stored
+
+    def fingerprint(self, today: Json, task: Task) -> Json | None:
+        """The stored fingerprint, with the digest of the data from ``today`` if the data are the same."""
+        stored: Json | None = self.record.get("source")
+        if stored and stored["data"] != today["data"] and _has_earlier_digest(stored, task):
+            return stored | {"data": today["data"]}
+        return stored
+
+    def revised(self, specification: Specification, experiment: Experiment) -> str:
+        """The fixes since the stored run that concern it, in words; empty if there are none.
+
+        ``specification`` is that of the stored run, and ``experiment`` repeats it, perhaps on another cluster.
+        """
+        model = experiment.architecture.meta_module
+        return revisions.revised(self.record, revisions.revisions_of(specification, experiment.task, model))
+
+    def correction(self, today: Json) -> str:
+        """Why a run with the fingerprint ``today`` may give other results than the stored one; empty if it does not."""
+        if change := revisions.revised(self.record, today["revisions"]):
+            return change
+        has_own_code = today["files"] or self.record["specification"]["task"].startswith("custom/")
+        if has_own_code and "source" not in self.record:
+            return "an earlier version of manyhands did not record its code"
+        return ""
+
+
+def _has_earlier_digest(stored: Json, task: Task) -> bool:
+    """Whether a fingerprint has the digest that an earlier release gave the data of this task.
+
+    Version 0.1.0 read a Dataset whole, and version 0.2.0 found no classes if the training batches mix them.
+    """
+    train, test = task.train.digest, task.test.digest
+    if stored["data"] == data_digest(task, train, test, with_classes=False):
+        return True
+    mixed = _with_mixed_validation(task)
+    if mixed and stored["data"] in (data_digest(mixed, train, test, with_classes=known) for known in (True, False)):
+        return True
+    if "revisions" not in stored:
+        with suppress(UserError):
+            return bool(stored["data"] == data_digest(task, task.train.in_memory.digest, task.test.in_memory.digest))
+    return False
+
+
+def _with_mixed_validation(task: Task) -> Task | None:
+    """The task if its validation data were collated like the training data from which they are split off."""
+    train, validation = task.train, task.validation
+    if not (isinstance(train, Items) and isinstance(validation, Items) and validation.dataset is train.dataset):
+        return None
+    return replace(task, validation=replace(validation, collate=train.collate))
+
+
+def _with_first_tests(task: Task, count: int) -> Task:
+    """The task with its first test samples, whichever clients they belong to."""
+    if not task.clients or task.test_groups is None:
+        return task
+    return replace(task, test=task.test.first(count), test_groups=task.test_groups[:count])
+
+
+def _with_one_collate(task: Task) -> Task:
+    parts = {"test": task.test, "validation": task.validation}
+    fields: dict[str, Any] = {
+        name: replace(part, keeps_collate=False)
+        for name, part in parts.items()
+        if isinstance(part, Items) and part.keeps_collate
+    }
+    return replace(task, **fields) if fields else task
+
+
+def _with_stored_headline(task: Task, record: Json) -> Task:
+    """A run selects by one metric in one direction, because its checkpoint has only the weights that were best so."""
+    (first, *others), stored = task.metrics, headline_of(record)
+    if isinstance(task.metrics, Guess) and stored == LOSS and isinstance(task.train, Items) and task.train.collate:
+        return replace(task, metrics=(LOSS,))  # with MixUp, it may have seen no classes
+    if not isinstance(first, Metric) or first.name != stored.name:
+        return task
+    if first.has_direction and first.higher_is_better == stored.higher_is_better:
+        return task
+    better = "higher" if stored.higher_is_better else "lower"
+    verdict = "wrong: train it again in a new folder" if first.has_direction else "not certain"
+    warning = f"the run has assumed that a {better} '{first.name}' is better, which is {verdict}"
+    terminal.warn([warning], always=first.has_direction)
+    first = replace(first, higher_is_better=stored.higher_is_better, has_direction=True)
+    return replace(task, metrics=(first, *others))
+
+
+def _with_clients_as_samples(task: Task) -> Task:
+    fields: dict[str, Any] = {"clients": (), "notes": ()} if "train" in task.inferred_clients else {}
+    for part in task.inferred_clients:
+        source = getattr(task, part)
+        groups = "groups" if part == "train" else f"{part}_groups"
+        pairs: Any = [tuple(source.read(rows, 0)) for rows in np.split(np.arange(len(source)), len(task.clients))]
+        fields |= {part: Subset(pairs, range(len(pairs))), groups: None}
+    return replace(task, **fields)

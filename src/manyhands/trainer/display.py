@@ -1,0 +1,63 @@
+"""The callbacks that show a run in a terminal or a notebook."""
+
+from collections.abc import Callable
+from math import nan
+
+from manyhands.config.json_files import Json
+from manyhands.measures import ACCURACY, headline_of
+from manyhands.runs.briefing import Briefing
+from manyhands.system import terminal
+from manyhands.system.terminal import Bar
+from manyhands.trainer.callback import Callback, Row, RunProgress
+
+
+class SummaryCallback(Callback):
+    """Prints the summary of a run: its model, data, optimizer and hardware."""
+
+    def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
+        Briefing().tell(record)
+
+
+class RunBar(Callback):
+    """Moves the bar of a run at each evaluation, and between evaluations as the training reports.
+
+    ``warns``: whether to print the run's warnings. With a ``briefing``, it also prints the summary of the run.
+    """
+
+    def __init__(self, line: Bar, label: str, *, warns: bool, briefing: Briefing | None) -> None:
+        self._line, self._label, self._warns, self._briefing = line, label, warns, briefing
+        self._headline, self.warned = ACCURACY, False
+        self.share: Callable[[], float] = lambda: nan
+        """the fraction of the training that is done"""
+
+    def on_start(self, record: Json, *, resumed: bool) -> None:
+        self._headline = headline_of(record)
+        if self._line.unit == "epochs" and (epochs := record.get("specification", {}).get("epochs")):
+            self._line.move(total=epochs)  # the default for a table depends on its rows
+        if not resumed:
+            for warning in record["warnings"]:
+                self.on_warning(warning)
+
+    def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
+        def gauge() -> float:
+            now = progress()
+            if now.tested < now.to_test:
+                self._line.move(state=f"evaluating {now.tested:,} of {now.to_test:,}")
+            return now.training
+
+        if self._briefing:
+            self._briefing.tell(record, self._label)
+        self._line.follow(gauge)
+        self.share = lambda: progress().training
+
+    def on_evaluation(self, row: Row) -> None:
+        metric, state = self._headline, ""
+        if (score := row.get(metric.key)) is not None:
+            form = ".1%" if metric.share else ".4g"
+            state = f"test {metric.name} {score:{form}}"
+        self._line.move(row["completed"], state=state)
+
+    def on_warning(self, warning: str) -> None:
+        self.warned = True
+        if self._warns:
+            terminal.warn([f"{self._label}: {warning}"])

@@ -1,0 +1,113 @@
+"""``run.json``: what the trainer writes there at the start, and what it reads from it to go on."""
+
+import json
+import shlex
+import socket
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from manyhands.config.json_files import Json, flatten
+from manyhands.errors import UserError
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.specification import Specification, own_code, read_specification, with_defaults
+from manyhands.experiment.stability import warnings
+from manyhands.experiment.understood import understood
+from manyhands.runs.environment import hardware, revision, versions
+from manyhands.runs.folder import RunFolder
+from manyhands.runs.format import timestamp
+from manyhands.runs.reading import OWN_MODELS
+from manyhands.system.device import read_device
+from manyhands.system.paging import paged
+
+
+def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, path: Path) -> Json:
+    """The content of ``run.json`` for a new run in the folder ``path``."""
+    experiment, specification = runtime.experiment, runtime.experiment.specification
+    samples = experiment.split.sizes
+    workers = [{"rank": rank, "role": "worker", "samples": samples[rank]} for rank in experiment.workers]
+    servers = [{"rank": rank, "role": "server", "samples": 0} for rank in experiment.servers]
+    with runtime.hardware.in_use(), paged(experiment.architecture.pages):
+        stability_warnings = warnings(runtime)
+    record = {
+        "name": path.name,
+        "status": "running",
+        "error": None,
+        "reached": None,
+        "created": timestamp(),
+        "host": socket.gethostname(),
+        "command": None,
+        "specification": specification.to_json(),
+        "versions": versions(),
+        "hardware": hardware(),
+        "revision": revision(),
+        "clock": specification.cluster.clock,
+        "executor": None,
+        **backend_entries,
+        "model": experiment.layout.to_json(),
+        "metrics": [metric.to_json() for metric in experiment.task.metrics],
+        "understood": understood(experiment),
+        "source": fingerprint,
+        "nodes": workers + servers,
+        "method": specification.strategy.method(),
+        "facts": _facts(experiment),
+        "warnings": [*experiment.task.notes, *stability_warnings],
+    }
+    if late_statistics := experiment.beginning.statistics:
+        record["late_statistics"] = list(late_statistics)
+    is_in_files = all(name.endswith(".py") or " " in name for name in fingerprint["files"])  # and not in a notebook
+    if is_in_files and not specification.task.startswith("custom/"):
+        record["command"] = command_for(record, "--from", path / "run.json")
+    return record
+
+
+def _facts(experiment: Experiment) -> Json:
+    specification = experiment.specification
+    facts: Json = dict(specification.strategy.facts(specification.size, specification.total))
+    if specification.strategy.personal(experiment.layout) is not None:
+        facts["tested"] = OWN_MODELS
+    if experiment.mesh.holders > 1:
+        facts["mesh"] = str(experiment.mesh)
+    if experiment.task.acting:
+        facts["algorithm"] = experiment.task.acting.algorithm.name
+    return facts
+
+
+def command_for(record: Mapping[str, Any], option: str, value: Path | str) -> str:
+    """The command that repeats a run with the code of this record."""
+    words = ["manyhands", "train", option, str(value)]
+    if own_code(record):
+        words.append("--trust")
+    return shlex.join(words)
+
+
+def changed_options(stored: Json, wanted: Json) -> list[str]:
+    """The flags, such as ``--batch-size``, in which a stored specification differs from one of today."""
+    before, now = (flatten(json.loads(json.dumps(options))) for options in (with_defaults(stored), wanted))
+    return [f"--{name.replace('_', '-')}" for name in now | before if before.get(name) != now.get(name)]
+
+
+def with_chosen_hardware(specification: Specification, record: Json) -> Specification:
+    """The specification with the precision and kernels that a stored run has chosen, and its device if that is here.
+
+    With them, the run goes on with the same bits.
+    """
+    chosen: dict[str, Any] = {part: record[part]["chosen"] for part in ("device", "precision") if part in record}
+    if (kernels := record.get("kernels", {}).get("chosen", "torch")) in ("torch", "channels-last", "compiled"):
+        chosen["kernels"] = kernels  # the others follow from the specification, unless this machine lacks them
+    if specification.device != "auto":
+        chosen.pop("device", None)
+    specification = replace(specification, **chosen)
+    try:
+        if specification.device != "auto":
+            read_device(specification.device)
+    except UserError:
+        return replace(specification, device="auto", kernels="auto")
+    return specification
+
+
+def stored_specification(folder: RunFolder, *, trust: bool, task: str = "") -> Specification:
+    """The specification of the run in a folder, with the hardware that it has chosen; see `read_specification`."""
+    return with_chosen_hardware(read_specification(folder, trust=trust, task=task), folder.read_run())

@@ -1,0 +1,275 @@
+"""`Trainer`: the life of a run, on any cluster."""
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from manyhands._compat.legacy import Legacy
+from manyhands.clusters.backend import Backend, backend_of
+from manyhands.errors import LateChange, RunError, UserError
+from manyhands.experiment import checks
+from manyhands.experiment.beginning import Beginning
+from manyhands.experiment.checkpoint import Checkpoint
+from manyhands.experiment.experiment import Experiment
+from manyhands.experiment.runtime import Runtime
+from manyhands.experiment.source import fingerprint_of, own_changes
+from manyhands.experiment.specification import Specification
+from manyhands.experiment.understood import understood
+from manyhands.experiment.writer import Run
+from manyhands.preparation import prepare
+from manyhands.runs.briefing import Briefing
+from manyhands.runs.folder import RunFolder, Stage, new_run_path, require_task
+from manyhands.runs.reading import RunPath
+from manyhands.system import jupyter, launcher, terminal
+from manyhands.system.paging import paged
+from manyhands.tasks.task import Task
+from manyhands.trainer.callback import Observer
+from manyhands.trainer.display import RunBar, SummaryCallback
+from manyhands.trainer.run_record import changed_options, describe_run, with_chosen_hardware
+
+
+class Trainer:
+    """Takes one run through its four phases.
+
+    1. `prepare` loads and profiles the task, and checks that the run is possible. It writes nothing.
+    2. `run` opens the folder: it locks it, and finds out whether the run is new, stopped or finished.
+    3. It has the cluster's `Backend` train what is left. The backend reports each epoch or round to a `RunWriter`,
+       which evaluates the model, writes a checkpoint, and saves the results after the last one.
+    4. It finishes the run: ``run.json`` says how it has ended, also after an error or an interrupt.
+
+    ``out`` is the folder of the run; the default is a new one in ``runs/``. ``backend`` replaces that of the
+    specification's cluster. Without an ``observer``, the run shows its summary and progress, unless it is ``quiet``.
+    """
+
+    def __init__(
+        self,
+        out: Path | str | None = None,
+        *,
+        backend: Backend | None = None,
+        observer: Observer | None = None,
+        quiet: bool = False,
+    ) -> None:
+        self._out = Path(out) if out else None
+        self._backend = backend
+        self._observer = observer
+        self._quiet = quiet
+
+    # ---- 1. prepare
+
+    def prepare(
+        self,
+        specification: Specification,
+        task: Task | None = None,
+        data_dir: Path | str | None = None,
+        *,
+        is_stored: bool = False,
+    ) -> Experiment:
+        """Make the experiment. If the folder has a run, it must be this one.
+
+        ``is_stored``: whether the specification was read from that folder, so that its options need no check. Raises
+        UserError if the specification is impossible, or if the folder has something else.
+        """
+        data_dir = Path(data_dir) if data_dir else None
+        folder = RunFolder(self._out) if self._out else None
+        if folder and os.path.exists(folder.path / "run.json"):
+            task = Legacy(folder.read_run()).restore_task(specification, task, data_dir)
+        experiment = prepare(specification, task, data_dir)
+        if folder and folder.is_begun():
+            if not is_stored:
+                _check_options(folder, experiment)
+            _check_fingerprint(folder, experiment)
+        return experiment
+
+    def run(self, experiment: Experiment, *, repeated: int | None = None) -> RunPath:
+        """Do what is left of the run, and return its folder; an empty path if another process has the folder.
+
+        ``repeated``: in a replay, the number of epochs or rounds that the original had.
+        """
+        backend = self._backend or backend_of(experiment.specification.cluster)
+        if backend.follow(experiment):  # under torchrun, all ranks get here, and only one goes on
+            return RunPath()
+
+        folder = RunFolder(self._out or new_run_path(Path("runs"), experiment.specification.strategy.name))
+        with (
+            self._displayed(experiment, can_resume=repeated is None) as observer,
+            folder.locked(),
+            backend.opened(experiment, folder) as experiment,
+        ):
+            stage, restored = self._open(folder, experiment)
+            if stage == "finished":
+                backend.dismiss(restored)
+            else:
+                run = Run(folder, observer, resume=stage == "stopped", repeated=repeated)
+                self._train(backend, run, restored, experiment)
+        return RunPath(folder.path)
+
+    # ---- 2. open the folder
+
+    def _open(self, folder: RunFolder, experiment: Experiment) -> tuple[Stage, Experiment]:
+        """How far the run in the locked folder is, and the experiment with which it goes on.
+
+        Raises UserError, and changes nothing, if the run has made progress but cannot go on.
+        """
+        if not (folder.is_begun() and (folder.is_finished() or folder.has_progress())):
+            return "new", experiment
+
+        legacy = Legacy(folder.read_run())
+        restored = legacy.restore(experiment)
+        stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, restored)
+        if correction := legacy.correction(fingerprint_of(experiment)):
+            _warn_of_correction(folder, stage, correction)
+        return stage, restored
+
+    # ---- 3. train
+
+    def _train(self, backend: Backend, run: Run, experiment: Experiment, prepared: Experiment) -> None:
+        """Train to the end, and begin again if the model changes a buffer that its profile took for constant.
+
+        ``prepared`` is the ``experiment`` without its overrides.
+        """
+        was_begun = run.folder.is_begun()
+        if not run.resume and not self._observer and not self._shows_bar:  # those get them as warnings of the record
+            terminal.warn(experiment.task.notes)
+        while True:
+            try:
+                runtime = self._start(backend, run, experiment, prepared)
+                with self._finishing(run.folder, keeps_folder=was_begun), runtime.hardware.in_use():
+                    backend.run(runtime, run)
+                return
+            except LateChange as change:
+                if not backend.begins_again or run.repeated is not None:
+                    raise
+                experiment = _with_changed_buffers(prepared, experiment, change)
+                run = replace(run, resume=False)
+                run.folder.forget_checkpoints()
+
+    def _start(self, backend: Backend, run: Run, experiment: Experiment, prepared: Experiment) -> Runtime:
+        """Choose the hardware, write ``run.json``, and tell the callback."""
+        folder = run.folder
+        if run.resume:
+            record = folder.read_run()
+            if "understood" not in record:  # the first releases did not record it
+                folder.update_run(understood=understood(experiment))
+            experiment = replace(experiment, specification=with_chosen_hardware(experiment.specification, record))
+
+        runtime = Runtime(experiment, backend.choose_hardware(experiment))
+        backend_entries = backend.describe(runtime)
+        if run.resume:
+            folder.update_run(status="running", error=None, resumed=True, host=socket.gethostname())
+        else:
+            record = describe_run(runtime, fingerprint_of(prepared), backend_entries, folder.path)
+            folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
+        run.callback.on_start(folder.read_run(), resumed=run.resume)
+        return runtime
+
+    # ---- 4. finish
+
+    @contextmanager
+    def _finishing(self, folder: RunFolder, *, keeps_folder: bool) -> Iterator[None]:
+        """Record how the training ends. A run that is refused before its first row leaves no new folder behind."""
+        try:
+            yield
+        except KeyboardInterrupt:
+            folder.update_run(status="stopped", error="interrupted")
+            raise KeyboardInterrupt(str(folder.path)) from None
+        except Exception as error:  # also defects: a run that has ended must not look as if it were running
+            if isinstance(error, UserError) and not keeps_folder and not folder.read_history():
+                folder.discard()
+            else:
+                with suppress(UserError, RunError):  # the disk may be the reason for the failure
+                    folder.update_run(status="failed", error=str(error) or type(error).__name__)
+            raise
+        folder.update_run(status="finished", error=None)
+
+    # ---- what the user sees meanwhile
+
+    @property
+    def _shows_bar(self) -> bool:
+        return not self._observer and not self._quiet and terminal.is_watched() and not launcher.is_launched()
+
+    @contextmanager
+    def _displayed(self, experiment: Experiment, *, can_resume: bool) -> Iterator[Observer | None]:
+        """Yield the observer of the run. If a notebook's cell is interrupted meanwhile, say how to continue."""
+
+        def advice(folder: str) -> str:
+            if not (folder and can_resume):
+                return ""
+            argument = "" if self._out else f" with out={folder!r}"
+            return f"To continue from the last checkpoint, run the cell again{argument}."
+
+        with jupyter.interruptible(advice):
+            if self._shows_bar:
+                strategy = experiment.specification.strategy
+                with terminal.bar(strategy.name, experiment.specification.total, f"{strategy.unit}s") as line:
+                    yield RunBar(line, strategy.name, warns=True, briefing=Briefing())
+            elif self._observer or self._quiet:
+                yield self._observer
+            else:
+                yield SummaryCallback()
+
+
+def _check_options(folder: RunFolder, experiment: Experiment) -> None:
+    """Raise UserError if the run in the folder has other options."""
+    record, wanted = folder.read_run(), experiment.specification.to_json()
+    require_task(record, folder.path)
+    if changed := changed_options(Legacy(record).options(wanted), wanted):
+        advice = "choose another --out"
+        if not folder.is_finished():
+            advice += f", or continue that run with --resume {folder.path}"
+        raise UserError(f"{folder.path} has a run with other options ({', '.join(changed[:3])}): {advice}")
+
+
+def _check_fingerprint(folder: RunFolder, experiment: Experiment) -> None:
+    """Raise UserError if the run in the folder has begun with other data, or with other code of the user."""
+    experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
+    today = fingerprint_of(experiment)
+    stored = Legacy(folder.read_run()).fingerprint(today, experiment.task)
+    if stored and (changes := own_changes(stored, today)):
+        raise UserError(f"{folder.path} cannot continue, because {changes}: start again with --from {folder.path}")
+
+
+def _stage_at_checkpoint(folder: RunFolder, experiment: Experiment) -> Stage:
+    """Check the newest readable checkpoint, set newer ones aside, and say whether anything is left to train."""
+    checkpoint = Checkpoint.load(folder)
+    layout, division = experiment.layout, experiment.placement.division
+    whole, ranks = layout.parameters + layout.buffers, range(experiment.specification.nodes)
+    with paged(experiment.architecture.pages):
+        checkpoint.check([division.size_of(rank) if division else whole for rank in ranks])
+    for path in folder.checkpoints():
+        if int(path.name) > checkpoint.completed:
+            kept = folder.set_aside(path)
+            terminal.warn([f"{path} is damaged: the run continues from the one before, and keeps it as {kept.name}"])
+    is_last = any(numbers.get("over") for numbers in checkpoint.nodes.values())
+    if is_last and experiment.specification.strategy.evaluates_while_training:
+        folder.update_run(status="finished", error=None)  # its results are written; workers would wait for work forever
+        return "finished"
+    return "stopped"
+
+
+def _warn_of_correction(folder: RunFolder, stage: Stage, correction: str) -> None:
+    """Say that manyhands would give other results than those stored. A run that continues keeps the warning."""
+    if stage == "finished":
+        terminal.warn([f"{folder.path} has finished, but {correction}: a new run may give other results"])
+        return
+    warning = f"continued although {correction}: a new run may give other results"
+    terminal.warn([f"{folder.path} is {warning}"])
+    warnings = [*folder.read_run().get("warnings", ()), f"this run was {warning}"]
+    folder.update_run(warnings=list(dict.fromkeys(warnings)))
+
+
+def _with_changed_buffers(prepared: Experiment, failed: Experiment, change: LateChange) -> Experiment:
+    """The experiment in which each worker has its own copy of the buffers that the model has changed."""
+    assert failed.task.profile
+    if any(failed.task.profile.state.changes.get(name, True) for name in change.args):
+        raise change  # a part of a divided model has its own names
+    statistics = (*failed.beginning.statistics, *change.args)
+    experiment = prepared.begun_with(Beginning(statistics=statistics))
+    checks.check_task(experiment)
+    with paged(experiment.architecture.pages):
+        checks.check_strategy(experiment)
+    advice = f"to avoid this, give the task statistics={statistics!r}"
+    terminal.warn([f"the run begins again, because the model has changed '{change.args[0]}'; {advice}"], always=True)
+    return experiment
