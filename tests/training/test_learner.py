@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands.optim.optimizers import LARS, SGD
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
 from manyhands.training.inspection.examination import examine

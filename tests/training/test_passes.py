@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from manyhands.tasks.models import build
-from manyhands.tasks.models.shapes import without_weights
+from manyhands.tasks.shapes import without_weights
 from manyhands.training.inspection.activations import saved_activations, total_bytes
 from manyhands.training.parallel.passes import try_pass
 from measured import measure_cost

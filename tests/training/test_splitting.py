@@ -9,10 +9,10 @@ from torch import Tensor, nn
 from manyhands import Specification
 from manyhands.experiment.revisions import REVISIONS
 from manyhands.strategies.tensor_parallel import TensorParallel
-from manyhands.tasks.datasets.texts import IGNORED
+from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.tasks.models.llama import Gated, TransformerLayer, llama
 from manyhands.tasks.models.text import Residual, gpt
-from manyhands.tasks.models.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
+from manyhands.tasks.tokens import IGNORED
 from manyhands.training.parallel.splitting import Splitting, divides_positions, ends_of
 
 Change = Callable[[nn.Module], object]

@@ -14,9 +14,9 @@ from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.system.paging import paged
-from manyhands.tasks.models.shapes import blocks_of
-from manyhands.tasks.models.text import next_character
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.profile import Passes
+from manyhands.tasks.shapes import blocks_of
 from manyhands.tasks.task import Task
 from manyhands.training.inspection import models
 from manyhands.training.inspection.examination import passes_of, profile_of

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 from manyhands import seeds
 from manyhands.tasks.batches import tensors_in
-from manyhands.tasks.models.shapes import copy_of
+from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.sources import Source, as_tensor
 
 

@@ -15,10 +15,10 @@ from manyhands.optim.optimizers import Optimizer, shapes_of
 from manyhands.system.redirection import redirected
 from manyhands.system.spill import rest
 from manyhands.system.tensors import dense_layers, depends_on_all, evaluation_mode, training_mode
-from manyhands.tasks.models.shapes import moved
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Feature, Traits
 from manyhands.tasks.sampler import Batch
+from manyhands.tasks.shapes import moved
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
 from manyhands.training.evaluation import Evaluation, evaluate

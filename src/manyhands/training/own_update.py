@@ -13,8 +13,8 @@ from manyhands import seeds
 from manyhands.errors import RunError
 from manyhands.optim.optimizers import Optimizer, State
 from manyhands.system.tensors import cut, dense_layers
-from manyhands.tasks.models.shapes import copy_of
 from manyhands.tasks.sampler import Batch
+from manyhands.tasks.shapes import copy_of
 from manyhands.training.learner import Learner, read_losses
 from manyhands.training.loss import PLAIN, Contrast, Objective
 from manyhands.training.optimizer_state import OptimizerState, innermost

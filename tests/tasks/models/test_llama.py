@@ -5,12 +5,13 @@ import torch
 from torch import nn
 
 from manyhands.errors import UserError
-from manyhands.tasks.datasets.texts import IGNORED
+from manyhands.tasks.layers.vocabulary import EmbeddingShare, HeadShare
 from manyhands.tasks.models.llama import llama
-from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.models.text import continue_text, next_character
-from manyhands.tasks.models.vocabulary import EmbeddingShare, HeadShare, next_token_of_shares
+from manyhands.tasks.next_token import next_token_of_shares
 from manyhands.tasks.registry import outline_task
+from manyhands.tasks.shapes import without_weights
+from manyhands.tasks.tokens import IGNORED
 
 
 def parameters(model: nn.Module) -> int:

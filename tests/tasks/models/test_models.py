@@ -6,9 +6,9 @@ import torch
 from torch import nn
 
 from manyhands.errors import UserError
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.models import MODEL_NAMES, build
 from manyhands.tasks.models.resnet import Basic
-from manyhands.tasks.models.simple import Dropout
 
 MNIST, CIFAR = (1, 28, 28), (3, 32, 32)
 

@@ -9,10 +9,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands.errors import UserError
-from manyhands.tasks.models.shapes import without_weights
-from manyhands.tasks.models.shares import columns, rows
+from manyhands.tasks.layers.shares import columns, rows
+from manyhands.tasks.layers.vocabulary import Head, TokenEmbedding
 from manyhands.tasks.models.text import Dense, Residual
-from manyhands.tasks.models.vocabulary import Head, TokenEmbedding
+from manyhands.tasks.shapes import without_weights
 
 EPSILON = 1e-5
 """of the norms"""
@@ -109,6 +109,10 @@ class TransformerLayer(nn.Module):
     def forward(self, vectors: Tensor) -> Tensor:
         changed: Tensor = self.dense(self.attention(vectors))
         return changed
+
+    def residual_blocks(self) -> tuple[Residual, Residual]:
+        """The two halves of the layer. Workers split one after the other."""
+        return self.attention, self.dense
 
 
 def llama(

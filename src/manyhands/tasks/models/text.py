@@ -1,8 +1,7 @@
-"""Language models that predict the next character, with their loss and metrics."""
+"""Language models that predict the next character, and their metrics."""
 
 import math
 from collections.abc import Callable
-from functools import partial
 
 import torch
 import torch.nn.functional as F
@@ -10,15 +9,18 @@ from torch import Tensor, nn
 
 from manyhands.errors import UserError
 from manyhands.measures import LOSS
-from manyhands.tasks.datasets.texts import IGNORED
-from manyhands.tasks.models.logits import by_token
-from manyhands.tasks.models.shapes import without_weights
-from manyhands.tasks.models.shares import columns, rows
+from manyhands.tasks.layers.protocols import ResidualBranch
+from manyhands.tasks.layers.shares import columns, rows
+from manyhands.tasks.next_token import next_character as next_character  # public under this name too
+from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.task import Metric
+from manyhands.tasks.tokens import IGNORED
 
 
 class Embedding(nn.Module):
     """Character embeddings plus position embeddings: [b, t] to [b, t, width]."""
+
+    never_recompute = True
 
     def __init__(self, characters: int, context: int, width: int) -> None:
         super().__init__()
@@ -39,6 +41,10 @@ class Residual(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         change: Tensor = self.inner(self.norm(x))
         return x + change
+
+    def residual_branch(self) -> ResidualBranch:
+        """The layers that compute what is added to the input. Workers can split the inner one."""
+        return ResidualBranch(self.norm, self.inner)
 
 
 class Attention(nn.Module):
@@ -127,12 +133,6 @@ def lstm(context: int, characters: int, *, layers: int = 2, width: int = 128) ->
 
 
 BUILDERS: dict[str, Callable[..., nn.Sequential]] = {"gpt": gpt, "lstm": lstm}
-
-
-def next_character(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Cross-entropy in nats per character, a mean for each text: logits [b, t, characters], targets int64 [b, t]."""
-    losses = by_token(partial(F.cross_entropy, ignore_index=IGNORED, reduction="none"), outputs, targets)
-    return losses.sum(1) / (targets != IGNORED).sum(1)
 
 
 def all_right(outputs: Tensor, targets: Tensor) -> Tensor:

@@ -21,7 +21,7 @@ from manyhands.system.redirection import redirected
 from manyhands.system.spill import rest
 from manyhands.system.tensors import evaluation_mode, training_mode
 from manyhands.tasks.batches import describe
-from manyhands.tasks.models.shapes import copy_of, emptied, on_meta
+from manyhands.tasks.shapes import copy_of, emptied, on_meta
 from manyhands.tasks.task import Task
 from manyhands.training.evaluation_step import EvaluationStep
 from manyhands.training.inspection.models import device_of

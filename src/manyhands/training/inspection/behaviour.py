@@ -15,7 +15,7 @@ from manyhands.config.own_code import in_one_line
 from manyhands.errors import UserError
 from manyhands.system.tensors import count_parameters, evaluation_mode, graph_of, statistics_of, trainable
 from manyhands.tasks.batches import on_device
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import EXAMPLES, FEW, Feature, State, Traits
 from manyhands.tasks.sources import Items, Samples, listed_labels
 from manyhands.tasks.task import Task

@@ -22,8 +22,8 @@ from manyhands.system.machine_memory import check_memory
 from manyhands.system.paging import is_paging
 from manyhands.system.redirection import redirected
 from manyhands.system.tensors import count_parameters, trainable
-from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.profile import FEW, Feature, Passes, Profile
+from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
 from manyhands.training.inspection import models

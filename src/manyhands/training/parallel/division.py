@@ -20,9 +20,9 @@ from manyhands.optim.optimizers import Optimizer
 from manyhands.system.device import CPU
 from manyhands.system.tensors import floating, shard, trainable
 from manyhands.tasks.batches import is_flat
-from manyhands.tasks.models.shapes import blocks_of, copy_of
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import FEW, ForwardPass
+from manyhands.tasks.shapes import blocks_of, copy_of
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.blocks import lists_of
 from manyhands.training.inspection.models import device_of

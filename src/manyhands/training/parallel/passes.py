@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.errors import UserError
 from manyhands.system.redirection import redirected
-from manyhands.tasks.models.shapes import blocks_of
+from manyhands.tasks.shapes import blocks_of
 from manyhands.training.inspection.activations import saved_activations
 from manyhands.training.inspection.measurement import measure
 from manyhands.training.parallel.recomputation import Snapshot

@@ -18,10 +18,9 @@ from torch import Tensor, nn
 from manyhands.errors import RunError
 from manyhands.system.tensors import count_parameters, statistics_of
 from manyhands.tasks.batches import tensors_in
-from manyhands.tasks.models.shapes import blocks_of
-from manyhands.tasks.models.text import Embedding
-from manyhands.tasks.models.vocabulary import Head
+from manyhands.tasks.layers.protocols import may_recompute
 from manyhands.tasks.profile import ForwardPass, Moment
+from manyhands.tasks.shapes import blocks_of
 
 _COUNTER = "num_batches_tracked"
 _FLOPS = "_manyhands_recomputed"
@@ -99,16 +98,17 @@ def recomputed_flops(module: nn.Module) -> int:
 
 
 def blocks_to_recompute(model: nn.Module) -> list[nn.Module]:
-    """The outermost members of a model's lists that consist of several layers, without its embedding and head.
+    """The outermost members of a model's lists that consist of several layers.
 
-    A single layer keeps little more than its inputs anyway.
+    A single layer keeps little more than its inputs anyway. Embeddings and heads opt out: see `may_recompute`.
     """
     half = count_parameters(model) / 2
 
     def find(module: nn.Module) -> Iterator[nn.Module]:
         for child in module.children():
-            if isinstance(child, torch.jit.ScriptModule | Embedding | Head) or hasattr(child, "_orig_mod"):
-                continue  # compiled code does not call its blocks
+            is_compiled = isinstance(child, torch.jit.ScriptModule) or hasattr(child, "_orig_mod")
+            if is_compiled or not may_recompute(child):  # compiled code does not call its blocks
+                continue
             is_block = _is_list(module) and count_parameters(child) and list(child.children())
             if not is_block or isinstance(child, nn.ModuleList | nn.ModuleDict):
                 yield from find(child)

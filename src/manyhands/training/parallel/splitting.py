@@ -3,35 +3,27 @@
 As in Megatron-LM (Shoeybi et al. 2019, https://arxiv.org/abs/1909.08053, section 3): of two dense layers with an
 activation between them, each worker has some columns of the first and the same rows of the second. The sum of all
 workers' outputs is the output of both layers. Attention is split by heads. Your own modules can be split if they have a
-method ``share(place, ways)`` that returns the part of one worker.
+method ``share(place, ways)`` that returns the part of one worker; see `manyhands.tasks.layers.protocols`.
 
 Shares do not run the code of the layers that they come from. So a layer with hooks or another forward pass stays whole.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol, TypeGuard, TypeVar, runtime_checkable
+from typing import Literal, NamedTuple, TypeGuard, TypeVar
 
 from torch import nn
 
 from manyhands.system.tensors import floating, trainable
-from manyhands.tasks.models.llama import TransformerLayer
-from manyhands.tasks.models.shares import columns, rows
-from manyhands.tasks.models.text import Residual
-from manyhands.tasks.models.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
+from manyhands.tasks.layers.protocols import ResidualBlock, ResidualBranch, ResidualStack
+from manyhands.tasks.layers.protocols import Shareable as Shareable  # SHIM
+from manyhands.tasks.layers.shares import columns, rows
+from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.training.known_layers import hooks_of, is_known
 
 M = TypeVar("M", bound=nn.Module)
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
 """element-wise activation functions: only these can be between two dense layers that workers split"""
-
-
-@runtime_checkable
-class Shareable(Protocol):
-    """A module that workers can split."""
-
-    def share(self, place: int, ways: int) -> nn.Module:
-        """The part of worker ``place`` of ``ways``. The outputs of all parts must add up to the module's output."""
 
 
 class Layer(NamedTuple):
@@ -63,7 +55,7 @@ def modules_in(chunks: Iterable[Chunk]) -> list[nn.Module]:
 
 
 def modules_of(chunks: Iterable[Chunk]) -> nn.ModuleList:
-    """The same as one module."""
+    """All modules of some chunks, in order, as one module."""
     return nn.ModuleList(modules_in(chunks))
 
 
@@ -71,12 +63,12 @@ def parameters_of(
     chunks: Sequence[Chunk], among: Callable[[nn.Module], Iterable[nn.Parameter]] = trainable
 ) -> list[list[nn.Parameter]]:
     """The trainable parameters of each chunk, or others. A tied one belongs to the first chunk that uses it."""
-    found: list[list[nn.Parameter]] = []
+    by_chunk: list[list[nn.Parameter]] = []
     seen = set[nn.Parameter]()
     for chunk in chunks:
-        found.append([parameter for parameter in among(modules_of([chunk])) if parameter not in seen])
-        seen.update(found[-1])
-    return found
+        by_chunk.append([parameter for parameter in among(modules_of([chunk])) if parameter not in seen])
+        seen.update(by_chunk[-1])
+    return by_chunk
 
 
 def blocks_in(chunk: Chunk) -> list[Chunk]:
@@ -90,26 +82,41 @@ def ends_of(blocks: Sequence[nn.Module]) -> tuple[TokenEmbedding, Head] | None:
     first, last = next((block for block in blocks if list(block.parameters())), None), blocks[-1]
     if not (_is_plain(first, TokenEmbedding) and _is_plain(last, Head) and _is_plain(last.dense, nn.Linear)):
         return None
-    options = first.padding_idx is not None or first.max_norm is not None or first.scale_grad_by_freq or first.sparse
-    return None if options or last.dense.bias is not None else (first, last)
+    if first.padding_idx is not None or first.max_norm is not None or first.scale_grad_by_freq or first.sparse:
+        return None
+    return (first, last) if last.dense.bias is None else None
 
 
 def divides_positions(blocks: Sequence[nn.Module]) -> bool:
     """Whether these blocks are a language model in which nothing but the shares needs all positions of a text."""
     if not (ends := ends_of(blocks)):
         return False
-    body = blocks[blocks.index(ends[0]) + 1 : -1]
-    if not all(_is_plain(block, TransformerLayer) and can_split(block) for block in body):
+    embedding, head = ends
+    body = blocks[blocks.index(embedding) + 1 : -1]
+    if not all(isinstance(block, ResidualStack) and can_split(block) for block in body):
         return False
-    norms = [ends[1].norm, *(half.norm for block in body for half in block.children())]
+    norms = [head.norm, *(branch.norm for block in body for branch in _branches_of(block))]
     return all(_is_plain(norm, nn.RMSNorm) or _is_plain(norm, nn.LayerNorm) for norm in norms)
 
 
 def can_split(block: nn.Module) -> bool:
     """Whether a block has shares that compute what it does."""
-    if _is_plain(block, TransformerLayer):
-        return all(_is_plain(half, Residual) and can_split(half) for half in (block.attention, block.dense))
-    return _has_shares(block.inner if _is_plain(block, Residual) else block)
+    if branches := _branches_of(block):
+        return all(_has_shares(branch.inner) for branch in branches)
+    return _has_shares(block)
+
+
+def _branches_of(block: nn.Module) -> list[ResidualBranch]:
+    """The branches of a `ResidualBlock` or a `ResidualStack`; empty for other blocks, and for changed ones."""
+    parts = [block]
+    if isinstance(block, ResidualStack) and _is_as_declared(block, "residual_blocks"):
+        parts = list(block.residual_blocks())
+    branches = []
+    for part in parts:
+        if not (isinstance(part, ResidualBlock) and _is_as_declared(part, "residual_branch")):
+            return []
+        branches.append(part.residual_branch())
+    return branches
 
 
 def _has_shares(module: nn.Module) -> bool:
@@ -117,8 +124,7 @@ def _has_shares(module: nn.Module) -> bool:
         return False
     if not is_known(module.share):  # your own method knows your layers
         return not hooks_of(module)
-    author = next(kind for kind in type(module).__mro__ if "share" in vars(kind))
-    return _is_plain(module, author) and all(_is_plain(layer, nn.Linear) for layer in module.children())
+    return _is_as_declared(module, "share") and all(_is_plain(layer, nn.Linear) for layer in module.children())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,13 +170,10 @@ class Splitting:
     def _split(self, left: list[nn.Module], place: int, ways: int) -> list[Layer]:
         """Take the next blocks, if workers can split them, and return this worker's part of them."""
         match left[:3]:
-            case [block, *_] if _is_plain(block, TransformerLayer) and can_split(block):
+            case [block, *_] if (branches := _branches_of(block)) and can_split(block):
                 del left[0]
-                attention, dense = block.attention, block.dense
-                return [_residual(attention, place, ways), _residual(dense, place, ways)._replace(follows=True)]
-            case [block, *_] if _is_plain(block, Residual) and can_split(block):
-                del left[0]
-                return [_residual(block, place, ways)]
+                first, *others = (_share_of_branch(branch, place, ways) for branch in branches)
+                return [first, *(layer._replace(follows=True) for layer in others)]
             case [Shareable() as block, *_] if can_split(block):
                 del left[0]
                 return [Layer(None, block.share(place, ways))]
@@ -180,17 +183,26 @@ class Splitting:
             case [Head(norm=norm, dense=dense)] if self.vocabulary:
                 del left[0]
                 return [Layer(norm, HeadShare(dense.weight, place, ways), kind="head")]
-            case [one, between, other] if (
-                _is_plain(one, nn.Linear) and isinstance(between, BETWEEN) and _is_plain(other, nn.Linear)
+            case [first_dense, activation, second_dense] if (
+                _is_plain(first_dense, nn.Linear)
+                and isinstance(activation, BETWEEN)
+                and _is_plain(second_dense, nn.Linear)
             ):
                 del left[:3]
-                return [Layer(None, nn.Sequential(columns(one, place, ways), between, rows(other, place, ways)))]
+                share = nn.Sequential(columns(first_dense, place, ways), activation, rows(second_dense, place, ways))
+                return [Layer(None, share)]
         return []
 
 
-def _residual(block: Residual, place: int, ways: int) -> Layer:
-    assert isinstance(block.inner, Shareable)
-    return Layer(block.norm, block.inner.share(place, ways), adds=True)
+def _share_of_branch(branch: ResidualBranch, place: int, ways: int) -> Layer:
+    assert isinstance(branch.inner, Shareable)
+    return Layer(branch.norm, branch.inner.share(place, ways), adds=True)
+
+
+def _is_as_declared(layer: nn.Module, method: str) -> bool:
+    """Whether a layer still computes what the class that defines this method of a protocol does."""
+    author = next((kind for kind in type(layer).__mro__ if method in vars(kind)), None)
+    return author is not None and _is_plain(layer, author)
 
 
 def _is_plain(layer: object, kind: type[M]) -> TypeGuard[M]:

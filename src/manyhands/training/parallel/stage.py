@@ -16,7 +16,7 @@ from manyhands.optim.optimizers import is_weight
 from manyhands.system.device import seed_torch
 from manyhands.system.redirection import redirected
 from manyhands.system.tensors import cut, floating, shard, statistics_of, trainable, without_gradient
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.training.inspection.activations import saved_activations, total_bytes

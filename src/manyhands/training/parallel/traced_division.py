@@ -20,8 +20,8 @@ from manyhands.optim.optimizers import Optimizer
 from manyhands.system.machine_memory import check_memory
 from manyhands.system.tensors import MARKS, floating
 from manyhands.tasks.batches import on_device
-from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.profile import FEW, ForwardPass, Moment
+from manyhands.tasks.shapes import copy_of, without_weights
 from manyhands.training.inspection.blocks import lists_of
 from manyhands.training.inspection.measurement import measure_step
 from manyhands.training.inspection.models import device_of, skeleton

@@ -27,7 +27,7 @@ from manyhands.errors import RunError, UserError
 from manyhands.system.device import CPU
 from manyhands.system.paging import windows
 from manyhands.system.tensors import cut, floating, statistics_of, trainable
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import FEW, Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.training.inspection.activations import storage_of

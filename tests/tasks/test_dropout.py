@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 
 
 @pytest.mark.parametrize("rate", [0.25, 0.5])

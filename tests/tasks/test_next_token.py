@@ -6,9 +6,9 @@ import torch.nn.functional as F
 from torch.profiler import ProfilerActivity, profile
 
 from manyhands.predict.plan.model import LOSS_KEEPS
-from manyhands.tasks.models import logits
-from manyhands.tasks.models.text import next_character
-from manyhands.tasks.models.vocabulary import HeadShare, next_token_of_shares
+from manyhands.tasks import next_token
+from manyhands.tasks.layers.vocabulary import HeadShare
+from manyhands.tasks.next_token import next_character, next_token_of_shares
 
 TOKENS, VOCABULARY = (4, 64), 1000
 
@@ -42,7 +42,7 @@ def step(loss):
 @pytest.mark.parametrize("loss", [whole, divided])
 def test_parts_halve_the_memory_and_change_no_bit(loss, monkeypatch):
     *at_once, peak_at_once = step(loss)
-    monkeypatch.setattr(logits, "MANY", 1)
+    monkeypatch.setattr(next_token, "MANY", 1)
     *in_parts, peak = step(loss)
     torch.testing.assert_close(in_parts, at_once, rtol=0, atol=0)
     torch.testing.assert_close(in_parts[0], step(plain)[0])

@@ -6,7 +6,7 @@ from torch import nn
 
 from manyhands.nodes.layout import Layout
 from manyhands.tasks.models import build
-from manyhands.tasks.models.shapes import without_weights
+from manyhands.tasks.shapes import without_weights
 
 
 @pytest.mark.parametrize(("model", "shape"), [("resnet18", (3, 32, 32)), ("gpt", (16,)), ("lstm", (16,))])
