@@ -26,7 +26,6 @@ class ResidualBranch(NamedTuple):
     inner: nn.Module
 
 
-@runtime_checkable
 class ResidualBlock(Protocol):
     """A module that computes x + inner(norm(x)). Workers can split it if the inner layer is `Shareable`."""
 
@@ -34,12 +33,11 @@ class ResidualBlock(Protocol):
         """The norm, which each worker computes in full, and the inner layer."""
 
 
-@runtime_checkable
 class ResidualStack(Protocol):
     """A module that only calls residual blocks, such as a transformer layer. Workers split these one by one."""
 
-    def residual_blocks(self) -> Sequence[nn.Module]:
-        """The `ResidualBlock`s, in the order of their calls."""
+    def residual_blocks(self) -> Sequence[ResidualBlock]:
+        """The blocks, in the order of their calls."""
 
 
 def may_recompute(layer: nn.Module) -> bool:

@@ -15,8 +15,8 @@ from typing import Literal, NamedTuple, TypeGuard, TypeVar
 from torch import nn
 
 from manyhands.system.tensors import floating, trainable
-from manyhands.tasks.layers.protocols import ResidualBlock, ResidualBranch, ResidualStack
-from manyhands.tasks.layers.protocols import Shareable as Shareable  # SHIM
+from manyhands.tasks.layers.protocols import ResidualBlock, ResidualStack
+from manyhands.tasks.layers.protocols import Shareable as Shareable
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.training.known_layers import hooks_of, is_known
@@ -92,35 +92,25 @@ def divides_positions(blocks: Sequence[nn.Module]) -> bool:
     if not (ends := ends_of(blocks)):
         return False
     embedding, head = ends
-    body = blocks[blocks.index(embedding) + 1 : -1]
-    if not all(isinstance(block, ResidualStack) and can_split(block) for block in body):
-        return False
-    norms = [head.norm, *(branch.norm for block in body for branch in _branches_of(block))]
+    norms = [head.norm]
+    for block in blocks[blocks.index(embedding) + 1 : -1]:
+        if not (_is_stack(block) and can_split(block)):
+            return False
+        norms += [part.residual_branch().norm for part in block.residual_blocks()]
     return all(_is_plain(norm, nn.RMSNorm) or _is_plain(norm, nn.LayerNorm) for norm in norms)
 
 
-def can_split(block: nn.Module) -> bool:
+def can_split(block: object) -> bool:
     """Whether a block has shares that compute what it does."""
-    if branches := _branches_of(block):
-        return all(_has_shares(branch.inner) for branch in branches)
+    if _is_stack(block):
+        return all(_is_residual(part) and can_split(part) for part in block.residual_blocks())
+    if _is_residual(block):
+        return _has_shares(block.residual_branch().inner)
     return _has_shares(block)
 
 
-def _branches_of(block: nn.Module) -> list[ResidualBranch]:
-    """The branches of a `ResidualBlock` or a `ResidualStack`; empty for other blocks, and for changed ones."""
-    parts = [block]
-    if isinstance(block, ResidualStack) and _is_as_declared(block, "residual_blocks"):
-        parts = list(block.residual_blocks())
-    branches = []
-    for part in parts:
-        if not (isinstance(part, ResidualBlock) and _is_as_declared(part, "residual_branch")):
-            return []
-        branches.append(part.residual_branch())
-    return branches
-
-
-def _has_shares(module: nn.Module) -> bool:
-    if not isinstance(module, Shareable):
+def _has_shares(module: object) -> bool:
+    if not (isinstance(module, nn.Module) and isinstance(module, Shareable)):
         return False
     if not is_known(module.share):  # your own method knows your layers
         return not hooks_of(module)
@@ -170,10 +160,13 @@ class Splitting:
     def _split(self, left: list[nn.Module], place: int, ways: int) -> list[Layer]:
         """Take the next blocks, if workers can split them, and return this worker's part of them."""
         match left[:3]:
-            case [block, *_] if (branches := _branches_of(block)) and can_split(block):
+            case [block, *_] if _is_stack(block) and can_split(block):
                 del left[0]
-                first, *others = (_share_of_branch(branch, place, ways) for branch in branches)
+                first, *others = (_split_residual(part, place, ways) for part in block.residual_blocks())
                 return [first, *(layer._replace(follows=True) for layer in others)]
+            case [block, *_] if _is_residual(block) and can_split(block):
+                del left[0]
+                return [_split_residual(block, place, ways)]
             case [Shareable() as block, *_] if can_split(block):
                 del left[0]
                 return [Layer(None, block.share(place, ways))]
@@ -194,13 +187,22 @@ class Splitting:
         return []
 
 
-def _share_of_branch(branch: ResidualBranch, place: int, ways: int) -> Layer:
-    assert isinstance(branch.inner, Shareable)
-    return Layer(branch.norm, branch.inner.share(place, ways), adds=True)
+def _split_residual(block: ResidualBlock, place: int, ways: int) -> Layer:
+    norm, inner = block.residual_branch()
+    assert isinstance(inner, Shareable)
+    return Layer(norm, inner.share(place, ways), adds=True)
 
 
-def _is_as_declared(layer: nn.Module, method: str) -> bool:
-    """Whether a layer still computes what the class that defines this method of a protocol does."""
+def _is_residual(block: object) -> TypeGuard[ResidualBlock]:
+    return _is_as_declared(block, "residual_branch")
+
+
+def _is_stack(block: object) -> TypeGuard[ResidualStack]:
+    return _is_as_declared(block, "residual_blocks")
+
+
+def _is_as_declared(layer: object, method: str) -> bool:
+    """Whether a layer has this method of a protocol, and still computes what the class that defines it does."""
     author = next((kind for kind in type(layer).__mro__ if method in vars(kind)), None)
     return author is not None and _is_plain(layer, author)
 
