@@ -1,4 +1,10 @@
-"""One worker's computing: gradients, local steps and evaluations of a task's model, at any vector of weights."""
+"""The learner computes for a worker: gradients, local steps and evaluations of a task's model.
+
+A node keeps its weights as one flat vector. The learner binds the model to that vector, loads a batch, gets its loss
+from `manyhands.training.step`, and collects the gradient in another flat vector. It never communicates by itself.
+
+In shapes, T is the number of trainable parameters. P also counts the buffers that change, such as batch statistics.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -37,7 +43,7 @@ if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Actor
 
 UNEXAMINED = Traits(known=True, direct=True, overlaps=True)
-"""what is assumed of a task without a profile"""
+"""the traits that a learner assumes if its task has not been profiled"""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -58,6 +64,8 @@ class Learner:
 
     Weights are float32 [P], as `manyhands.training.state` defines them. Gradients are float32 [T]. PyTorch
     computes them, unless a subclass has a faster way (`manyhands.training.fast.learners`).
+
+    Strategies reach it through their node, mostly for `gradient`, `train` and `evaluate`.
     """
 
     def __init__(
@@ -72,36 +80,32 @@ class Learner:
         fallbacks: Fallbacks | None = None,
     ) -> None:
         self.fallbacks = fallbacks or Fallbacks()
-        """of its run"""
+        """the fast paths that its run has given up"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
         with seeds.seeded(seeds.of_weights(seed)):
             module = task.model()
             self.home = self._home_of(module)
-            """where the module and its vectors of weights are"""
+            """the device that holds the module and its vectors of weights"""
             self.module = training_mode(moved(module, self.home))
         self.traits = task.traits or UNEXAMINED
         self.state = ModelState(self.module, own_gradients=self.traits.touches_gradients)
         self._trainer = trainer_of(self.module)
+        """stands in for the trainer of a LightningModule; None for other models"""
         self.step = TaskStep(task, loss)
         self.stepping = Stepping(self.module, self.step)
         """the module and its step as one module"""
         self._constants = None if self.traits.known else Constants(self.module)
-        self._counters = {
-            f"{path}.{name}".lstrip("."): buffer.clone()
-            for path, layer in self.module.named_modules(remove_duplicate=False)
-            for name, buffer in layer.named_buffers(recurse=False)
-            if counts_batches(layer, name)
-        }
+        self._counters = _batch_counters(self.module)
         self.shapes = shapes_of(self.module)
         """shapes of the trainable tensors, in their order in the vector"""
         self.initial_weights = self.state.read()
         self.parameters = self.state.trained
         """T, the number of trainable parameters"""
         self.buffers = len(self.initial_weights) - self.parameters
-        """P − T, the number of values in statistics"""
+        """P − T, the number of values in buffers that change, such as batch statistics"""
         self.stochastic = self.traits.draws
         """whether it may use the global random generators, so that no other learner can compute meanwhile"""
-        self._dropouts = [m for m in self.module.modules() if isinstance(m, Dropout)]
+        self._dropouts = [layer for layer in self.module.modules() if isinstance(layer, Dropout)]
         self.loader = BatchLoader(
             task=task,
             traits=self.traits,
@@ -111,21 +115,23 @@ class Learner:
             seed=seed,
             micro_batch=micro_batch,
         )
-        self._reads = not isinstance(task.train, Samples)
+        self._checks_samples = not isinstance(task.train, Samples)
+        """whether it looks for NaN in the samples of a batch whose loss is not finite"""
         self._on_gpu = device.type != "cpu"
         self._output_shapes: dict[tuple[torch.Size, ...], torch.Size] = {}
-        """by the shapes in a batch"""
+        """the shape of the model's outputs, by the shapes of the tensors in a batch"""
         self._always_backward = False
-        """whether other workers wait in each backward pass"""
+        """whether it must not skip a backward pass, because other workers wait in it"""
         self.eager = False
         """whether `autograd` must leave every layer to PyTorch, as the reference for a fast path"""
         self._prepare()
 
     def _home_of(self, module: nn.Module) -> torch.device:
+        """The device that is to hold the module. A subclass can keep it elsewhere than where it computes."""
         return self.device
 
     def _prepare(self) -> None:
-        """Make what a subclass computes with."""
+        """Called at the end of ``__init__``, so that a subclass can make what it computes with."""
 
     def _computing(self) -> AbstractContextManager[Any]:
         """The context of forward passes in `autograd` and `evaluate`, in which a subclass can compute single layers."""
@@ -141,16 +147,16 @@ class Learner:
         self.state.bind(weights)
 
     def share(self, other: "Learner") -> None:
-        """Use the initial weights of another learner of the same run, and its frozen ones if that is safe.
+        """Share memory with another learner of the run: its initial weights, and its frozen ones if that is safe.
 
         Your own code could change a frozen weight for a moment. So it shares them only if it is `stochastic`: then no
         two learners compute at the same time.
         """
         self.initial_weights = other.initial_weights
         if self.stochastic or all(map(is_of_library, codes_of(self.module))):
-            for own, theirs in zip(self.state.frozen(), other.state.frozen(), strict=True):
-                if own.equal(theirs):
-                    own.data = theirs.data
+            for weight, other_weight in zip(self.state.frozen(), other.state.frozen(), strict=True):
+                if weight.equal(other_weight):
+                    weight.data = other_weight.data
 
     def collect(self, gradient: Tensor) -> None:
         """Let backward passes add to ``gradient``, float32 [T]."""
@@ -161,14 +167,14 @@ class Learner:
         return gradient.fill_(0.0 if self.traits.known else -0.0)
 
     def act(self, actor: "Actor", number: int, pieces: Iterable[int]) -> int:
-        """Act with the weights that are bound now, as `Actor.act` does."""
+        """Let an actor collect rollouts with the weights that are bound now; see `Actor.act`."""
         with redirected(self.device, self.traits.devices), self.precision.autocast(self.device):
             return actor.act(self.module, number, pieces)
 
     # ---- gradients
 
     def batch_loss(self, batch: Batch, rank: int) -> Tensor:
-        """The loss of a batch, not split, ready for the backward pass."""
+        """The loss of a whole batch, without micro-batches, ready for the backward pass."""
         data = self.loader.inputs(batch, rank)
         with self._seeded(batch, rank), self.precision.autocast(self.device):
             return self.step(self.module, data, look=False).loss
@@ -176,14 +182,16 @@ class Learner:
     def _seeded(self, batch: Batch, rank: int) -> AbstractContextManager[None]:
         """The context in which a batch has random numbers of its own."""
         self._seed_dropouts(batch, rank)
-        return seeds.seeded(batch.seed(self.seed, rank, "dropout"), self.device) if self.traits.draws else nullcontext()
+        if not self.traits.draws:
+            return nullcontext()
+        return seeds.seeded(batch.seed(self.seed, rank, "dropout"), self.device)
 
     def _seed_dropouts(self, batch: Batch, rank: int) -> None:
         for place, dropout in enumerate(self._dropouts):
             dropout.seed = batch.seed(self.seed, rank, f"dropout {place}")
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
-        """Compute the gradient of a batch in the collected one, which is zero (`collect`, `clear`); return the loss.
+        """Compute the gradient of a batch, and return its loss. Call `bind`, `collect` and `clear` first.
 
         The loss is a mean, also if the task's is a sum. It is a scalar on the device, because reading it would wait for
         the device. Micro-batches are computed one after another, and batch norm sees each by itself. Each counts with
@@ -198,60 +206,71 @@ class Learner:
         module: nn.parallel.DistributedDataParallel | None = None,
         contrast: Contrast | None = None,
     ) -> Tensor:
-        """As `backward`, and always with PyTorch's backward pass.
+        """Compute the gradient of a batch with PyTorch's backward pass, never with a fast path; return the loss.
 
-        If a ``module`` wraps ``stepping``, it synchronises in the last micro-batch. A ``contrast`` adds to the
-        gradient, but not to the loss that is returned. The hook of a ``module`` must undo the loss scale itself.
+        `backward` describes the loss. If a ``module`` wraps ``stepping``, it synchronises in the last micro-batch, and
+        its hook must undo the loss scale. A ``contrast`` adds to the gradient, but not to the loss that is returned.
         """
         parts = self.loader.micro_batches(batch)
         self.loader.read_ahead(parts, rank)
-        look = self.traits.weighs or (len(parts) > 1 and not self.traits.per_sample)
-        losses: list[Tensor] = []
-        whole, weighed, scale = float(len(batch)), 0.0, batch.scaler.scale if batch.scaler else 1.0
-        for place, part in enumerate(parts, 1):
-            last, data = place == len(parts), self._data(part, rank)
-            self.state.refresh()
-            if self._trainer:
-                self._trainer.move_to(batch)
-            if self.traits.touches_gradients:
-                self.module.zero_grad()  # an evaluation may have left some
-            with nullcontext() if last or module is None else module.no_sync(), self._seeded(part, rank):
-                with naming_faults(batch, rank):
-                    with self._computing():
-                        (loss, weight, summed), term = self._forward(module, data, look, contrast)
-                    weight = len(part) if weight is None else weight
-                    weighed += weight
-                    if last and look and not summed and 0 < weighed != whole:  # only now is the whole known
-                        if losses:
-                            self.state.gradient.mul_(whole / weighed)
-                        losses, whole = [each * (whole / weighed) for each in losses], weighed
-                    share = 1.0 if summed or (len(parts) == 1 and (weight or loss.isfinite())) else weight / whole
-                    if share or self._always_backward:
-                        self._differentiate((loss if term is None else loss + term) * (share * scale), batch)
-                    elif last and (module or not weighed):
-                        self._backward_of_nothing(loss)
-                losses.append((loss.detach() if weight else loss.detach().nan_to_num()) * share)
-            if self._reads and loss.is_cpu and weight and not loss.isfinite():
+        needs_weights = self.traits.weighs or (len(parts) > 1 and not self.traits.per_sample)
+        loss_scale = batch.scaler.scale if batch.scaler else 1.0
+        accumulated = _AccumulatedLoss(samples=len(batch), parts=len(parts))
+        for number, part in enumerate(parts, 1):
+            is_last = number == len(parts)
+            data = self._data(part, rank)
+            self._before_forward(batch)
+            syncing = nullcontext() if is_last or module is None else module.no_sync()
+            with syncing, self._seeded(part, rank), naming_faults(batch, rank):
+                with self._computing():
+                    (loss, weight, loss_is_sum), contrast_term = self._forward(module, data, needs_weights, contrast)
+                if weight is None:
+                    weight = len(part)
+                accumulated.weight += weight
+                if is_last and needs_weights and not loss_is_sum:
+                    accumulated.renormalise(self.state)
+                fraction = 1.0 if loss_is_sum else accumulated.fraction_of(loss, weight)
+                if fraction or self._always_backward:
+                    objective = loss if contrast_term is None else loss + contrast_term
+                    self._differentiate(objective * (fraction * loss_scale), batch)
+                elif is_last and (module or not accumulated.weight):
+                    self._backward_of_nothing(loss)
+            accumulated.add(loss, weight, fraction)
+            if self._checks_samples and loss.is_cpu and weight and not loss.isfinite():
                 self.loader.check_numbers(part, rank)
-            if self._constants:
-                self.state.gather()
-                self.state.store()
-                self._constants.check()
+            self._after_backward()
         if batch.scaler and module is None:
-            self.state.gradient.div_(scale)
-        batch.weight = weighed if self.traits.weighs else None
-        return total_loss(losses) / len(batch) if self.traits.sums else total_loss(losses)
+            self.state.gradient.div_(loss_scale)
+        batch.weight = accumulated.weight if self.traits.weighs else None
+        total = total_loss(accumulated.losses)
+        return total / len(batch) if self.traits.sums else total
+
+    def _before_forward(self, batch: Batch) -> None:
+        """Get the module ready for a micro-batch of this batch."""
+        self.state.refresh()
+        if self._trainer:
+            self._trainer.move_to(batch)
+        if self.traits.touches_gradients:
+            self.module.zero_grad()  # an evaluation may have left some
+
+    def _after_backward(self) -> None:
+        """For a model with code of its own: bring its changes into the vectors, and check its constant tensors."""
+        if self._constants:
+            self.state.gather()
+            self.state.store()
+            self._constants.check()
 
     def _differentiate(self, loss: Tensor, batch: Batch) -> None:
-        """The backward pass of a part of a batch."""
-        may_ask_graph = not (self.traits.known or Feature.CUSTOM_BACKWARD in self.traits.features)  # it may return None
+        """The backward pass of a micro-batch. On a GPU, it also notes whether the loss uses all parameters."""
+        # A custom backward pass may return None for a parameter that is in the graph.
+        may_ask_graph = not (self.traits.known or Feature.CUSTOM_BACKWARD in self.traits.features)
         if self._on_gpu and may_ask_graph and not batch.uses_all:
             batch.uses_all = depends_on_all(loss, self.state.parameters)
         with redirected(self.device, self.traits.devices):
             loss.backward()  # type: ignore[no-untyped-call]
 
     def _backward_of_nothing(self, loss: Tensor) -> None:
-        """Give the parameters of a mean over nothing the gradient 0, also where torch would give NaN."""
+        """The backward pass of a mean over nothing, such as only padding: it adds 0, where torch could add NaN."""
         with ExitStack() as hooks:
             for parameter in self.state.parameters:
                 hooks.enter_context(parameter.register_hook(torch.zeros_like))  # type: ignore[no-untyped-call]
@@ -259,7 +278,10 @@ class Learner:
                 (loss * 0).backward()  # type: ignore[no-untyped-call]
 
     def weigh(self, batch: Batch, rank: int) -> float:
-        """`Batch.weight` without a backward pass, for kernels that do not report it. It changes no weights."""
+        """What the loss of a batch is a mean over (`Batch.weight`), for kernels that do not report it.
+
+        It needs no backward pass, and changes no weights.
+        """
         total = 0.0
         for part in self.loader.micro_batches(batch):
             data = self.loader.inputs(part, rank)
@@ -276,19 +298,20 @@ class Learner:
         return total
 
     def _data(self, part: Batch, rank: int) -> Any:
+        """The data of a micro-batch, on the device."""
         return self.loader.inputs(part, rank)
 
     def _forward(
         self, module: nn.Module | None, data: Any, look: bool, contrast: Contrast | None
     ) -> tuple[tuple[Tensor, float | None, bool], Tensor | None]:
-        """What `Stepping` returns, and the contrastive term if there is one."""
+        """The forward pass of a micro-batch: what `Stepping` returns, and the contrastive term if there is one."""
         if contrast is None:
             with self.precision.autocast(self.device):
                 return (module or self.stepping.forward)(data, look), None
         like, unlike = (self.representation(weights, data) for weights in (contrast.like, contrast.unlike))
-        with inputs_of(dense_layers(self.module)[-1]) as own, self.precision.autocast(self.device):
-            found = self.stepping.forward(data, look)
-        return found, contrast.term(own[-1], like, unlike)
+        with inputs_of(dense_layers(self.module)[-1]) as representations, self.precision.autocast(self.device):
+            outcome = self.stepping.forward(data, look)
+        return outcome, contrast.term(representations[-1], like, unlike)
 
     def representation(self, weights: Tensor, data: Any) -> Tensor:
         """The inputs of the last linear layer [b, …] with these weights, in evaluation mode; training can go on."""
@@ -299,12 +322,12 @@ class Learner:
             torch.set_grad_enabled(self.traits.differentiates),
             evaluation_mode(self.module),
             self.precision.autocast(self.device),
-            inputs_of(dense_layers(self.module)[-1]) as found,
+            inputs_of(dense_layers(self.module)[-1]) as representations,
         ):
             step = EvaluationStep(self.task, self.loss) if self.task.update else self.step
             step(self.module, data, look=False)
         self.bind(bound)
-        return found[-1].detach()
+        return representations[-1].detach()
 
     def outputs(self, weights: Tensor, *inputs: Tensor) -> Tensor:
         """What the model returns for inputs [b, …] with these weights, in evaluation mode."""
@@ -315,8 +338,8 @@ class Learner:
             redirected(self.device, self.traits.devices),
             self.precision.autocast(self.device),
         ):
-            found: Tensor = self.module(*inputs)
-        return found
+            outputs: Tensor = self.module(*inputs)
+        return outputs
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         """The gradient of a batch at ``weights``, float32 [T], and its loss, a scalar; updates the batch statistics."""
@@ -349,8 +372,8 @@ class Learner:
     ) -> list[float]:
         """Make one step per batch with a new optimizer, change ``weights`` in place and return the losses.
 
-        They end with the first loss that is not finite. The processor stops there; a GPU takes all steps, because its
-        losses are read only at the end.
+        The list ends with the first loss that is not finite. The processor stops there. A GPU takes all steps, because
+        its losses are read only at the end.
         """
         step = self.stepper(weights, optimizer, lr, mask, objective)
         self.bind(weights)
@@ -359,8 +382,9 @@ class Learner:
         losses: list[Tensor] = []
         for batch in batches:
             self.clear(gradient)
-            losses.append(self.autograd(batch, rank, contrast=contrast) if contrast else self.backward(batch, rank))
-            if not self._on_gpu and not isfinite(losses[-1]):
+            loss = self.autograd(batch, rank, contrast=contrast) if contrast else self.backward(batch, rank)
+            losses.append(loss)
+            if not self._on_gpu and not isfinite(loss):
                 break
             if batch.scaler is None or batch.scaler.accepts(gradient.sum()):
                 step(gradient, batch)
@@ -376,8 +400,9 @@ class Learner:
 
         def step(gradient: Tensor, batch: Batch) -> None:
             objective.add_gradient(gradient, parameters)
-            now = optimizer.at(batch.tick)
-            descend = now.step_all if self.traits.known or batch.uses_all else now.step_used
+            scheduled = optimizer.at(batch.tick)
+            uses_all_parameters = self.traits.known or batch.uses_all
+            descend = scheduled.step_all if uses_all_parameters else scheduled.step_used
             descend(parameters, gradient, state, lr, mask, self.shapes)
             objective.restore(parameters, before)
 
@@ -386,11 +411,11 @@ class Learner:
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
-        """As `train`, for several clients; returns the losses of each."""
+        """Take the local steps of several clients with `train`, and return the losses of each client."""
         losses = []
-        for one in clients:
-            steps = one.weights, one.batches, one.rank, optimizer, one.lr, mask, one.objective, one.contrast
-            losses.append(self.train(*steps))
+        for client in clients:
+            weights, batches, rank, lr = client.weights, client.batches, client.rank, client.lr
+            losses.append(self.train(weights, batches, rank, optimizer, lr, mask, client.objective, client.contrast))
             rest()
         return losses
 
@@ -408,14 +433,14 @@ class Learner:
         batch: int | None = None,
         tallies: Tallies | None = None,
     ) -> Evaluation:
-        """Evaluate the model with these weights on the samples, as `training.evaluation.evaluate` does."""
-        is_own = not self.traits.known or self.task.test_step is not None
-        self.state.bind(weights, protect=is_own and self.buffers > 0)
+        """Evaluate the model with these weights on the samples. `evaluation.evaluate` describes the arguments."""
+        has_own_code = not self.traits.known or self.task.test_step is not None
+        self.state.bind(weights, protect=has_own_code and self.buffers > 0)
         if self._trainer:
             self._trainer.move_to(None)
         seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
-        draws = self.stochastic and is_own
-        with seeds.seeded(seed, self.device) if draws else nullcontext(), self._computing():
+        seeding = seeds.seeded(seed, self.device) if self.stochastic and has_own_code else nullcontext()
+        with seeding, self._computing():
             return evaluate(
                 self.module,
                 self.task,
@@ -446,14 +471,64 @@ class Learner:
         return self.state.read()
 
 
+class _AccumulatedLoss:
+    """Combines the losses of micro-batches into the loss of their batch.
+
+    The weight of a loss is what it is a mean over: the samples, or for example the tokens that are not padding. The
+    weight of the batch is known only after its last forward pass. Until then, its number of samples stands in for it.
+    """
+
+    def __init__(self, *, samples: int, parts: int) -> None:
+        self.weight = 0.0
+        """the sum of the weights of the micro-batches so far"""
+        self.losses: list[Tensor] = []
+        """the loss of each finished micro-batch, times its fraction"""
+        self._normaliser = float(samples)
+        self._parts = parts
+
+    def renormalise(self, state: ModelState) -> None:
+        """Once `weight` is that of the whole batch, correct the losses and the gradient of earlier micro-batches."""
+        if self.weight > 0 and self.weight != self._normaliser:
+            correction = self._normaliser / self.weight
+            if self.losses:
+                state.gradient.mul_(correction)
+            self.losses = [loss * correction for loss in self.losses]
+            self._normaliser = self.weight
+
+    def fraction_of(self, loss: Tensor, weight: float) -> float:
+        """How much the mean loss of a micro-batch counts in that of the batch."""
+        is_whole_batch = self._parts == 1 and (weight != 0 or loss.isfinite())
+        return 1.0 if is_whole_batch else weight / self._normaliser
+
+    def add(self, loss: Tensor, weight: float, fraction: float) -> None:
+        """Keep the loss of a micro-batch, without its graph."""
+        loss = loss.detach()
+        if not weight:
+            loss = loss.nan_to_num()  # a mean over nothing is NaN
+        self.losses.append(loss * fraction)
+
+
+def _batch_counters(module: nn.Module) -> dict[str, Tensor]:
+    """Copies of the buffers in which norm layers count their batches, by their names in the ``state_dict``."""
+    return {
+        f"{path}.{name}".lstrip("."): buffer.clone()
+        for path, layer in module.named_modules(remove_duplicate=False)
+        for name, buffer in layer.named_buffers(recurse=False)
+        if counts_batches(layer, name)
+    }
+
+
 def read_losses(losses: list[Tensor]) -> list[float]:
-    """The losses of some steps, up to the first that is not finite."""
-    read = torch.stack(losses).tolist() if losses else []
-    return read[: 1 + next((place for place, loss in enumerate(read) if not isfinite(loss)), len(read))]
+    """The losses of some steps as numbers, up to and including the first that is not finite."""
+    values: list[float] = torch.stack(losses).tolist() if losses else []
+    for count, value in enumerate(values, 1):
+        if not isfinite(value):
+            return values[:count]
+    return values
 
 
 def total_loss(losses: Sequence[Tensor]) -> Tensor:
-    """The sum of the losses of the parts of a batch."""
+    """The sum of the losses of the micro-batches of a batch."""
     if len(losses) == 1:
         return losses[0]
     if losses[0].is_cpu:  # MPS has no float64

@@ -21,7 +21,7 @@ class PausingLearner(Learner):
     """Belongs to one worker. Its thread may not read samples or seed generators, because its caller holds the lock."""
 
     def _prepare(self) -> None:
-        self._reads, self._always_backward = False, True
+        self._checks_samples, self._always_backward = False, True
         self._loaded: list[Any] = []
 
     def _data(self, part: Batch, rank: int) -> Any:
@@ -32,7 +32,7 @@ class PausingLearner(Learner):
         return nullcontext()
 
     async def synced_gradient(self, weights: Tensor, batch: Batch, rank: int, add_up: AddUp) -> tuple[Tensor, Tensor]:
-        """As `Learner.gradient`; ``add_up`` returns the sum of a vector over all workers."""
+        """The gradient of a batch, float32 [T], and its loss. ``add_up`` sums a vector over all workers."""
         passed: list[Tensor] = []
         results: list[tuple[Tensor, Tensor]] = []
 
@@ -60,11 +60,11 @@ class PausingLearner(Learner):
 
 @dataclass
 class SyncedGradient:
-    """What a node needs for it."""
+    """What a node needs to compute the gradient of a model with SyncBatchNorm."""
 
     make_learner: Callable[[], PausingLearner]
     channels: Sequence[int]
-    """of each layer"""
+    """the number of channels of each SyncBatchNorm layer"""
 
     @cached_property
     def learner(self) -> PausingLearner:
