@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from manyhands import Specification
 from manyhands.experiment.revisions import REVISIONS
 from manyhands.strategies.tensor_parallel import TensorParallel
+from manyhands.tasks.layers.protocols import ResidualBranch
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.tasks.models.llama import Gated, TransformerLayer, llama
 from manyhands.tasks.models.text import Residual, gpt
@@ -83,6 +84,24 @@ def test_a_subclass_with_the_same_forward_pass_is_split() -> None:
     blocks = changed(Gated, lambda layer: setattr(layer, "__class__", type("Own", (Gated,), {})))
     assert splits_body(blocks)
     assert divides_positions(blocks)
+
+
+def test_a_block_that_declares_its_branch_is_split() -> None:
+    class Block(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.before, self.gated = nn.LayerNorm(8), Gated(8, 4)
+
+        def forward(self, x: Tensor) -> Tensor:
+            return x + self.gated(self.before(x))
+
+        def residual_branch(self) -> ResidualBranch:
+            return ResidualBranch(self.before, self.gated)
+
+    block, x = Block(), torch.randn(3, 8)
+    layers = [layer for place in range(2) for layer in Splitting().layers([block], place, 2)]
+    assert [layer.adds for layer in layers] == [True, True]
+    torch.testing.assert_close(x + sum(layer.share(layer.whole(x)) for layer in layers), block(x))
 
 
 def test_other_layers_may_need_all_positions() -> None:

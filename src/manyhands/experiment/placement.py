@@ -96,7 +96,7 @@ class Architecture:
         return self.task.loss is next_character and ends_of(blocks_of(self.meta_module)) is not None
 
     def recomputation(self, precision: Precision, *, flat: bool) -> Recomputation:
-        """See `Recomputation.of`."""
+        """The blocks to recompute, and what that costs. `Recomputation.of` explains ``flat``."""
         if (precision, flat) not in self._recomputations:
             forward, draws = self.passes(precision).few, self.task.traits is None or self.task.traits.draws
             self._recomputations[precision, flat] = Recomputation.of(self.meta_module, forward, draws=draws, flat=flat)
@@ -132,8 +132,9 @@ class Placement:
         if not self.recompute or self.mesh.tensor > 1:
             return None
         model = self.architecture
-        found = model.recomputation(precision or model.precision, flat=bool(self.divided and not model.no_chain))
-        return found if found.blocks else None
+        workers_call_blocks = bool(self.divided and not model.no_chain)
+        recomputation = model.recomputation(precision or model.precision, flat=workers_call_blocks)
+        return recomputation if recomputation.blocks else None
 
     @cached_property
     def division(self) -> Division | None:
@@ -188,12 +189,15 @@ def place_model(specification: Specification, architecture: Architecture) -> Pla
     divided: DividedModel
     if isinstance(strategy, Pipeline):
         divided = strategy
+    elif mesh.pipeline > 1:
+        divided = Pipeline(micro_batches=BUSY * mesh.pipeline)
     else:
-        divided = Pipeline(micro_batches=BUSY * mesh.pipeline) if mesh.pipeline > 1 else TensorParallel()
+        divided = TensorParallel()
     accumulated = specification.accumulate
     if specification.micro_batch:
         accumulated = ceil(specification.samples_per_step * mesh.holders / specification.micro_batch)
-        divided = replace(divided, micro_batches=1) if isinstance(divided, Pipeline) else divided
+        if isinstance(divided, Pipeline):
+            divided = replace(divided, micro_batches=1)
     return replace(
         whole,
         divided=divided,

@@ -20,37 +20,45 @@ class Pairs(NamedTuple):
     evident: tuple[str, ...] = ()
     """the parts whose types or shapes show that they are clients"""
     inferred: tuple[str, ...] = ()
-    """those that are clients too, although each could be stacked as samples"""
+    """the parts that are clients too, although each could be stacked as samples"""
     notes: tuple[str, ...] = ()
     """for `Task.notes`, if the other reading is plausible"""
 
 
 def read_pairs(given: Mapping[str, Any], model: Callable[[], nn.Module], *, collates: bool, classifies: bool) -> Pairs:
-    """In doubt, pairs are samples. ``classifies``: whether the loss is a plain cross-entropy."""
-    rows = {name: found for name, data in given.items() if (found := _rows_of_pairs(data))}
+    """Find out which parts of a task's data are lists of clients. In doubt, pairs are samples.
+
+    ``classifies``: whether the loss is a plain cross-entropy.
+    """
+    rows = {name: lengths for name, data in given.items() if (lengths := _rows_of_pairs(data))}
     inputs = {name: given[name][0][0] for name in rows}
-    ranks = {one[0].ndim for one in given.values() if isinstance(one, tuple) and one and hasattr(one[0], "ndim")}
-    evident = tuple(name for name, one in inputs.items() if hasattr(one, "columns") or one.ndim in ranks)
+    tuples = [data for data in given.values() if isinstance(data, tuple) and data]
+    ranks = {data[0].ndim for data in tuples if hasattr(data[0], "ndim")}
+    evident = tuple(name for name, x in inputs.items() if hasattr(x, "columns") or x.ndim in ranks)
     if ranks or collates:
         return Pairs(evident)
-    evident += tuple(name for name, one in inputs.items() if one.ndim > 1 and len(set(rows[name])) > 1)
+    evident += tuple(name for name, x in inputs.items() if x.ndim > 1 and len(set(rows[name])) > 1)
     if "train" not in rows or inputs["train"].ndim < 2:
         return Pairs(evident)
 
-    count, each, first = len(rows["train"]), rows["train"][0], given["train"][0]
+    count, length, first = len(rows["train"]), rows["train"][0], given["train"][0]
     alike = tuple(name for name in rows if name not in evident and len(rows[name]) == count)
     if "train" in evident or _rank_of_items(given["test"]) == first[0].ndim - 1:
         return Pairs(evident, alike)
     has_tests = len(rows.get("test", ())) == count
-    if not (has_tests or count <= each):
+    are_few = count <= length
+    if not (has_tests or are_few):
         return Pairs(evident)
-    are_apart = each > 1 and _computes_rows_apart(model, first)
-    can_stack = set(rows.get("test", ())) == {each} and not (classifies and first[-1].ndim == 1)
-    if are_apart and has_tests and (count <= each or not can_stack):
-        note = f"train= is taken as {count} clients with {each} samples each: write a dict to confirm this, or stack"
-        return Pairs(evident, alike, (f"{note} the pairs if they are samples",))
+    are_apart = length > 1 and _computes_rows_apart(model, first)
+    can_stack = set(rows.get("test", ())) == {length} and not (classifies and first[-1].ndim == 1)
+    if are_apart and has_tests and (are_few or not can_stack):
+        note = (
+            f"train= is taken as {count} clients with {length} samples each: "
+            "write a dict to confirm this, or stack the pairs if they are samples"
+        )
+        return Pairs(evident, alike, (note,))
     note = f"train= is taken as {count} samples: stack the pairs to confirm this, or write a dict if they are clients"
-    return Pairs(evident, notes=(note,) if are_apart or count <= each else ())
+    return Pairs(evident, notes=(note,) if are_apart or are_few else ())
 
 
 def _rows_of_pairs(data: Any) -> list[int]:
@@ -82,9 +90,9 @@ def _computes_rows_apart(model: Callable[[], nn.Module], pair: tuple[Any, ...]) 
         module = copy_of(model()).cpu()
         module.eval()
         inputs = [as_tensor(part[[0, 1, 0]]).cpu() for part in pair[:-1] or pair]
-        inputs = [one.float() if one.is_floating_point() or one.dtype == torch.uint8 else one for one in inputs]
-        without = tensors_in(module(*(one[[0, 2]] for one in inputs)))[0]
-        for one in filter(torch.is_floating_point, inputs):
-            one[1] = torch.nan  # spreads also through weights that start at zero
+        inputs = [x.float() if x.is_floating_point() or x.dtype == torch.uint8 else x for x in inputs]
+        without = tensors_in(module(*(x[[0, 2]] for x in inputs)))[0]
+        for x in filter(torch.is_floating_point, inputs):
+            x[1] = torch.nan  # spreads also through weights that start at zero
         return tensors_in(module(*inputs))[0][[0, 2]].allclose(without, rtol=1e-3, atol=1e-5)
     return False

@@ -1,4 +1,4 @@
-"""What the examination of a task has observed (`manyhands.training.inspection`): plain values, which never change."""
+"""What profiling a task has observed (`manyhands.training.inspection`): plain values, which never change."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -43,8 +43,8 @@ class Traits:
 
     features: frozenset[Feature] = frozenset()
     known: bool = False
-    """whether a run need not watch it: it has only layers and a loss of torch and of this package, uses all its
-    parameters, and changes only batch statistics"""
+    """whether a run need not watch it: it has only standard layers and a standard loss (those of torch and of this
+    package), uses all its parameters, and changes only batch statistics"""
     draws: bool = True
     """whether it may use the global random generators, which threads cannot share"""
     draws_in_evaluation: bool = True
@@ -65,7 +65,7 @@ class Traits:
     has_test_loss: bool = True
     """whether evaluations give a loss: a test step may return only outputs and targets"""
     test_sums: bool = False
-    """as `sums`, for the loss of the test step, if there is one"""
+    """whether the loss of the test step, if there is one, grows with the number of samples"""
     touches_gradients: bool = False
     """whether the step itself calls ``zero_grad`` or ``backward``"""
     differentiates: bool = False
@@ -73,17 +73,17 @@ class Traits:
     scales_bytes: bool = False
     """whether inputs of type uint8 reach the model from 0 to 255"""
     takes_bytes: bool = True
-    """whether these also keep their type; otherwise they become float32"""
+    """whether inputs of type uint8 keep their type; otherwise they become float32"""
     input_type: torch.dtype = torch.float32
-    """of the real numbers that the model takes"""
+    """the type of the real numbers that the model takes"""
     devices: frozenset[torch.device] = frozenset()
     """the GPUs that its code names, as in ``x.to(device)``, or has tensors on"""
     evaluation_batch: int = 500
     """samples that can be evaluated at once"""
     evaluation_flops: int | None = None
-    """of a step on `FEW` samples in evaluation mode; None unless the model has code of its own, and they are counted"""
+    """the operations of a step on `FEW` samples in evaluation mode; only counted if the model has code of its own"""
     lr: float | None = None
-    """of the task's optimizer, if that is one of torch"""
+    """the learning rate of the task's optimizer, if that is one of torch"""
     item_seconds: float = 0.0
     """how long it takes to read a training sample; no result depends on it"""
 
@@ -96,7 +96,7 @@ class Moment(NamedTuple):
     flops: int = 0
     work: ForwardWork = ForwardWork()
     parameters: int = 0
-    """trainable ones that it has used"""
+    """the number of trainable parameters that it has used"""
     saved: int = 0
     """entries in `ForwardPass.saved`"""
     passed: int = 0
@@ -110,7 +110,7 @@ class Block(NamedTuple):
     start: Moment
     end: Moment
     inputs: Mapping[int, int]
-    """their bytes, by storage"""
+    """the bytes of its inputs, by storage"""
 
     @property
     def flops(self) -> int:
@@ -139,11 +139,12 @@ class ForwardPass:
 
     def calls(self, names: Collection[str]) -> list[Block]:
         """The calls of the blocks with these names, without those inside another one of them."""
-        found: list[Block] = []
+        outermost: list[Block] = []
         for block in self.blocks:
-            if block.name in names and not (found and block.start.number < found[-1].end.number):
-                found.append(block)
-        return found
+            is_nested = bool(outermost) and block.start.number < outermost[-1].end.number
+            if block.name in names and not is_nested:
+                outermost.append(block)
+        return outermost
 
     def saved_between(self, start: Moment, end: Moment) -> dict[int, int]:
         """The bytes of the activations that are saved in this time, by storage."""
@@ -168,15 +169,15 @@ class Passes:
 
     def scaled(self, few: int, more: int) -> tuple[float, float]:
         """Bytes for each sample, and for a batch of any size, from the bytes in these two passes."""
-        each = (more - few) / (EXAMPLES - FEW)
-        if self.alike and 0 <= each * FEW <= few:
-            return each, few - each * FEW
+        per_sample = (more - few) / (EXAMPLES - FEW)
+        if self.alike and 0 <= per_sample * FEW <= few:
+            return per_sample, few - per_sample * FEW
         return more / EXAMPLES, 0.0
 
     def activation_bytes(self, samples: int) -> int:
         """What the model saves for the backward pass of a batch."""
-        each, fixed = self.scaled(*(one.saved_until(one.outputs) for one in (self.few, self.more)))
-        return int(samples * each + fixed)
+        per_sample, fixed = self.scaled(*(forward.saved_until(forward.outputs) for forward in (self.few, self.more)))
+        return int(samples * per_sample + fixed)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,11 +185,11 @@ class State:
     """What a model consists of."""
 
     parameters: int
-    """trainable ones"""
+    """the number of trainable parameters"""
     changes: Mapping[str, bool]
     """for each buffer and frozen parameter, by its name, whether the model changes it"""
     infinite: tuple[str, ...] = ()
-    """those that start with a value that is not finite"""
+    """the buffers and frozen parameters that start with a value that is not finite"""
     dense_order: tuple[str, ...] = ()
     """the names of its dense layers, in the order of their calls"""
 

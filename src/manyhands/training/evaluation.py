@@ -83,7 +83,7 @@ class ByClient:
 
     @classmethod
     def from_state(cls, state: Mapping[str, Sequence[float]]) -> Self:
-        """The inverse of ``state``."""
+        """Restore the sums from the plain values that ``state`` returns."""
         return cls(**{key: np.array(state[key], dtype=kind) for key, kind in _SUMS.items()})
 
 
@@ -143,7 +143,9 @@ class Evaluation:
     @property
     def loss(self) -> float | None:
         """The mean over the samples, or over their tokens."""
-        return None if self.loss_sum is None else self.loss_sum / self.weight if self.weight else math.nan
+        if self.loss_sum is None:
+            return None
+        return self.loss_sum / self.weight if self.weight else math.nan
 
     @property
     def weight(self) -> float:
@@ -158,11 +160,12 @@ class Evaluation:
         return self.loss_sum * (self.samples / self.weight)
 
     def finished(self, tallies: Tallies) -> Self:
-        """The same evaluation with the metrics that have seen all its samples. It should not be merged any more."""
-        return replace(self, sums={**self.sums, **{name: one * self.samples for name, one in tallies.values().items()}})
+        """A copy that includes the metrics that need all samples, such as the AUC. Do not merge it with others."""
+        sums = {name: value * self.samples for name, value in tallies.values().items()}
+        return replace(self, sums={**self.sums, **sums})
 
     def measuring(self, metrics: tuple[Measure, ...]) -> Self:
-        """The same evaluation with the metrics of its task, which ``state`` does not have."""
+        """A copy that knows the metrics of its task, which ``state`` does not store."""
         return replace(self, metrics=metrics, validation=self.validation and self.validation.measuring(metrics))
 
     @property
@@ -266,7 +269,7 @@ class Evaluation:
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> Self:
-        """The inverse of ``state``."""
+        """Restore an evaluation from the plain values that ``state`` returns."""
         return cls(
             samples=state["samples"],
             classes=tuple(state["classes"]),
@@ -324,26 +327,27 @@ def evaluate(
             with blaming(f"the evaluation of {task.name} fails", RunError):
                 with precision.autocast(device):
                     outcome = step(module, data, look=per_batch)
-                if not known and any(one.requires_grad for one in tensors_in(outcome)):  # views of parameters do
+                if not known and any(part.requires_grad for part in tensors_in(outcome)):  # views of parameters do
                     outcome = map_tensors(Tensor.detach, outcome)
                 sums.add(outcome, len(places))
         return sums.evaluation(np.concatenate(batches), owners, clients, first)
 
     # One loss for a whole batch is a client's only if all its samples are. But such batches are not the user's, and
     # a loss may depend on which samples meet.
-    by_owner = owners if per_batch and (task.traits is None or task.traits.has_test_loss) else None
-    apart, in_order = (list(_batches(len(samples), batch, one)) for one in (by_owner, None))
-    twice = bool(task.batch_size_of("test")) and not known and not all(map(np.array_equal, apart, in_order))
-    own = (tallies or Tallies(task, device)) if measured else None
+    has_batch_loss = per_batch and (task.traits is None or task.traits.has_test_loss)
+    by_client = list(_batches(len(samples), batch, owners if has_batch_loss else None))
+    in_order = list(_batches(len(samples), batch, None))
+    runs_twice = bool(task.batch_size_of("test")) and not known and not all(map(np.array_equal, by_client, in_order))
+    collecting = (tallies or Tallies(task, device)) if measured else None
     with (
         torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)),
         evaluation_mode(module),
         redirected(device, task.traits.devices if task.traits else ()),
     ):
-        found = run(in_order if twice else apart, _Sums(task, device, own))
-        if twice:
-            found = replace(found, by_client=run(apart, _Sums(task, device, None)).by_client)
-    return found.finished(own) if own and not tallies else found
+        evaluation = run(in_order if runs_twice else by_client, _Sums(task, device, collecting))
+        if runs_twice:
+            evaluation = replace(evaluation, by_client=run(by_client, _Sums(task, device, None)).by_client)
+    return evaluation.finished(collecting) if collecting and not tallies else evaluation
 
 
 def _batches(samples: int, size: int, owners: np.ndarray | None) -> Iterator[np.ndarray]:
@@ -404,9 +408,10 @@ class _Sums:
             self._loss = self._loss + to_float64(mean) * weight
         self._weight += weight
         self._weights += [weight / count] * count
-        self._losses.append(
-            (mean if weight else torch.zeros_like(mean)).expand(count) if outcome.each is None else outcome.each
-        )
+        if outcome.each is not None:
+            self._losses.append(outcome.each)
+        else:
+            self._losses.append((mean if weight else torch.zeros_like(mean)).expand(count))
 
     def evaluation(self, places: np.ndarray, owners: np.ndarray | None, clients: int, first: int | None) -> Evaluation:
         """The result; ``places``: the positions of the samples, in the order in which they were added."""

@@ -17,7 +17,10 @@ _COPIES = {Tensor.item, Tensor.__float__, Tensor.detach, Tensor.cpu, Tensor.clon
 
 
 class _CopiedLossCalls(LossCalls):
-    """Also notes copies of scalars. Test loops often call ``item``, which would hide what a loss is a mean over."""
+    """Notes the calls of losses, and also copies of scalars.
+
+    Test loops often call ``item``, which would hide what a loss is a mean over.
+    """
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,7 @@
-"""Tells the layers of torch and of this package from your own. That only decides how closely a run watches a model."""
+"""Tells standard ("known") layers, those of torch and of this package, from your own.
+
+That only decides how closely a run watches a model.
+"""
 
 from typing import Any
 
@@ -40,14 +43,18 @@ def codes_of(module: nn.Module) -> list[Any]:
 
 def is_ordinary(module: nn.Module) -> bool:
     """Whether a model has only known layers in float32, and no buffers but those of norms and of adapted layers."""
-    usual = (nn.modules.batchnorm._NormBase, nn.Linear)
-    buffers = [layer for layer in module.modules() if any(one is not None for one in layer._buffers.values())]
     return (
         all(map(is_known, codes_of(module)))
-        and all(
-            isinstance(layer, usual) and (hasattr(layer, "adapter") or type(layer) is not nn.Linear)
-            for layer in buffers
-        )
+        and all(map(_has_usual_buffers, module.modules()))
         and all(parameter.dtype == torch.float32 for parameter in module.parameters())
         and not any(getattr(layer, "sparse", False) for layer in module.modules())
     )
+
+
+def _has_usual_buffers(layer: nn.Module) -> bool:
+    """Whether a layer has no buffers, or is a norm or an adapted dense layer."""
+    if all(buffer is None for buffer in layer._buffers.values()):
+        return True
+    if type(layer) is nn.Linear:
+        return hasattr(layer, "adapter")
+    return isinstance(layer, nn.modules.batchnorm._NormBase | nn.Linear)

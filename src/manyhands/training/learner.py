@@ -80,7 +80,7 @@ class Learner:
         fallbacks: Fallbacks | None = None,
     ) -> None:
         self.fallbacks = fallbacks or Fallbacks()
-        """the fast paths that its run has given up"""
+        """why its run has given up faster ways to compute, if it has"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
         with seeds.seeded(seeds.of_weights(seed)):
             module = task.model()

@@ -99,7 +99,7 @@ class BatchLoader:
                 self.reader.expect(part.indices, part.seed(self.seed, rank, "data"))
 
     def fetch(self, indices: Tensor, generator: torch.Generator | None = None) -> tuple[Tensor, ...]:
-        """As `inputs`, for the training samples at ``indices`` int64 [b]; augmented only with a ``generator``."""
+        """The inputs and targets of the training samples at ``indices``, int64 [b]; a ``generator`` augments them."""
         train = self.task.train
         assert isinstance(train, Samples)
         if self.prepared is None:

@@ -108,8 +108,9 @@ def per_sample(of: PerSample, outputs: Any, targets: Any, *, or_one: bool = Fals
         return values.float()
     if not isinstance(values, Tensor) or values.shape != first.shape[:1]:
         shape = f"shape {list(values.shape)}" if isinstance(values, Tensor) else type(values).__name__
-        name, one = getattr(of, "__name__", type(of).__name__), "one number, or " * or_one
-        raise UserError(f"{name} must return {one}one number per sample, shape {list(first.shape[:1])}, not {shape}")
+        name = getattr(of, "__name__", type(of).__name__)
+        wanted = "one number, or one number per sample" if or_one else "one number per sample"
+        raise UserError(f"{name} must return {wanted}, shape {list(first.shape[:1])}, not {shape}")
     return values.float()
 
 

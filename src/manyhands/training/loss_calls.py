@@ -51,7 +51,8 @@ class LossCalls(TorchFunctionMode):
         if function in _LOSSES or (function in _REDUCTIONS and arguments and not result.dim()):
             call = _Call(function, dict(zip(("input", "target"), arguments, strict=False)) | (options or {}), result)
             self._scalars[id(result)] = call
-            self._losses += [call] * (function in _LOSSES)
+            if function in _LOSSES:
+                self._losses.append(call)
         return result
 
     @property

@@ -44,7 +44,7 @@ class Mesh(Value):
         return self.data
 
     def of(self, workers: int) -> "Mesh":
-        """The same mesh with all axes known; raises UserError if it does not have this number of workers."""
+        """This mesh with all axes known; raises UserError if it does not have this number of workers."""
         if (self.data or workers // self.holders) * self.holders != workers:
             needed = str(self.data * self.holders) if self.data else f"a multiple of {self.holders}"
             raise UserError(f"--mesh {self} needs {needed} workers, not {workers}")

@@ -33,12 +33,14 @@ def wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
 
 
 def with_wrapped(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
-    return list(dict.fromkeys(each for one in optimizers for each in (one, *with_wrapped(wrapped_by(one)))))
+    """The optimizers and all that they wrap, each once."""
+    nested = (inner for outer in optimizers for inner in (outer, *with_wrapped(wrapped_by(outer))))
+    return list(dict.fromkeys(nested))
 
 
 def innermost(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
-    """Those that turn gradients into steps."""
-    return [one for one in with_wrapped(optimizers) if not wrapped_by(one)]
+    """The optimizers that turn gradients into steps, without the wrappers around them."""
+    return [optimizer for optimizer in with_wrapped(optimizers) if not wrapped_by(optimizer)]
 
 
 def collections_of(optimizers: Sequence[Optimizer]) -> dict[str, list[tuple[int, int]]]:
@@ -125,7 +127,7 @@ class OptimizerState:
 
 
 def _attributes(optimizer: Optimizer) -> dict[str, Any]:
-    """Those that can be state. torch has private flags, for example for warnings that it gives once."""
+    """The attributes of an optimizer that can be state, without torch's private flags, such as those for warnings."""
     return {
         name: value
         for name, value in vars(optimizer).items()

@@ -135,10 +135,10 @@ class UpdatingLearner(Learner):
         self.state.store(stepped=True)
         if self._constants:
             self._constants.check()
-        batch.weight = next(one for one in (local._weight, outcome.weight, len(batch)) if one is not None)
-        return (outcome.loss if batch.weight else outcome.loss.nan_to_num()).to(self.device) / (
-            len(batch) if self.traits.sums else 1
-        )
+        batch.weight = next(weight for weight in (local._weight, outcome.weight, len(batch)) if weight is not None)
+        loss = outcome.loss if batch.weight else outcome.loss.nan_to_num()
+        divisor = len(batch) if self.traits.sums else 1
+        return loss.to(self.device) / divisor
 
     @contextmanager
     def _contrasting(self, contrast: Contrast, data: Any) -> Iterator[None]:
@@ -238,5 +238,8 @@ def _joined(tensors: Iterable[Tensor]) -> Tensor:
 
 
 def _gradient_of(parameters: Iterable[Tensor]) -> Tensor:
-    """As a vector, in which `tensors.without_gradient` finds those that have none."""
-    return _joined(torch.full_like(one, -0.0) if one.grad is None else one.grad.to_dense() + 0.0 for one in parameters)
+    """The gradients of some parameters as a vector, in which `tensors.without_gradient` finds the missing ones."""
+    return _joined(
+        torch.full_like(parameter, -0.0) if parameter.grad is None else parameter.grad.to_dense() + 0.0
+        for parameter in parameters
+    )

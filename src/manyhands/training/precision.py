@@ -56,7 +56,7 @@ class Precision:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Self:
-        """The inverse of ``to_json``."""
+        """Read the entry ``precision`` of ``run.json``."""
         return cls(name=data["chosen"], why=data["why"], channels_last=data["channels_last"])
 
 

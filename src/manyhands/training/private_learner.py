@@ -30,7 +30,7 @@ class Chance(Protocol):
 
     @property
     def number(self) -> int:
-        """That of its batch, from which dropout and augmentation follow."""
+        """The number of the step's batch, from which dropout and augmentation follow."""
 
     def uniform(self, size: int) -> np.ndarray: ...
 

@@ -50,7 +50,7 @@ class Tallies:
 
 
 def whole_metrics(task: Task) -> list[Metric]:
-    """Those of its metrics that are no mean over samples."""
+    """The metrics of a task that are not a mean over samples."""
     return [metric for metric in task.metrics if isinstance(metric, Metric) and metric.whole]
 
 
@@ -63,7 +63,7 @@ def is_listed(task: Task, value: Any) -> bool:
 
 
 class Tally:
-    """One metric."""
+    """The state of one metric, which collects batch after batch."""
 
     def __init__(self, metric: Metric, task: Task, device: torch.device) -> None:
         self._metric, self._task, self._of = metric, task, metric.of
@@ -167,7 +167,7 @@ class Tally:
         return all({one.shape[:1] for one in tensors} == {(size,)} for tensors, size in pairs)
 
     def _entry(self, results: Mapping[str, Any]) -> Any:
-        """That with the metric's name, or the only one; of a detector's results, the mean average precision."""
+        """The result with the metric's name, or else a detector's mean average precision, or the only one."""
         keys = [self._metric.name.replace(" ", "_"), "map", *(results if len(results) == 1 else ())]
         if (key := next((key for key in keys if key in results), None)) is None:
             raise UserError(

@@ -1,7 +1,7 @@
 """A task's own ``torch.optim`` optimizer and scheduler, as an optimizer of flat vectors."""
 
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Self
@@ -23,7 +23,7 @@ POSITION = "position"
 
 
 def optimizers_for(task: Task, module: nn.Module) -> list[torch.optim.Optimizer]:
-    """As `optimizer_for`, always as a list."""
+    """The task's optimizers for this model, as a list even if there is only one."""
     return as_list(optimizer_for(task, module))
 
 
@@ -68,18 +68,20 @@ class FlatOptimizer:
         self._stepping = innermost(self.optimizers) if task.update else self.optimizers
         self.scheduled = SchedulerValues(task, partial(optimizer_for, task, module), epochs, steps)
         self._lock = threading.Lock()
-        weights = torch.cat([one.detach().flatten().float() for one in self._parameters])
-        for frozen in (one for one in module.parameters() if not one.requires_grad):
+        weights = torch.cat([parameter.detach().flatten().float() for parameter in self._parameters])
+        for frozen in (parameter for parameter in module.parameters() if not parameter.requires_grad):
             frozen.data = frozen.new_empty(()).expand(frozen.shape)  # a group may have them
         before = collections_of(self.optimizers)
         try:
             self._initial = self._state.read()
             state = self.init(weights)
-            with suppress(*[RunError] * bool(task.update)):  # an update may need more, such as a closure
+            with suppress(RunError) if task.update else nullcontext():  # an update may need more, such as a closure
                 self.step(weights, torch.ones_like(weights), state, self.settings(self.base, None))
         except RunError as error:
-            needs_more = "if it needs more than gradients, call it in update=" if error.__cause__ else ""
-            raise UserError(f"{error}; {needs_more or 'use another optimizer'}") from error
+            advice = "use another optimizer"
+            if error.__cause__:
+                advice = "if it needs more than gradients, call it in update="
+            raise UserError(f"{error}; {advice}") from error
         self.untracked = [name for name, now in collections_of(self.optimizers).items() if now != before.get(name)]
         """attributes that a step has changed, and that are not in the state of a node"""
         self.full = {name: torch.empty_like(value, device="meta") for name, value in state.items()}
@@ -97,12 +99,13 @@ class FlatOptimizer:
         return state | {POSITION: torch.zeros((), dtype=torch.int64)}
 
     def settings(self, lr: float, tick: Tick | None, taken: int = 0) -> Settings:
-        """Those of a step at a time of the run, or else after ``taken`` steps. ``lr`` replaces `base`."""
+        """The settings of each group at a ``tick``, or else after ``taken`` steps. ``lr`` replaces `base`."""
         scheduled = self.scheduled
-        groups = scheduled.when(tick, taken) if tick else scheduled.at(0 if scheduled.by_epoch else taken)
+        position = 0 if scheduled.by_epoch else taken
+        groups = scheduled.when(tick, taken) if tick else scheduled.at(position)
         if lr == self.base:
             return groups
-        return [one if one.get("lr") is None else one | {"lr": one["lr"] * lr / self.base} for one in groups]
+        return [group if group.get("lr") is None else group | {"lr": group["lr"] * lr / self.base} for group in groups]
 
     def step(
         self, parameters: Tensor, gradient: Tensor, state: State, settings: Settings, all_used: bool = False

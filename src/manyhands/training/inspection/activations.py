@@ -32,7 +32,7 @@ def saved_activations(module: nn.Module, attention: "FusedAttention | None" = No
 
 
 def total_bytes(saved: list[tuple[int, int]]) -> int:
-    """Of `saved_activations`; each storage counts once."""
+    """The bytes of the activations that `saved_activations` has listed; each storage counts once."""
     return sum(dict(saved).values())
 
 

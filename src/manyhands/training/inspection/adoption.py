@@ -36,11 +36,11 @@ _TRAINED = (torch.float32, torch.bfloat16, torch.float16)
 
 
 class Adopted(NamedTuple):
-    """A task with models that share no tensor, have their shapes, and are in training mode."""
+    """A task with a model factory: its models share no tensor, have their shapes, and are in training mode."""
 
     task: Task
     outline: nn.Module
-    """one of them, without weights; its lazy layers have no shapes yet"""
+    """one of its models, without weights; its lazy layers have no shapes yet"""
     loads: bool
     """whether its function needs real weights, which it loads, for example"""
 
@@ -138,7 +138,11 @@ def _initialise(module: nn.Module, task: Task) -> nn.Module:
 
 def taking(task: Task, batch: Any) -> AbstractContextManager[None]:
     """Turn the failure of a step into a UserError that describes its batch."""
-    who, given = "update" if task.update else "step" if task.step else "model", task.given_model
-    hooked = given is not None and any(map(hooks_of, given.modules()))
-    advice = "; the hooks of a copy may use the original, so give the task a function that makes the model" * hooked
+    who, advice = "model", ""
+    if task.update:
+        who = "update"
+    elif task.step:
+        who = "step"
+    if (model := task.given_model) is not None and any(map(hooks_of, model.modules())):
+        advice = "; the hooks of a copy may use the original, so give the task a function that makes the model"
     return blaming(f"the {who} of {task.name} does not take a batch of {describe(batch)}", advice=advice)

@@ -45,7 +45,10 @@ _WATCHED = {Feature.OWN_STEP, Feature.UNUSED, Feature.COUNTS_BATCHES, Feature.OW
 
 
 class Behaviour:
-    """Made with a new model, before it computes anything. A model without weights takes one forward pass."""
+    """A probe that finds out what a model does in a training step.
+
+    Make it with a new model, before that computes anything. A model without weights takes one forward pass.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         self._module, self._dry = module, device_of(module).type == "meta"
@@ -214,7 +217,7 @@ def _is_saved(layer: nn.Module, name: str) -> bool:
 
 
 def _visible_features(task: Task, module: nn.Module) -> set[Feature]:
-    """Those that the task and its marked model show without a step."""
+    """The features that the task and its marked model show without a step."""
     assert task.traits
     layers, changing = list(module.modules()), [(layer, tensor) for layer, _, tensor in statistics_of(module)]
     hooks = [hook for part in (*layers, *module.parameters(), task.loss) for hook in hooks_of(part)]

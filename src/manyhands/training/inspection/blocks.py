@@ -26,14 +26,14 @@ class BlockCall(NamedTuple):
     @property
     def hidden(self) -> Tensor | None:
         """The hidden state: the first tensor that the block gets."""
-        return next((each for each in (*self.arguments, *self.options.values()) if isinstance(each, Tensor)), None)
+        return next((value for value in (*self.arguments, *self.options.values()) if isinstance(value, Tensor)), None)
 
     def with_hidden(self, new: Tensor) -> "BlockCall":
-        """The same call with another hidden state."""
+        """A copy of this call with another hidden state."""
         old = self.hidden
         return self._replace(
-            arguments=[new if each is old else each for each in self.arguments],
-            options={name: new if each is old else each for name, each in self.options.items()},
+            arguments=[new if value is old else value for value in self.arguments],
+            options={name: new if value is old else value for name, value in self.options.items()},
         )
 
 

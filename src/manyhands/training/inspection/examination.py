@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 def examine(task: Task, adopted: Adopted | None = None, *, batch_size: int = FEW, predicts: bool = False) -> Task:
-    """The task with its profile, and with models in which the changing buffers are marked.
+    """Profile a task: return it with its `Profile`, and with models in which the changing buffers are marked.
 
     ``adopted``: what the task was made from, for example by adding adapters; its models load what a run saves.
     ``predicts``: whether the model will not be trained. Raises UserError if a run could not train the task.

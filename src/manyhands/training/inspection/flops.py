@@ -56,7 +56,8 @@ class Count:
             return
         self.total += flops
         if torch.is_grad_enabled():
-            self.backward += flops * (self.in_trained_layer or any(tensor.requires_grad for tensor in inputs))
+            if self.in_trained_layer or any(tensor.requires_grad for tensor in inputs):
+                self.backward += flops
         elif _in_function():  # such as a reentrant checkpoint
             self.backward += flops
 
@@ -94,7 +95,7 @@ def _in_function() -> bool:
 
 
 def _is_weight(tensor: Tensor) -> bool:
-    """Also a view of one, such as its transpose."""
+    """Whether a tensor is a parameter, or a view of one, such as its transpose."""
     return isinstance(tensor, nn.Parameter) or isinstance(tensor._base, nn.Parameter)
 
 
@@ -165,8 +166,9 @@ class _Functions(TorchFunctionMode):
             count.in_trained_layer = count.paused = False
         counts = all(not (tensor.dim() or tensor.is_floating_point()) for tensor in tensors) and bool(tensors)
         if count.kernels > kernels and not counts:  # the times of GPUs were fitted without the counters of batch norm
-            causal = bool(options and options.get("is_causal"))
-            attention = (0.5 if causal else 1.0) if function is F.scaled_dot_product_attention else 0.0
+            attention = 0.0
+            if function is F.scaled_dot_product_attention:
+                attention = 0.5 if options and options.get("is_causal") else 1.0
             read = {id(tensor): tensor for tensor in tensors}.values()
             again = tensors[:1] * _MORE_PASSES.get(getattr(function, "__name__", ""), 0)
             count.add_call(count.total - total, [*read, *again, *tensors_in(result)], attention)

@@ -187,13 +187,17 @@ def _metrics(task: Task, tested: Tested, classifies: bool) -> tuple[Measure, ...
     )
     dense = dense or bool(task.test_step and _are_predictions(outcome.outputs, outcome.targets))
     is_default = isinstance(task.metrics, Guess)
-    if not has_loss(outcome) and (not (classifies or dense) if is_default else LOSS in task.metrics):
+    has_accuracy = classifies or dense
+    needs_loss = not has_accuracy if is_default else LOSS in task.metrics
+    if needs_loss and not has_loss(outcome):
         raise UserError(
             f"the test_step of {task.name} returns no loss: add one, or give the task metrics= of outputs and targets"
         )
     if is_default:
-        return Guess([ACCURACY if classifies else accuracy if dense else LOSS])
-    if ACCURACY in task.metrics and not (classifies or dense):
+        if classifies:
+            return Guess([ACCURACY])
+        return Guess([accuracy if dense else LOSS])
+    if ACCURACY in task.metrics and not has_accuracy:
         raise UserError(
             f"the accuracy of {task.name} is unknown, because its outputs are not one number per class: define a Metric"
         )
@@ -220,8 +224,11 @@ class _DenseAccuracy:
         self.right = self.counted = 0
 
     def update(self, logits: Tensor, targets: Tensor) -> None:
-        second = logits.shape[:1] + logits.shape[2:] == targets.shape
-        predicted = logits if logits.shape == targets.shape else logits.argmax(1 if second else -1)
+        if logits.shape == targets.shape:
+            predicted = logits
+        else:
+            classes_come_second = logits.shape[:1] + logits.shape[2:] == targets.shape
+            predicted = logits.argmax(1 if classes_come_second else -1)
         self.right += int(((predicted == targets) & (targets != self.ignored)).sum())
         self.counted += int((targets != self.ignored).sum())
 

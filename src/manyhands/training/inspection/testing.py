@@ -36,9 +36,14 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> Tested
     task = step.task
     samples = min(most, task.batch_size_of("test") or most)
     example = task.example if task.acting else task.test_example  # its test samples are only seeds
-    who = "test_step" if task.test_step else "step" if task.step else "model"
-    lacks_one = who != "test_step" and bool(task.step or task.update)
-    batch, advice = example(samples), "; for another step in evaluations, give the task test_step=" * lacks_one
+    who, advice = "model", ""
+    if task.test_step:
+        who = "test_step"
+    elif task.step:
+        who = "step"
+    if not task.test_step and (task.step or task.update):
+        advice = "; for another step in evaluations, give the task test_step="
+    batch = example(samples)
     problem = f"in evaluation mode, the {who} of {task.name} does not take a test batch of {describe(batch)}"
     with evaluation_mode(module), blaming(problem, advice=advice):
         before = global_generators()

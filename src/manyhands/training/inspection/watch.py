@@ -69,7 +69,7 @@ class Watch(TorchFunctionMode):
 
 
 def global_generators() -> dict[Feature, object]:
-    """Their states, by what a step has if it changes them."""
+    """The states of the global random generators, by the feature that a step has if it changes them."""
     others = _state_of(random), _state_of(np.random)
     return {Feature.TORCH_RANDOM: _state_of(torch.default_generator), Feature.OTHER_RANDOM: others}
 

@@ -127,7 +127,7 @@ def divide(costs: Sequence[float], parts: int) -> list[range]:
 
 
 class Division:
-    """Which layers each worker of a mesh computes, and where their weights are in the model's vector of weights.
+    """A parallel plan: which layers each worker of a mesh computes, and where their weights are in the model's vector.
 
     Each worker has this number of ``chunks``. Consecutive chunks are at consecutive workers of the pipeline; after the
     last worker comes the first one again. With ZeRO, the weights are ``shared_by`` several workers: each owns a share
@@ -204,7 +204,7 @@ class Division:
         return chunks
 
     def _layers(self, model: nn.Module, rank: int) -> list[Chunk]:
-        """The same, with the model's own layers where they are not split."""
+        """The chunks that a worker computes of a model. Layers that are not split are the model's own, not copies."""
         dropouts = _dropouts(model)
         for number, dropout in enumerate(dropouts):
             dropout.number = number  # so that it draws the same numbers wherever it is
@@ -217,9 +217,9 @@ class Division:
         if ways > 1 and self.by_block:
             chunks = [block for chunk in chunks for block in blocks_in(chunk)]
         if ways > 1 and not shares and not self._splits_any:
+            where = "any stage of the model" if self.mesh.pipeline > 1 else "the model"
             raise UserError(
-                f"{ways} workers can split attention and pairs of dense layers, but there are none in "
-                f"{'any stage of ' * (self.mesh.pipeline > 1)}the model"
+                f"{ways} workers can split attention and pairs of dense layers, but there are none in {where}"
             )
         made = [dropout for dropout in _dropouts(modules_of(chunks)) if "number" not in vars(dropout)]
         for number, dropout in enumerate(made, len(dropouts)):  # of modules that `Shareable.share` has made
@@ -283,7 +283,7 @@ class Division:
         return self._places[rank]
 
     def places_of_part(self, rank: int) -> Places:
-        """The same for all weights that it computes with, also if it owns only a share of them."""
+        """Where all weights that a worker computes with are in the model's weights, also if it owns only a shard."""
         return Places(joined(self._spans[rank % self.mesh.holders]), self._holders)
 
     def counted(self, rank: int) -> Tensor | None:
@@ -352,9 +352,10 @@ class Division:
         return [(whole(own[:-1]), whole(own[-1:])) for own in map(self._tensors_of, range(self.mesh.holders))]
 
     def _split_spans(self, cuts: Sequence[range]) -> list[tuple[Spans, Spans]]:
-        """The same for the workers that split a stage. Only the code that makes a share knows what it takes.
+        """For each worker that splits a stage, the positions of its parameters and of its statistics.
 
-        So that code gets the blocks, one group at a time, with the position of each weight as its value.
+        Only the code that makes a share knows which weights it takes. So that code gets the blocks, one group at a
+        time, with the position of each weight as its value.
         """
         blocks, ways = blocks_of(self.skeleton), self.mesh.tensor
         found: list[tuple[list[Spans], list[Spans]]] = [([], []) for _ in range(ways)]

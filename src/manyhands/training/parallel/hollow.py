@@ -30,7 +30,7 @@ def _is_dense_parameter(tensor: Tensor) -> bool:
 
 @dataclass(eq=False)
 class Hollow:
-    """Makes the copy of each tensor of a ``model``, for `copy_of`. Trainable parameters become `absent`."""
+    """Makes the tensors of a copy of a ``model`` with empty weights, for `copy_of`: trainable ones become `absent`."""
 
     model: nn.Module
     device: torch.device

@@ -114,7 +114,7 @@ class Stage:
         self._numbers = {layer: number for number, chunk in enumerate(chunks) for layer in modules_of([chunk])}
         self._names = {layer: f"layer {place} {number}" for number, layer in enumerate(self.modules)}
         self._dropouts = {
-            layer: [each for each in layer.modules() if isinstance(each, DROPOUTS)] for layer in self.modules
+            layer: [part for part in layer.modules() if isinstance(part, DROPOUTS)] for layer in self.modules
         }
         self._whole = weighted(model)
         self._examples: dict[nn.Module, Tensor] = {}
@@ -126,7 +126,8 @@ class Stage:
         self._changing = set[nn.Module]()
         """layers that change their inputs in place"""
         self._bytes: dict[Any, int] = {}  # by layer and shape of the inputs
-        self._data = set(_before_weights(modules_of(chunks if self.gathers else chunks[:1]))) if place == 0 else set()
+        first_chunks = chunks if self.gathers else chunks[:1]
+        self._data = set(_before_weights(modules_of(first_chunks))) if place == 0 else set()
         self._later: dict[tuple[nn.Module, int], tuple[list[Callable[[], None]], int]] = {}
         self._adding: list[Callable[[], None]] | None = None
         if late:

@@ -10,7 +10,7 @@ from manyhands.training.step import StepOutput
 
 @dataclass
 class Weighing:
-    """Gives the micro-batches of a batch the shares that they have in its loss, for example by their tokens."""
+    """A loss normaliser: gives each micro-batch its fraction of the batch's loss, for example by its tokens."""
 
     samples: int
     """in the batch"""
