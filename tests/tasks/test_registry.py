@@ -12,7 +12,8 @@ import torch
 from manyhands.errors import UserError
 from manyhands.tasks.datasets.catalogue import CARDS
 from manyhands.tasks.models import MODEL_NAMES
-from manyhands.tasks.registry import load_task, outline_task, parse_name, plain_name
+from manyhands.tasks.names import parse_name, plain_name
+from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Augmentation, Task
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from manyhands.config.json_files import Json
 from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.system import terminal
-from manyhands.tasks.registry import recipe_of
+from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.tables.schema import Schema
 
 INDENT = 11

@@ -9,7 +9,7 @@ from manyhands.bounds import Count, Finite, Positive
 from manyhands.config.json_files import read_json
 from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
-from manyhands.tasks.registry import names_data
+from manyhands.tasks.names import names_data
 from manyhands.tasks.tables.schema import SCHEMA, Schema
 from manyhands.tasks.task import Samples, Task
 

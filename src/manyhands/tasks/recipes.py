@@ -1,11 +1,14 @@
 """The training options that a built-in model brings as its defaults. Looking them up does not import torch."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import ceil
 
+from manyhands.errors import UserError
 from manyhands.optim.optimizers import SGD, Muon, Optimizer
 from manyhands.optim.schedule import Linear, Schedule
+from manyhands.tasks.names import parse_name
+from manyhands.tasks.plugins import zoo
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,3 +57,17 @@ RECIPES = {
     )
 }
 """by model"""
+
+
+def recipe_of(name: str) -> Recipe | None:
+    """The defaults that the model of a task brings; None if it has none, or if the name is wrong."""
+    if not any(f"/{model}" in str(name) for model in RECIPES):
+        return None
+    try:
+        dataset, model, _ = parse_name(name)
+    except UserError:
+        return None
+    recipe = RECIPES.get(model)
+    if recipe and dataset not in zoo().image_datasets:  # only built-in datasets say whether a flip keeps the class
+        return replace(recipe, augment=False)
+    return recipe

@@ -15,42 +15,77 @@
   the file, a folder can have one table for each site.
 - ``FILE.py:NAME`` is your own task: the file defines NAME as a `Task` or as a function that returns one.
 
-Listing and parsing names does not import torch.
+To add a type of data, write a function that makes a `Task` from a name, and add a row for it to `KINDS`. A plug-in is
+imported only when one of its tasks is loaded. Listing and parsing names does not import torch.
 """
 
 from __future__ import annotations
 
-import os
-import re
-from dataclasses import replace
-from functools import partial
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
-from manyhands.config.own_code import DRIVE, errors_name_the_line, file_of, run_file
-from manyhands.config.values import read
 from manyhands.errors import UserError
-from manyhands.tasks.datasets.catalogue import CARDS, TEXTS, Card
-from manyhands.tasks.datasets.folders import files_in
-from manyhands.tasks.models import FOR_TABLES, MODEL_NAMES, TEXT, text_option
-from manyhands.tasks.recipes import RECIPES, Recipe
-from manyhands.tasks.tables.files import COMPRESSIONS, SUFFIXES, files_of, has_suffix, split_name, tables_in
+from manyhands.tasks import names
+from manyhands.tasks.datasets.built_in import card_of as card_of  # SHIM
+from manyhands.tasks.names import HUB as HUB  # SHIM
+from manyhands.tasks.names import NO_TABLE as NO_TABLE  # SHIM
+from manyhands.tasks.names import OWN_DATA as OWN_DATA  # SHIM
+from manyhands.tasks.names import acts as acts  # SHIM
+from manyhands.tasks.names import is_table as is_table  # SHIM
+from manyhands.tasks.names import parse_name as parse_name  # SHIM
+from manyhands.tasks.names import plain_name as plain_name  # SHIM
+from manyhands.tasks.recipes import recipe_of as recipe_of  # SHIM
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
 
-ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
-"""the built-in ones; ``gym:NAME`` is one of Gymnasium"""
-GYM, HUB = "gym:", "hf:"
-NO_TABLE = "table"
-"""in place of a file, for a server of sites that has no data: ``table/logistic``"""
-_TABLE = rf"(?:{'|'.join(map(re.escape, (*SUFFIXES, '.json', '.txt', '.dat', *COMPRESSIONS)))})"
-OWN_DATA = re.compile(rf"{DRIVE}[^:]+(/hf:.*|{_TABLE}/[\w-]+(:.*)?)", re.IGNORECASE | re.DOTALL)
-"""names of tasks that mean the same with and without ``hf:`` in front"""
-_OF_COLUMNS = ("targets", "inputs", "groups", "skip", "categories", "numbers")
-_BEFORE_OPTIONS = re.compile(rf"^({DRIVE}[^:]*):?(.*)", re.DOTALL)
-_PRETRAINED = re.compile(rf"({DRIVE}[^:]*)/(hf:{DRIVE}[^:]+):?(.*)", re.DOTALL)
-"""the data, the model and the options"""
+
+@dataclass(frozen=True, kw_only=True)
+class TaskKind:
+    """One form of a task's name, and the functions that make its tasks. Each is given as ``"module:function"``."""
+
+    matches: Callable[[str], bool]
+    """whether a name has this form"""
+    load: str
+    """``load(name, data_dir)`` returns the task with its data"""
+    outline: str | None = None
+    """``outline(name)`` returns the task with blank samples; default: the task is loaded"""
+    augment: str | None = None
+    """``augment(task)`` returns the task with its usual augmentation; default: the task must bring its own"""
+
+
+KINDS = (
+    TaskKind(  # reviews.csv/hf:distilbert/distilgpt2
+        matches=names.is_fine_tuning,
+        load="manyhands.tasks.datasets.fine_tuning:load_fine_tuning_task",
+    ),
+    TaskKind(  # patients.csv/mlp
+        matches=names.is_table,
+        load="manyhands.tasks.tables.task:load_table_task",
+    ),
+    TaskKind(  # hf:ylecun/mnist/lenet5, or a folder of images or texts
+        matches=names.names_data,
+        load="manyhands.tasks.datasets.hub:load_hub_task",
+    ),
+    TaskKind(  # mine.py:task
+        matches=names.is_own_code,
+        load="manyhands.tasks.own_task:load_own_task",
+    ),
+    TaskKind(  # cartpole/mlp
+        matches=names.acts,
+        load="manyhands.tasks.acting.task:load_environment_task",
+    ),
+    TaskKind(  # mnist/cnn; it also reports unknown names
+        matches=lambda name: True,
+        load="manyhands.tasks.datasets.built_in:load_built_in",
+        outline="manyhands.tasks.datasets.built_in:outline_built_in",
+        augment="manyhands.tasks.datasets.built_in:augment_built_in",
+    ),
+)
+"""the first kind that matches a name loads it"""
 
 
 def load_task(name: str, data_dir: Path | None = None, augment: bool = False) -> Task:
@@ -59,53 +94,15 @@ def load_task(name: str, data_dir: Path | None = None, augment: bool = False) ->
     `augment` adds the dataset's usual crops and flips of training images; your own task defines its augmentation
     itself. Raises UserError if the name, an option of the model or the data are wrong.
     """
-    if acts(name):
-        if augment:
-            raise UserError(f"--augment changes images, but the workers of {name} make their own data")
-        return outline_task(name)
-    if own := _own_task(name, data_dir):
-        if augment and own.augmentation is None:
-            raise UserError(f"--augment: task '{name}' has no augmentation: define one in the task")
-        return own
-    task = outline_task(name)  # first, so that a wrong option is reported before anything is downloaded
-
-    from manyhands.tasks.datasets.registry import home, load
-    from manyhands.tasks.datasets.texts import speakers
-    from manyhands.tasks.task import Augmentation, Samples
-
-    card = card_of(name)
-    train, test = map(Samples.of, load(card, data_dir))
-    if card.name in TEXTS:
-        if augment:
-            raise UserError(f"--augment changes images, but {card.name} has texts")
-        groups = speakers(card, home(card, data_dir)) if card.format == "text" else None
-        return replace(task, train=train, test=test, groups=groups)
-    recipe = recipe_of(name)
-    augmentation = Augmentation(recipe.shift if recipe else card.crop_padding, card.flip, reflect=bool(recipe))
-    return replace(task, train=train, test=test, augmentation=augmentation if augment else None)
-
-
-def recipe_of(name: str) -> Recipe | None:
-    """The defaults that the model of a task brings; None if it has none, or if the name is wrong."""
-    if not any(f"/{model}" in str(name) for model in RECIPES):
-        return None
-    try:
-        dataset, model, _ = parse_name(name)
-    except UserError:
-        return None
-    recipe = RECIPES.get(model)
-    return replace(recipe, augment=False) if recipe and dataset not in CARDS else recipe  # only cards know their flips
-
-
-def card_of(name: str) -> Card:
-    """The dataset of a built-in task, in samples of the length that the task wants."""
-    dataset, _, options = parse_name(name)
-    card = (CARDS | TEXTS)[dataset]
-    if card.format != "text" or "context" not in options:
-        return card
-    from manyhands.tasks.datasets.texts import in_pieces
-
-    return in_pieces(card, text_option("context", options["context"]))
+    if augment and names.acts(name):
+        raise UserError(f"--augment changes images, but the workers of {name} make their own data")
+    kind = _kind_of(name)
+    task = _make(kind.load, name, data_dir)
+    if not augment or task.augmentation is not None:
+        return task
+    if not kind.augment:
+        raise UserError(f"--augment: task '{name}' has no augmentation: define one in the task")
+    return _make(kind.augment, task)
 
 
 def outline_task(name: str) -> Task:
@@ -114,180 +111,17 @@ def outline_task(name: str) -> Task:
     This is enough to predict how long training takes. Your own tasks are returned as they are. Raises UserError if
     the name or an option of the model is wrong.
     """
-    if own := _own_task(name):
-        return own
-    dataset, model, options = parse_name(name)
-    if acts(name):
-        from manyhands.tasks.acting.task import named_task
-
-        return named_task(name, dataset, model, options)
-    normalise = read("normalise", bool, options.pop("normalise", "true"))
-
-    import torch
-
-    from manyhands.tasks.models import build
-    from manyhands.tasks.models.shapes import without_weights
-    from manyhands.tasks.task import Samples, Task
-
-    card = card_of(name)
-    if card.format == "text":
-        options.pop("context", None)
-    make = partial(build, model, card.input_shape, len(card.classes), **options)
-    try:
-        without_weights(make)  # checks the options
-    except (RuntimeError, OverflowError, TypeError):  # a layer with more numbers than 64 bits can count
-        raise UserError(f"task '{name}' has too many parameters: use smaller options") from None
-
-    if dataset in TEXTS:
-        from manyhands.tasks.models.text import METRICS, next_character
-
-        def blank(size: int) -> Samples:  # views of one character
-            inputs = torch.zeros((), dtype=torch.int64).expand(size, *card.input_shape)
-            return Samples(inputs, inputs)
-
-        return Task(
-            name=name,
-            model=make,
-            train=blank(card.train_size),
-            test=blank(card.test_size),
-            loss=next_character,
-            metrics=METRICS[card.format],
-        )
-
-    def empty(size: int) -> Samples:  # views of one pixel and one label
-        inputs = torch.zeros((), dtype=torch.uint8).expand(size, *card.input_shape)
-        return Samples(inputs, torch.zeros((), dtype=torch.int64).expand(size))
-
-    return Task(
-        name=name,
-        model=make,
-        train=empty(card.train_size),
-        test=empty(card.test_size),
-        classes=card.classes,
-        mean=card.mean if normalise else None,
-        std=card.std if normalise else None,
-    )
+    kind = _kind_of(name)
+    return _make(kind.outline, name) if kind.outline else _make(kind.load, name, None)
 
 
-def _own_task(name: str, data_dir: Path | None = None) -> Task | None:
-    """The task ``FILE.py:NAME``, or one with data from the hub or your files; None if the name has another form."""
-    if names_data(name):
-        return _data_task(name, data_dir)
-    path, wanted = file_of(name), name.rpartition(":")[2]
-    if not path:
-        return None
-    from manyhands.tasks.task import Task
-
-    found = getattr(run_file(path, "--task takes DATASET/MODEL or FILE.py:NAME"), wanted, None)
-    with errors_name_the_line(path):
-        task = found() if callable(found) else found
-    if not isinstance(task, Task):
-        raise UserError(
-            f"task '{name}': {path} must define {wanted or 'a name'} as a Task or a function that returns one"
-        )
-    return replace(task, name=name)
+def _kind_of(name: str) -> TaskKind:
+    """Find the kind of a task; raises UserError if its name has a path that does not exist."""
+    if names.names_data(name):
+        names.check_data_path(name)
+    return next(kind for kind in KINDS if kind.matches(name))
 
 
-def names_data(name: str) -> bool:
-    """Whether a task has data of the hub or of your files. A built-in data set comes before a folder of its name."""
-    if name.startswith(HUB) or OWN_DATA.fullmatch(name):
-        return True
-    dataset, _, model = _BEFORE_OPTIONS.findall(name)[0][0].rpartition("/")
-    if acts(name) or dataset in (*CARDS, *TEXTS) or model not in (*MODEL_NAMES, *TEXT):
-        return False
-    return dataset == NO_TABLE or os.path.exists(os.path.expanduser(dataset))
-
-
-def is_table(name: str) -> bool:
-    """Whether a task has a built-in model and a table, a folder of tables, or `NO_TABLE`."""
-    if not names_data(name):
-        return False
-    dataset, model, options = parse_name(name)
-    path = Path(os.path.expanduser(dataset := dataset.removeprefix(HUB)))
-    if model.startswith(HUB) or not dataset:
-        return False
-    if not os.path.isdir(path):
-        is_local = os.path.exists(path) or not name.startswith(HUB)
-        return has_suffix(path) or (is_local and model in FOR_TABLES)
-    if model not in TEXT and files_of(dataset, options.get("test")):
-        return True
-    if model not in FOR_TABLES or not (tables := tables_in(path)):
-        return False
-    from manyhands.tasks.datasets.image_folder import SUFFIXES as IMAGES
-    from manyhands.tasks.tables.readers import has_only_cells
-
-    has_images = any(file.suffix.lower() in IMAGES and len(file.parts) > 1 for file in files_in(path))
-    return not has_images and all(split_name(file)[0].lower() != "metadata" and has_only_cells(file) for file in tables)
-
-
-def _data_task(name: str, data_dir: Path | None) -> Task:
-    dataset, model, options = parse_name(name)
-    dataset = dataset.removeprefix(HUB)
-    if not dataset:
-        raise UserError(f"task '{name}': write hf:NAME/MODEL, such as hf:ylecun/mnist/lenet5")
-    if dataset != NO_TABLE or not is_table(name):
-        _check_path(dataset, may_be_on_hub=name.startswith(HUB))
-    if model.startswith(HUB):
-        from manyhands.tasks.datasets.fine_tuning import fine_tuning_task
-
-        return fine_tuning_task(name, dataset, model.removeprefix(HUB), options, data_dir)
-    if is_table(name):
-        from manyhands.tasks.tables.task import table_task
-
-        return table_task(name)
-    from manyhands.tasks.datasets.hub import hub_task
-
-    return hub_task(name, dataset, model, options, data_dir)
-
-
-def _check_path(dataset: str, may_be_on_hub: bool) -> None:
-    """Raise UserError if data must be on this machine, and are not. The name of a file is never sent to the hub."""
-    if os.path.exists(os.path.expanduser(dataset)):
-        return
-    if re.search(rf"{_TABLE}$", dataset, re.IGNORECASE):
-        raise UserError(f"there is no file or folder {dataset}: check the path")
-    if not may_be_on_hub:
-        raise UserError(f"there is no file or folder {dataset}: check the path, or write hf:NAME for data of the hub")
-
-
-def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
-    """Dataset, model and options of a built-in task; raises UserError with the known names if one is unknown."""
-    prefix = next((prefix for prefix in (GYM, HUB) if name.startswith(prefix)), HUB * names_data(name))
-    left, rest = _BEFORE_OPTIONS.findall(name.removeprefix(prefix))[0]
-    dataset, _, model = left.rpartition("/") if prefix else left.partition("/")
-    if pretrained := prefix == HUB and _PRETRAINED.fullmatch(name.removeprefix(HUB)):
-        dataset, model, rest = pretrained.groups()
-    images, texts = dataset in CARDS or prefix == HUB, dataset in TEXTS or prefix == HUB
-    if not (acts(name) or pretrained or (images and model in MODEL_NAMES) or (texts and model in TEXT)):
-        raise UserError(
-            f"unknown task '{name}': write DATASET/MODEL, where DATASET is one of {', '.join(CARDS)} and MODEL "
-            f"is one of {', '.join(MODEL_NAMES)}; or one of {', '.join(TEXTS)} with one of {', '.join(TEXT)}; "
-            f"or one of {', '.join(ENVIRONMENT_NAMES)} with mlp; "
-            "for a data set of the Hugging Face hub write hf:NAME/MODEL; for a model of the hub, DATA/hf:MODEL; "
-            "for a table, FILE.csv/mlp; for your own task write FILE.py:NAME"
-        )
-    return prefix + dataset, model, parse_options(rest, f"task '{name}'")
-
-
-def parse_options(text: str, owner: str) -> dict[str, str]:
-    """The options in ``a=1,b=2``. The name of a column can have commas: ``targets=weight, kg``."""
-    options: dict[str, str] = {}
-    for part in filter(None, text.split(",")):
-        if "=" not in part and (last := next(reversed(options), "")) in _OF_COLUMNS:
-            options[last] += f",{part}"
-            continue
-        option, equals, value = part.partition("=")
-        if not equals or option in options:
-            raise UserError(f"{owner}: write each option once, as OPTION=VALUE, not '{part}'")
-        options[option] = value
-    return options
-
-
-def acts(name: str) -> bool:
-    """Whether the workers of a built-in task act in an environment."""
-    return name.startswith(GYM) or (name.partition("/")[0] in ENVIRONMENT_NAMES and not OWN_DATA.fullmatch(name))
-
-
-def plain_name(name: str) -> str:
-    """The name of a task in a form that is safe in file names."""
-    return re.sub(r"[^\w.=-]+", "-", name)
+def _make(function: str, *arguments: object) -> Task:
+    task: Task = resolve_name(function)(*arguments)
+    return task

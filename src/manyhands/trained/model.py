@@ -23,11 +23,13 @@ from manyhands.tasks import models
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.datasets.hub_images import fitted
 from manyhands.tasks.models import pretrained
-from manyhands.tasks.registry import HUB, outline_task, parse_name
+from manyhands.tasks.names import HUB, parse_name
+from manyhands.tasks.registry import outline_task
 from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.tables.schema import Schema
 from manyhands.tasks.tables.words import listed
 from manyhands.tasks.task import Samples, Task
+from manyhands.tasks.transformers_library import library
 from manyhands.trained.predictions import Predictions
 from manyhands.training.evaluation import Evaluation, evaluate
 from manyhands.training.inspection.adoption import build
@@ -91,7 +93,7 @@ def _described(folder: Path, description: Description, schema: Schema | None) ->
     if model.startswith(HUB):
         config = pretrained.config_of(str(folder))
         head = "Image" if pretrained.takes_images(config) else "Sequence"
-        kind = getattr(pretrained.library(), f"AutoModelFor{head}Classification" if classes else "AutoModelForCausalLM")
+        kind = getattr(library(), f"AutoModelFor{head}Classification" if classes else "AutoModelForCausalLM")
         return Task(name=name, model=partial(kind.from_config, config, dtype=torch.float32), classes=classes)
     if not (images := description.get("images")):
         return None

@@ -22,7 +22,7 @@ from manyhands.tasks.datasets.folders import files_in
 from manyhands.tasks.datasets.image_folder import images_among
 from manyhands.tasks.datasets.image_table import FILES, paths_in
 from manyhands.tasks.datasets.parts import TARGETS, check_options
-from manyhands.tasks.registry import parse_options
+from manyhands.tasks.names import parse_options
 from manyhands.tasks.tables.encoding import aligned, inputs_of, targets_of
 from manyhands.tasks.tables.files import PLAIN
 from manyhands.tasks.tables.frames import is_frame

@@ -1,8 +1,9 @@
 """Tasks whose workers act: reinforcement learning."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import fields, replace
 from functools import partial
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -14,7 +15,7 @@ from manyhands.tasks.acting.algorithms import ALGORITHMS, PPO, Algorithm
 from manyhands.tasks.acting.environments import ENVIRONMENTS, Environment
 from manyhands.tasks.acting.gym import GymEnvironment
 from manyhands.tasks.acting.policy import WIDTH, each_step, mlp
-from manyhands.tasks.models import whole
+from manyhands.tasks.names import parse_name, whole_option
 from manyhands.tasks.task import Metric, Samples, Task
 
 USUAL = PPO()
@@ -75,16 +76,17 @@ def acting_task(
     )
 
 
-def named_task(name: str, environment: str, model: str, options: Mapping[str, str]) -> Task:
-    """A task from the parts of its name; raises UserError if one is unknown.
+def load_environment_task(name: str, data_dir: Path | None) -> Task:
+    """The task with a name such as ``cartpole/mlp``; raises UserError if a part of the name is unknown.
 
     Options are ``algorithm`` and those of the algorithm, the ``copies`` of the environment, the ``steps`` of an epoch
     and the ``width`` of the model.
     """
+    environment, model, options = parse_name(name)
     if model != "mlp":
         raise UserError(f"unknown task '{name}': write {environment}/mlp, the only model for environments")
     sizes = {"copies": 9_999, "steps": 10**9, "width": 9_999}
-    numbers = {key: whole(key, options[key], most) for key, most in sizes.items() if key in options}
+    numbers = {key: whole_option(key, options[key], most) for key, most in sizes.items() if key in options}
     others = {key: value for key, value in options.items() if key not in ("algorithm", *numbers)}
     wanted = options.get("algorithm", PPO.name)
     if split_name(wanted)[1]:
@@ -99,8 +101,8 @@ def named_task(name: str, environment: str, model: str, options: Mapping[str, st
             f"{chosen.name}, {', '.join(takes)}"
         )
     algorithm = ALGORITHMS.parse(f"{chosen.name}:{','.join(f'{key}={value}' for key, value in others.items())}")
-    own = ENVIRONMENTS.get(environment)
-    world = own() if own else GymEnvironment(environment.partition(":")[2])
+    built_in = ENVIRONMENTS.get(environment)
+    world = built_in() if built_in else GymEnvironment(environment.partition(":")[2])
     copies, steps = numbers.get("copies", COPIES), numbers.get("steps", STEPS)
     task = acting_task(world, algorithm=algorithm, copies=copies, steps=steps, name=name)
     return replace(task, model=partial(mlp, world.shape, world.actions, width=numbers.get("width", WIDTH)))

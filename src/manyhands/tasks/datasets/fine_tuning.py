@@ -22,6 +22,7 @@ from manyhands.tasks.datasets import hub
 from manyhands.tasks.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
 from manyhands.tasks.datasets.parts import TARGETS, check_options, tell_classes
 from manyhands.tasks.models import pretrained, whole
+from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.tables.files import files_of
 from manyhands.tasks.tables.readers import read_rows
 from manyhands.tasks.tables.rows import Rows, names_in
@@ -101,11 +102,13 @@ class TokenBatch:
         return {"input_ids": tokens, "attention_mask": real.long(), "labels": labels}
 
 
-def fine_tuning_task(name: str, dataset: str, source: str, options: Mapping[str, str], data_dir: Path | None) -> Task:
-    """The task with this name; ``source`` is the model's name on the hub, or its folder.
+def load_fine_tuning_task(name: str, data_dir: Path | None) -> Task:
+    """The task ``DATA/hf:MODEL``, where MODEL is a name on the hub or a folder.
 
     Raises UserError if a library, the model or the data set is missing, or if they do not fit each other.
     """
+    dataset, source, options = parse_name(name)
+    dataset, source = dataset.removeprefix(HUB), source.removeprefix(HUB)
     check_options(name, options, OPTIONS | {"context": ()})
     source, dtype = str(Path(source).expanduser()) if source[0] == "~" else source, options.get("dtype", "float32")
     config = pretrained.config_of(source)

@@ -20,6 +20,7 @@ from manyhands.tasks.datasets.image_table import described_parts
 from manyhands.tasks.datasets.parts import numbered, one_in_ten, tell_classes
 from manyhands.tasks.datasets.text_folder import TEXT as TEXT_FILE
 from manyhands.tasks.datasets.text_folder import text_parts
+from manyhands.tasks.names import HUB, parse_name
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -40,7 +41,7 @@ Load = Callable[[str | None], Any]
 """returns one part of a data set, such as ``train[:10%]``, or all by name"""
 
 
-def hub_task(name: str, dataset: str, model: str, options: Mapping[str, str], data_dir: Path | None) -> "Task":
+def load_hub_task(name: str, data_dir: Path | None) -> "Task":
     """The task with this name. Images have classes. Texts are for models that predict the next character.
 
     Raises UserError if the library or the data set is missing, or if a column or its content does not fit.
@@ -49,6 +50,8 @@ def hub_task(name: str, dataset: str, model: str, options: Mapping[str, str], da
     from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.task import Task
 
+    dataset, model, options = parse_name(name)
+    dataset = dataset.removeprefix(HUB)
     options = dict(options)
     chosen = {key: options.pop(key) for key in (OF_TEXTS if model in TEXT else OF_IMAGES) if key in options}
     if model in TEXT:

@@ -14,7 +14,7 @@ from manyhands.system.terminal import tell, warn
 from manyhands.tasks.datasets.folders import part_named
 from manyhands.tasks.datasets.parts import TARGETS, check_options, one_in_ten
 from manyhands.tasks.models import FOR_TABLES, whole
-from manyhands.tasks.registry import HUB, NO_TABLE, parse_name
+from manyhands.tasks.names import HUB, NO_TABLE, parse_name
 from manyhands.tasks.tables.cells import Places
 from manyhands.tasks.tables.encoding import aligned, inputs_of, targets_of
 from manyhands.tasks.tables.files import SUFFIXES, by_site, files_of
@@ -69,6 +69,11 @@ class TaskName:
         if self.path.is_dir():
             return files_of(str(self.path), test, SUFFIXES)
         return [self.path, *([Path(test).expanduser()] if test else [])]
+
+
+def load_table_task(name: str, data_dir: Path | None) -> Task:
+    """The task ``FILE.csv/MODEL``, as the registry of tasks asks for it. Tables are never downloaded."""
+    return table_task(name)
 
 
 def table_task(name: str, schema: Schema | None = None) -> Task:
