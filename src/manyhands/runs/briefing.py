@@ -8,7 +8,7 @@ from manyhands.config.json_files import Json
 from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.system import terminal
 from manyhands.tasks.recipes import recipe_of
-from manyhands.tasks.tables.schema import Schema
+from manyhands.tasks.schema import Schema
 
 INDENT = 11
 """columns of a line's topic"""

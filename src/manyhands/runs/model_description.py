@@ -10,7 +10,7 @@ from manyhands.config.json_files import read_json
 from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.names import names_data
-from manyhands.tasks.tables.schema import SCHEMA, Schema
+from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.task import Samples, Task
 
 DESCRIPTION = "model.json"

@@ -20,7 +20,7 @@ from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.model_description import DESCRIPTION, save_description
 from manyhands.runs.tensor_file import pieces
 from manyhands.system.files import when_closed
-from manyhands.tasks.tables.schema import SCHEMA
+from manyhands.tasks.schema import SCHEMA
 from manyhands.tasks.task import Task
 from manyhands.tasks.transformers_library import library, name_classes, quietly
 from manyhands.training.learner import Learner

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
-from math import inf, isnan
+from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,8 @@ from manyhands.config.json_files import read_json
 from manyhands.config.text_files import read_text
 from manyhands.config.values import Family, Value
 from manyhands.errors import RunError, UserError
-from manyhands.tasks.tables.files import SUFFIXES
+from manyhands.tasks.plugins import OnlineInterval, tabular
+from manyhands.tasks.suffixes import SUFFIXES
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -208,7 +209,7 @@ class AvailabilityTrace:
     def read(cls, file: str, period: float) -> "AvailabilityTrace":
         """Raises UserError if the file cannot be read, is damaged, or has impossible intervals."""
         path = Path(file)
-        intervals, named = _read_json(path) if _is_json(path) else _read_table(path)
+        intervals, named = _read_json(path) if _is_json(path) else tabular().read_availability(path)
         intervals.sort()
         _check(file, intervals, period or inf)
         table = np.array([interval[:3] for interval in intervals], dtype=np.float64).reshape(-1, 3)
@@ -259,47 +260,12 @@ class AvailabilityTrace:
         return seconds % self.period if self.period else seconds
 
 
-class _Interval(NamedTuple):
-    client: int
-    start: float
-    end: float
-    line: int = 0
-    """in a table"""
-
-
 def _is_json(file: Path) -> bool:
     suffix = file.suffix.lower()
     return suffix == ".json" or (suffix not in SUFFIXES and read_text(file).lstrip().startswith(("{", "[")))
 
 
-def _read_table(file: Path) -> tuple[list[_Interval], set[int]]:
-    """The intervals, and all clients; a client without a start and an end is never available."""
-    from manyhands.tasks.tables.readers import read_rows
-
-    rows = read_rows(file)
-    for name in ("client", "start", "end"):
-        if not rows.find([name]):
-            raise UserError(
-                f"{file} has no column '{name}': its columns must be client, start and end, not "
-                f"{', '.join(rows.columns):.200}"
-            )
-    client, start, end = (rows.column(name, [name]) for name in ("client", "start", "end"))
-    clients = rows.numbers([client], "point", "clients are numbers from 0")[:, 0].tolist()
-    advice = "write it without separators of thousands, and not with exactly three decimals"
-    times = rows.numbers([start, end], rows.decimal([start, end], advice), "write the time in seconds").tolist()
-    intervals = []
-    for row, (number, both) in enumerate(zip(clients, times, strict=True)):
-        if not number.is_integer() or not 0 <= number < 2**53:
-            raise UserError(f"{rows.where(row)}: clients are numbers from 0, not {rows.text(client, row)!r:.30}")
-        if missing := [name for name, time in zip((start, end), both, strict=True) if isnan(time)]:
-            if len(missing) == 1:
-                raise UserError(f"{rows.where(row)}: '{missing[0]}' is missing: fill it in, or remove the row")
-        else:
-            intervals.append(_Interval(int(number), both[0], both[1], rows.lines[row]))
-    return intervals, set(map(int, clients))
-
-
-def _read_json(file: Path) -> tuple[list[_Interval], set[int]]:
+def _read_json(file: Path) -> tuple[list[OnlineInterval], set[int]]:
     """The intervals, and all clients."""
     content: dict[str, list[list[float]]] = read_json(file, dict[int, list[list[float]]])
     for client, own in content.items():
@@ -308,11 +274,11 @@ def _read_json(file: Path) -> tuple[list[_Interval], set[int]]:
                 f"{file} is damaged at client {client:.20}: each client needs a number and a list of intervals, such "
                 'as "0": [[0, 3600]]'
             )
-    intervals = [_Interval(int(client), start, end) for client, own in content.items() for start, end in own]
+    intervals = [OnlineInterval(int(client), start, end) for client, own in content.items() for start, end in own]
     return intervals, set(map(int, content))
 
 
-def _check(file: str, intervals: Sequence[_Interval], period: float) -> None:
+def _check(file: str, intervals: Sequence[OnlineInterval], period: float) -> None:
     """Raise UserError if an interval is impossible, or if two of a client overlap. They must be sorted."""
 
     def where(line: int) -> str:

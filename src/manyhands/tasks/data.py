@@ -22,9 +22,10 @@ from manyhands.errors import UserError
 from manyhands.system import terminal
 from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
+from manyhands.tasks.frames import FrameConverter, Tables, has_frame, is_frame
 from manyhands.tasks.loaders import Loaders
+from manyhands.tasks.plugins import tabular
 from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, digest_of, listed_labels
-from manyhands.tasks.tables.frames import Tables, is_frame
 
 
 @dataclass(frozen=True)
@@ -65,16 +66,29 @@ class Conversion:
             name: {client: _open(data, client) for client, data in (clients[name] or {name: given[name]}).items()}
             for name in given
         }
-        words = sorted({word for own in opened.values() for data in own.values() for word in _words(data)})
-        tables = self.tables.fitted(opened["train"].values(), tuple(classes or words) if words else (), self.has_step)
+        words = sorted({word for datasets in opened.values() for data in datasets.values() for word in _words(data)})
+        class_names = tuple(classes or words) if words else ()
+        if any(map(has_frame, training := opened["train"].values())):
+            tables = self._frames.fitted(training, class_names, self.has_step)
+        else:
+            tables = replace(self.tables, model=None)  # only fitting needs the model
         if classes and not tables.classes and (unknown := sorted(set(words) - set(classes))):
             raise UserError(f"the target '{unknown[0]}' is not among the classes {', '.join(classes)}")
-        conversion = replace(self, words=tuple(classes or words) if words else (), tables=tables)
-        parts = {
-            name: conversion._joined(name, clients[name], own) if clients[name] else conversion._one(own[name], name)
-            for name, own in opened.items()
-        }
-        return parts | {"train": replace(parts["train"], tables=tables.with_orders(opened, self.has_step))}
+        conversion = replace(self, words=class_names, tables=tables)
+        parts = {}
+        for name, datasets in opened.items():
+            if clients[name]:
+                parts[name] = conversion._joined(name, clients[name], datasets)
+            else:
+                parts[name] = conversion._one(datasets[name], name)
+        if tables.columns:
+            tables = conversion._frames.with_orders(opened, self.has_step)
+        return parts | {"train": replace(parts["train"], tables=tables)}
+
+    @property
+    def _frames(self) -> FrameConverter:
+        """The converter of DataFrames. It imports the tabular plug-in, so use it only if the data have one."""
+        return tabular().frame_converter(self.tables)
 
     # ---- one dataset
 
@@ -136,7 +150,8 @@ class Conversion:
         elif isinstance(data, list) and len(data) == 2 and not self.collate and _are_columns(*data):
             data = tuple(data)
         if isinstance(data, tuple) and data:
-            data = self.tables.converted(data, f"{name}=")
+            if has_frame(data):
+                data = self._frames.converted(data, f"{name}=")
             return _checked(Columns((*map(self._column, data[:-1]), self._column(data[-1], targets=True))), name)
         if isinstance(data, Mapping) and data:
             return _checked(Columns(self._column(data)), name)
@@ -154,7 +169,7 @@ class Conversion:
     def _of_table(self, table: Any, name: str) -> Any:
         if self.has_step:
             return {column: table[column] for column in table.columns}
-        if (key := self.tables.target_in(table)) is None:
+        if (key := self._frames.target_in(table)) is None:
             raise UserError(
                 f"the table of {name}= has no column called {', '.join(TARGETS)}: "
                 "write (table.drop(columns=NAME), table[NAME])"

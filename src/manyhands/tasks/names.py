@@ -5,12 +5,11 @@ Nothing here imports torch.
 
 import os
 import re
-from pathlib import Path
 
 from manyhands.config.own_code import DRIVE, file_of
 from manyhands.errors import UserError
-from manyhands.tasks.plugins import zoo
-from manyhands.tasks.tables.files import COMPRESSIONS, SUFFIXES, files_of, has_suffix, split_name, tables_in
+from manyhands.tasks.plugins import tabular, zoo
+from manyhands.tasks.suffixes import COMPRESSIONS, SUFFIXES
 
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in ones; ``gym:NAME`` is one of Gymnasium"""
@@ -56,23 +55,7 @@ def is_fine_tuning(name: str) -> bool:
 
 def is_table(name: str) -> bool:
     """Whether a task has a built-in model and a table, a folder of tables, or `NO_TABLE`."""
-    if not names_data(name):
-        return False
-    dataset, model, options = parse_name(name)
-    path = Path(os.path.expanduser(dataset := dataset.removeprefix(HUB)))
-    if model.startswith(HUB) or not dataset:
-        return False
-    if not os.path.isdir(path):
-        is_local = os.path.exists(path) or not name.startswith(HUB)
-        return has_suffix(path) or (is_local and model in zoo().table_models)
-    if model not in zoo().text_models and files_of(dataset, options.get("test")):
-        return True
-    if model not in zoo().table_models or not (tables := tables_in(path)):
-        return False
-    from manyhands.tasks.tables.readers import has_only_cells
-
-    has_images = zoo().has_images(path)
-    return not has_images and all(split_name(file)[0].lower() != "metadata" and has_only_cells(file) for file in tables)
+    return names_data(name) and tabular().is_table(name)
 
 
 def check_data_path(name: str) -> None:

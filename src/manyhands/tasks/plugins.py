@@ -7,14 +7,16 @@ does not import torch.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from torch import nn
+
+    from manyhands.tasks.frames import FrameConverter, Tables
 
 
 class Zoo(ABC):
@@ -36,8 +38,45 @@ class Zoo(ABC):
         """Whether any folder below this one has an image."""
 
 
+class OnlineInterval(NamedTuple):
+    """A time in which a client is available, in seconds."""
+
+    client: int
+    start: float
+    end: float
+    line: int = 0
+    """where a table has it"""
+
+
+class Tabular(ABC):
+    """Reads tables from files and DataFrames. Its methods raise UserError for a table that cannot be used."""
+
+    @abstractmethod
+    def is_table(self, name: str) -> bool:
+        """Whether a task with data of the hub or of your files has a built-in model and tables."""
+
+    @abstractmethod
+    def frame_converter(self, tables: Tables) -> FrameConverter:
+        """The converter for the DataFrames of one task."""
+
+    @abstractmethod
+    def read_groups(self, file: Path, samples: int) -> Sequence[int | str]:
+        """The group of each sample, from lines of text or a table. The caller checks that there are ``samples``."""
+
+    @abstractmethod
+    def read_availability(self, file: Path) -> tuple[list[OnlineInterval], set[int]]:
+        """The intervals in which clients are available, and all clients that the table names."""
+
+
 @cache
 def zoo() -> Zoo:
     """The plug-in with the built-in datasets and models."""
     plugin: Zoo = resolve_name("manyhands.tasks.datasets.built_in:BuiltInZoo")()
+    return plugin
+
+
+@cache
+def tabular() -> Tabular:
+    """The plug-in that reads tables."""
+    plugin: Tabular = resolve_name("manyhands.tasks.tables.plugin:TabularPlugin")()
     return plugin

@@ -19,15 +19,15 @@ from manyhands.optim.optimizers import Optimizer
 from manyhands.system.tensors import to_device
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
 from manyhands.tasks.data import Conversion, DataPart, ItemStream
+from manyhands.tasks.frames import Tables
 from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.pairs import read_pairs
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.profile import Profile, Traits
+from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
-from manyhands.tasks.tables.frames import Tables
-from manyhands.tasks.tables.schema import Encoding, Schema
 
 if TYPE_CHECKING:
     from manyhands.tasks.acting.actor import Acting

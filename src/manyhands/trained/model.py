@@ -25,9 +25,9 @@ from manyhands.tasks.datasets.hub_images import fitted
 from manyhands.tasks.models import pretrained
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.registry import outline_task
+from manyhands.tasks.schema import Schema
+from manyhands.tasks.spelling import listed
 from manyhands.tasks.tables.model import TableModel
-from manyhands.tasks.tables.schema import Schema
-from manyhands.tasks.tables.words import listed
 from manyhands.tasks.task import Samples, Task
 from manyhands.tasks.transformers_library import library
 from manyhands.trained.predictions import Predictions

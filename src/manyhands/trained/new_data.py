@@ -21,18 +21,19 @@ from manyhands.tasks.datasets.fine_tuning import TEXTS, TextBatch
 from manyhands.tasks.datasets.folders import files_in
 from manyhands.tasks.datasets.image_folder import images_among
 from manyhands.tasks.datasets.image_table import FILES, paths_in
-from manyhands.tasks.datasets.parts import TARGETS, check_options
+from manyhands.tasks.frames import is_frame
 from manyhands.tasks.names import parse_options
+from manyhands.tasks.schema import Encoding, Schema
+from manyhands.tasks.spelling import listed, tidy
+from manyhands.tasks.suffixes import PLAIN
 from manyhands.tasks.tables.encoding import aligned, inputs_of, targets_of
-from manyhands.tasks.tables.files import PLAIN
-from manyhands.tasks.tables.frames import is_frame
 from manyhands.tasks.tables.layout import UNNAMED
+from manyhands.tasks.tables.parts import TARGETS, check_options
 from manyhands.tasks.tables.readers import read_rows, rows_of_frame
 from manyhands.tasks.tables.rows import Rows
-from manyhands.tasks.tables.schema import Encoding, Schema
 from manyhands.tasks.tables.table import SPELLING, read_as, several
 from manyhands.tasks.tables.totals import without_totals
-from manyhands.tasks.tables.words import NO_NAME, listed, places_among, tidy
+from manyhands.tasks.tables.words import NO_NAME, places_among
 
 _ROWS, _ITEMS = 4096, 32
 """in a batch: of a table, and of images or texts"""

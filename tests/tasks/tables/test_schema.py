@@ -12,7 +12,7 @@ from torch import nn
 
 from manyhands import Task, load_task
 from manyhands.errors import UserError
-from manyhands.tasks.tables.schema import Schema
+from manyhands.tasks.schema import Schema
 
 ROWS = np.arange(40)
 VISITS = pd.DataFrame(

@@ -19,11 +19,12 @@ from torch.nn.utils.rnn import pad_sequence
 from manyhands.errors import UserError
 from manyhands.system.terminal import bar, tell, warn
 from manyhands.tasks.datasets import hub
+from manyhands.tasks.datasets.folders import tell_classes
 from manyhands.tasks.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
-from manyhands.tasks.datasets.parts import TARGETS, check_options, tell_classes
 from manyhands.tasks.models import pretrained, whole
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.tables.files import files_of
+from manyhands.tasks.tables.parts import TARGETS, check_options
 from manyhands.tasks.tables.readers import read_rows
 from manyhands.tasks.tables.rows import Rows, names_in
 from manyhands.tasks.tables.words import is_number

@@ -10,19 +10,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from manyhands.config.text_files import read_bytes
 from manyhands.errors import UserError
+from manyhands.system.terminal import tell, warn
+from manyhands.tasks.tables.parts import PARTS
 
 Columns = dict[str, list[Any]]
 """the samples of a part: the values by the name of their column"""
 
-PARTS = {
-    **dict.fromkeys(("train", "training"), "train"),
-    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
-    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
-}
-"""the parts, by the words for them"""
-_FILLERS = ("set", "data", "dataset", "images", "imgs", "split")
+SHOWN = 20
+"""classes that are listed with their numbers of samples"""
 _OF_SYSTEMS = ("@eaDir", "$RECYCLE.BIN", "System Volume Information")
 """folders with thumbnails and deleted files"""
 
@@ -63,17 +63,20 @@ def is_for_the_library(folder: Path, files: Sequence[Path]) -> bool:
     return card.is_file() and bool(re.match(rb"---\s(.*\n)*?configs:", read_bytes(card, most=10**6)))
 
 
-def part_named(name: str, only: bool = False) -> str | None:
-    """The part that a name such as Training or seg_test stands for, if any.
-
-    With ``only``, the name may have no other words than those like "set", so test tube is no part.
-    """
-    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
-    words = [re.sub(f"({'|'.join(_FILLERS)})$", "", word) for word in words]
-    parts = {PARTS.get(word) for word in words if word and (only or word in PARTS)}
-    return parts.pop() if len(parts) == 1 else None
-
-
 def in_order(parts: dict[str, Any]) -> dict[str, Any]:
     """Training, validation and test, and then any other parts."""
     return {part: parts[part] for part in (*PARTS.values(), *sorted(parts)) if part in parts}
+
+
+def tell_classes(dataset: str, classes: Sequence[str], train: NDArray[np.int64], test: NDArray[np.int64]) -> None:
+    """For a data set in a folder, print how many samples each class has, and warn of those with none for training."""
+    if not os.path.isdir(os.path.expanduser(dataset)):
+        return
+    trained, tested = (np.bincount(labels, minlength=len(classes)) for labels in (train, test))
+    names = [name if name.isprintable() else repr(name) for name in classes[:SHOWN]]
+    counts = [f"{name:.40} ({trained[place]:,} + {tested[place]:,})" for place, name in enumerate(names)]
+    if len(rest := trained[SHOWN:]):
+        counts.append(f"and {len(rest):,} more with {rest.min():,} to {rest.max():,} for training")
+    tell(f"{dataset}: {len(classes):,} classes (samples for training + test): {', '.join(counts)}")
+    unseen = [classes[place] for place in np.flatnonzero((trained == 0) & (tested > 0)).tolist()]
+    warn(f"{dataset}: the class {name!r:.40} is only in the test, so no model can learn it" for name in unseen[:3])

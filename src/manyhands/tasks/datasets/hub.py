@@ -13,14 +13,14 @@ from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.system.packages import optional
 from manyhands.system.terminal import tell
-from manyhands.tasks.datasets.folders import Columns, files_in, is_for_the_library, part_named, stamp
+from manyhands.tasks.datasets.folders import Columns, files_in, is_for_the_library, stamp, tell_classes
 from manyhands.tasks.datasets.hub_images import read_images, statistics
 from manyhands.tasks.datasets.image_folder import image_parts
 from manyhands.tasks.datasets.image_table import described_parts
-from manyhands.tasks.datasets.parts import numbered, one_in_ten, tell_classes
 from manyhands.tasks.datasets.text_folder import TEXT as TEXT_FILE
 from manyhands.tasks.datasets.text_folder import text_parts
 from manyhands.tasks.names import HUB, parse_name
+from manyhands.tasks.tables.parts import numbered, one_in_ten, part_named
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

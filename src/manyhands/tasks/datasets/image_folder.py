@@ -6,8 +6,10 @@ from pathlib import Path
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
-from manyhands.tasks.datasets.folders import Columns, files_in, in_order, part_named
-from manyhands.tasks.tables.words import loose, respelled, tidy
+from manyhands.tasks.datasets.folders import Columns, files_in, in_order
+from manyhands.tasks.spelling import tidy
+from manyhands.tasks.tables.parts import part_named
+from manyhands.tasks.tables.words import loose, respelled
 
 SUFFIXES = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".apng", ".bmp", ".dib", ".gif", ".webp", ".avif", ".tif", ".tiff"),

@@ -7,12 +7,13 @@ from typing import Any
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
-from manyhands.tasks.datasets.folders import Columns, in_order, part_named
-from manyhands.tasks.datasets.parts import TARGETS
-from manyhands.tasks.tables.files import PLAIN
+from manyhands.tasks.datasets.folders import Columns, in_order
+from manyhands.tasks.spelling import tidy
+from manyhands.tasks.suffixes import PLAIN
+from manyhands.tasks.tables.parts import TARGETS, part_named
 from manyhands.tasks.tables.readers import read_rows
 from manyhands.tasks.tables.rows import Rows, names_in, where
-from manyhands.tasks.tables.words import is_number, tidy
+from manyhands.tasks.tables.words import is_number
 
 FILES = ("file_name", "filename", "image_file_name", "img_file_name", "file", "path", "image", "image_path")
 """the usual names of the column with the paths"""

@@ -6,8 +6,9 @@ from pathlib import Path
 
 from manyhands.config.text_files import read_text
 from manyhands.system.terminal import warn
-from manyhands.tasks.datasets.folders import Columns, in_order, part_named
-from manyhands.tasks.tables.files import JSON_LINES, PLAIN
+from manyhands.tasks.datasets.folders import Columns, in_order
+from manyhands.tasks.suffixes import JSON_LINES, PLAIN
+from manyhands.tasks.tables.parts import part_named
 from manyhands.tasks.tables.readers import read_rows
 
 TEXT = ".txt"

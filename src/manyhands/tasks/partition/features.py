@@ -15,8 +15,8 @@ import numpy as np
 from manyhands.bounds import Finite, Positive, Whole
 from manyhands.config.text_files import check_size, read_bytes
 from manyhands.errors import UserError
-from manyhands.tasks.datasets.lists import read_names
 from manyhands.tasks.partition.base import PARTITIONS, FeatureSkew, Indices, Partition
+from manyhands.tasks.plugins import tabular
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -148,7 +148,7 @@ def read_groups(file: Path, samples: int) -> Indices:
     """
     if file.suffix.lower() == ".npy":
         return check_groups(_array(file), samples, str(file))
-    names = read_names(file, samples)
+    names = tabular().read_groups(file, samples)
     numbers = {name: number for number, name in enumerate(sorted(set(names)))}
     return check_groups(np.array([numbers[name] for name in names], np.int64), samples, str(file))
 

@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import silenced
-from manyhands.tasks.datasets.parts import numbered, one_in_ten
+from manyhands.tasks.schema import Column, Encoding, Schema
 from manyhands.tasks.tables.cells import Numbers
 from manyhands.tasks.tables.model import TableModel
+from manyhands.tasks.tables.parts import numbered, one_in_ten
 from manyhands.tasks.tables.readers import read_rows
 from manyhands.tasks.tables.rows import Rows, names_in, where
-from manyhands.tasks.tables.schema import Column, Encoding, Schema
 from manyhands.tasks.tables.table import Table
 from manyhands.tasks.tables.task import TaskName, groups_of, roles_of, table_task
 from manyhands.tasks.tables.words import is_number

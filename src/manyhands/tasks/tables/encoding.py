@@ -10,13 +10,14 @@ from numpy.typing import NDArray
 from manyhands.errors import UserError
 from manyhands.system.machine_memory import check_memory
 from manyhands.system.terminal import warn
+from manyhands.tasks.schema import Column, Encoding, Schema
+from manyhands.tasks.spelling import listed
 from manyhands.tasks.tables.cells import Numbers, Places
 from manyhands.tasks.tables.layout import UNNAMED
 from manyhands.tasks.tables.rows import Rows
-from manyhands.tasks.tables.schema import Column, Encoding, Schema
 from manyhands.tasks.tables.summary import OTHER_UNIT
 from manyhands.tasks.tables.table import Table, raise_all
-from manyhands.tasks.tables.words import GAP_CODES, listed, places_among
+from manyhands.tasks.tables.words import GAP_CODES, places_among
 
 _AT_ONCE = 4096
 """rows that are written together, so that they stay in the processor's cache"""

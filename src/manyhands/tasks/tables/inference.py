@@ -11,13 +11,14 @@ import pyarrow.compute as pc
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
+from manyhands.tasks.spelling import listed
 from manyhands.tasks.tables import cells
 from manyhands.tasks.tables.cells import Numbers, Places
 from manyhands.tasks.tables.layout import SNIFFED
 from manyhands.tasks.tables.rows import Ambiguous
 from manyhands.tasks.tables.summary import ColumnSummary, Kind, Sums
 from manyhands.tasks.tables.table import Table, raise_all
-from manyhands.tasks.tables.words import GAP_CODES, MISSING, TRUTHS, doubts, is_number, listed, loose
+from manyhands.tasks.tables.words import GAP_CODES, MISSING, TRUTHS, doubts, is_number, loose
 
 FEW = 20
 """so many different whole numbers can be classes or codes"""

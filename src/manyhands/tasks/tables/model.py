@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.measures import LOSS
-from manyhands.tasks.models import build
-from manyhands.tasks.tables.schema import Encoding, Schema
+from manyhands.tasks.plugins import zoo
+from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.task import Metric, Task
 
 
@@ -42,7 +42,7 @@ class TableModel:
         schema, target = self.schema, self.schema.target
         layers = {
             "inputs": Standardise(*schema.scaling) if schema.normalise else None,
-            "layers": build(self.name, (schema.width,), target.width),
+            "layers": zoo().build(self.name, (schema.width,), target.width),
             "targets": None if schema.classes else Standardise([target.mean], [target.std], inverse=True),
         }
         return nn.Sequential(OrderedDict((key, layer) for key, layer in layers.items() if layer is not None))

@@ -27,12 +27,14 @@ from manyhands.errors import UserError
 from manyhands.limits import FILE_SIZE
 from manyhands.system.machine_memory import check_memory
 from manyhands.system.terminal import warn
+from manyhands.tasks.spelling import listed
+from manyhands.tasks.suffixes import COMPRESSIONS, JSON_LINES, PARQUET, WORKBOOKS
 from manyhands.tasks.tables.cells import Cells, is_text
 from manyhands.tasks.tables.delimited import grid_of, is_total, named, read_delimited
-from manyhands.tasks.tables.files import COMPRESSIONS, JSON_LINES, PARQUET, WORKBOOKS, split_name
+from manyhands.tasks.tables.files import split_name
 from manyhands.tasks.tables.layout import SNIFFED, header_of
 from manyhands.tasks.tables.rows import Rows
-from manyhands.tasks.tables.words import is_number, listed
+from manyhands.tasks.tables.words import is_number
 
 _BYTES_OF_A_CELL = 20
 """without its text: its place, its number, and the sample"""

@@ -13,9 +13,10 @@ from numpy.typing import NDArray
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
+from manyhands.tasks.spelling import tidy
 from manyhands.tasks.tables.cells import Cells, Numbers, Places, as_text, may_have, numbers
 from manyhands.tasks.tables.layout import SNIFFED, UNNAMED
-from manyhands.tasks.tables.words import Name, doubts, loose, names_of, respelled, tidy
+from manyhands.tasks.tables.words import Name, doubts, loose, names_of, respelled
 
 
 class Ambiguous(UserError):

@@ -13,8 +13,9 @@ from manyhands.bounds import Bounds, Count, Whole
 from manyhands.config.json_files import check_type
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
-from manyhands.tasks.tables.schema import LARGEST, Column, Schema, Type
-from manyhands.tasks.tables.words import in_order, is_number, listed, loose, meaning
+from manyhands.tasks.schema import LARGEST, Column, Schema, Type
+from manyhands.tasks.spelling import listed
+from manyhands.tasks.tables.words import in_order, is_number, loose, meaning
 
 LEAST = 5
 """by default, a site withholds a value that fewer of its rows share"""

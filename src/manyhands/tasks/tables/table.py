@@ -12,12 +12,13 @@ from numpy.typing import NDArray
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
+from manyhands.tasks.schema import LARGEST, Type
+from manyhands.tasks.spelling import tidy
 from manyhands.tasks.tables import cells
 from manyhands.tasks.tables.cells import Numbers, Places
 from manyhands.tasks.tables.readers import read_table
 from manyhands.tasks.tables.rows import Ambiguous, Rows
-from manyhands.tasks.tables.schema import LARGEST, Type
-from manyhands.tasks.tables.words import MISSING, NO_NAME, is_number, meaning, tidy, whole
+from manyhands.tasks.tables.words import MISSING, NO_NAME, is_number, meaning, whole
 
 SPELLING = {
     "decimal": ("point", "comma"),

@@ -11,22 +11,23 @@ from numpy.typing import NDArray
 
 from manyhands.errors import UserError
 from manyhands.system.terminal import tell, warn
-from manyhands.tasks.datasets.folders import part_named
-from manyhands.tasks.datasets.parts import TARGETS, check_options, one_in_ten
-from manyhands.tasks.models import FOR_TABLES, whole
-from manyhands.tasks.names import HUB, NO_TABLE, parse_name
+from manyhands.tasks.names import HUB, NO_TABLE, parse_name, whole_option
+from manyhands.tasks.plugins import zoo
+from manyhands.tasks.schema import Column, Encoding, Schema
+from manyhands.tasks.spelling import listed
+from manyhands.tasks.suffixes import SUFFIXES
 from manyhands.tasks.tables.cells import Places
 from manyhands.tasks.tables.encoding import aligned, inputs_of, targets_of
-from manyhands.tasks.tables.files import SUFFIXES, by_site, files_of
+from manyhands.tasks.tables.files import by_site, files_of
 from manyhands.tasks.tables.inference import Roles, kinds_of, summed_up
 from manyhands.tasks.tables.layout import UNNAMED
 from manyhands.tasks.tables.model import TableModel
+from manyhands.tasks.tables.parts import TARGETS, check_options, one_in_ten, part_named
 from manyhands.tasks.tables.rows import Rows, names_in, where
-from manyhands.tasks.tables.schema import Column, Encoding, Schema
 from manyhands.tasks.tables.summary import LEAST, ColumnSummary, Kind, Summary, merge
 from manyhands.tasks.tables.table import SPELLING, Table, read_as, several
 from manyhands.tasks.tables.totals import without_totals
-from manyhands.tasks.tables.words import is_number, listed, loose, places_among
+from manyhands.tasks.tables.words import is_number, loose, places_among
 from manyhands.tasks.task import Samples, Task
 
 _MEANING = {
@@ -55,8 +56,8 @@ class TaskName:
         """A site has the ``defaults`` of its server. Raises UserError if the model or an option is wrong."""
         dataset, model, options = parse_name(name)
         path = Path(dataset.removeprefix(HUB)).expanduser()
-        if model not in FOR_TABLES:
-            raise UserError(f"{model} cannot read {path}: use {' or '.join(FOR_TABLES)}, or hf:MODEL for texts")
+        if model not in (models := zoo().table_models):
+            raise UserError(f"{model} cannot read {path}: use {' or '.join(models)}, or hf:MODEL for texts")
         missing = sorted(set(several(options if defaults is None else defaults, "na")))
         options = {key: value for key, value in (defaults or {}).items() if key in _MEANING} | options
         check_options(name, options, OPTIONS)
@@ -158,7 +159,7 @@ class TableFiles:
 
     def summary(self, least: int | None = None) -> Summary:
         """What a schema needs to know, without values that fewer than ``least`` rows share; default: the option."""
-        least = least or whole("least", self._options.get("least", LEAST), 10**9)
+        least = least or whole_option("least", self._options.get("least", LEAST), 10**9)
         roles, kinds, table = self._roles, self._kinds, self._table
         if least > 1 and is_number(roles.target) and "header" not in self._options:  # the names may be a sample
             raise UserError(f"say whether {table.rows.file} names its columns: add header=true or header=false")

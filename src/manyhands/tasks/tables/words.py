@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from manyhands.tasks.spelling import tidy
+
 NO_NAME = frozenset(("", "na", "n/a", "#n/a", "<na>", "n.a.", "nan", "null", "?", ".", "\\n"))
 """what people write for a missing class or category, in lower case"""
 MISSING = NO_NAME | {"none", "nat", "-", "--", "–", "—"}
@@ -25,11 +27,6 @@ _SIGNS = str.maketrans("−－＋．，", "--+.,")
 
 Name = int | str | None
 """a class or a group; None if the cell is empty"""
-
-
-def tidy(name: str) -> str:
-    """A name without stray spaces, and with its accents in the form that Windows and Linux use."""
-    return unicodedata.normalize("NFC", " ".join(name.replace("\u200b", "").split()))
 
 
 def loose(name: str) -> str:
@@ -114,9 +111,3 @@ def doubts(counts: Mapping[str, int], *, classes: bool) -> Iterator[tuple[str, s
             yield name, "counts as a class: if it means that there is none, leave the cell empty"
         elif classes and count == 1 and rows > 5 * len(counts) and numbers < rows:
             yield name, "is a class with only this row"
-
-
-def listed(names: Iterable[str], most: int = 12) -> str:
-    """``a, b, c and 7 more``"""
-    names = list(names)
-    return ", ".join(names[:most]) + f" and {len(names) - most:,} more" * (len(names) > most)

@@ -1,6 +1,6 @@
-"""What tasks from the Hugging Face hub and from your own files share: options, classes and a part for the test."""
+"""The parts of a data set in files, such as train and test, with its classes and options. The zoo uses these too."""
 
-import os
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -8,12 +8,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.errors import UserError
-from manyhands.system.terminal import tell, warn
 
 TARGETS = ("label", "labels", "target", "class", "fine_label")
 """the usual names of the column with the targets"""
-SHOWN = 20
-"""classes that are listed with their numbers of samples"""
+PARTS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+"""the parts, by the words for them"""
+_FILLERS = ("set", "data", "dataset", "images", "imgs", "split")
 
 
 def check_options(
@@ -27,6 +31,17 @@ def check_options(
             raise UserError(
                 f"{kind} '{name}': {option} must be {' or '.join(known[option]) or 'a name'}, not '{value}'"
             )
+
+
+def part_named(name: str, only: bool = False) -> str | None:
+    """The part that a name such as Training or seg_test stands for, if any.
+
+    With ``only``, the name may have no other words than those like "set", so test tube is no part.
+    """
+    words = re.findall(r"[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+    words = [re.sub(f"({'|'.join(_FILLERS)})$", "", word) for word in words]
+    parts = {PARTS.get(word) for word in words if word and (only or word in PARTS)}
+    return parts.pop() if len(parts) == 1 else None
 
 
 def one_in_ten(size: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -44,17 +59,3 @@ def numbered(columns: Sequence[Sequence[Any]]) -> tuple[list[NDArray[np.int64]],
     values = sorted({value for column in columns for value in column})
     place = {value: number for number, value in enumerate(values)}
     return [np.array([place[value] for value in column], np.int64) for column in columns], tuple(map(str, values))
-
-
-def tell_classes(dataset: str, classes: Sequence[str], train: NDArray[np.int64], test: NDArray[np.int64]) -> None:
-    """For a data set in a folder, print how many samples each class has, and warn of those with none for training."""
-    if not os.path.isdir(os.path.expanduser(dataset)):
-        return
-    trained, tested = (np.bincount(labels, minlength=len(classes)) for labels in (train, test))
-    names = [name if name.isprintable() else repr(name) for name in classes[:SHOWN]]
-    counts = [f"{name:.40} ({trained[place]:,} + {tested[place]:,})" for place, name in enumerate(names)]
-    if len(rest := trained[SHOWN:]):
-        counts.append(f"and {len(rest):,} more with {rest.min():,} to {rest.max():,} for training")
-    tell(f"{dataset}: {len(classes):,} classes (samples for training + test): {', '.join(counts)}")
-    unseen = [classes[place] for place in np.flatnonzero((trained == 0) & (tested > 0)).tolist()]
-    warn(f"{dataset}: the class {name!r:.40} is only in the test, so no model can learn it" for name in unseen[:3])

@@ -1,0 +1,219 @@
+"""The schema of a table: all that is needed to turn its rows into the inputs and targets of a model."""
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Annotated, Any, Literal, NotRequired, Self, TypedDict
+
+from manyhands.bounds import Bounds
+from manyhands.config.json_files import Json, check_type, read_json
+from manyhands.errors import UserError
+from manyhands.tasks.spelling import listed, tidy
+
+SCHEMA = "schema.json"
+"""its name beside a model"""
+FORMAT = 1
+LARGEST = 3.4e38
+"""of the numbers in a table, which become float32"""
+
+Type = Literal["number", "boolean", "date", "category"]
+_Number = Annotated[float, Bounds(least=-LARGEST, most=LARGEST)]
+_TITLES = {"number": "numbers", "boolean": "yes or no", "date": "dates", "category": "categories"}
+
+
+class _ColumnRecord(TypedDict):
+    name: str
+    type: Type
+    categories: NotRequired[list[str | float]]
+    classes: NotRequired[list[str | float]]
+    fill: NotRequired[_Number | None]
+    mean: NotRequired[_Number]
+    std: NotRequired[Annotated[float, Bounds(least=1e-44, most=LARGEST)]]
+
+
+class _SchemaRecord(TypedDict):
+    format: NotRequired[int]
+    target: _ColumnRecord
+    inputs: list[_ColumnRecord]
+    skipped: NotRequired[dict[str, str]]
+    missing: NotRequired[list[str | float]]
+    normalise: NotRequired[bool]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Column:
+    """One input, or the target. Yes and no are 1 and 0, and a date is the number of days since 1970."""
+
+    name: str
+    type: Type = "number"
+    categories: tuple[str, ...] = ()
+    """the model gets a 0 or 1 for each; those of the target are the classes"""
+    fill: float | None = 0.0
+    """what a missing cell becomes; None leaves it NaN"""
+    mean: float = 0.0
+    std: float = 1.0
+
+    @property
+    def width(self) -> int:
+        """How many numbers it has in the model."""
+        return len(self.categories) or 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Schema:
+    """The names, types, categories, classes, fill values and scaling of a table.
+
+    Raises UserError if a column or a category is there twice, or if a model would have nothing to learn from.
+    """
+
+    target: Column
+    inputs: tuple[Column, ...]
+    """in the order in which the model gets them"""
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    """the other columns, each with the reason"""
+    missing: tuple[str, ...] = ()
+    """cells that count as missing, besides the usual ones"""
+    normalise: bool = True
+    """whether the inputs are scaled"""
+
+    def __post_init__(self) -> None:
+        if not self.inputs:
+            raise UserError(f"no column is left for the inputs{self._reasons and f'; skipped: {self._reasons}'}")
+        if self.target.type not in ("number", "category"):
+            raise UserError(f"the type of the target '{self.target.name}' must be number or category")
+        columns = (self.target, *self.inputs)
+        for name, count in Counter(column.name for column in columns).items():
+            if count > 1:
+                raise UserError(f"the column '{name}' is there twice: remove one")
+        for column in columns:
+            different = set(filter(None, map(tidy, column.categories)))
+            if column.type == "category" and not 0 < len(different) == len(column.categories):
+                kind = "classes" if column is self.target else "categories"
+                raise UserError(f"'{column.name}' needs a list of its {kind}, with each name once")
+
+    @classmethod
+    def read(cls, path: Path | str) -> Self:
+        """The schema in a JSON file, or in the folder of a model. Raises UserError if it is missing or wrong."""
+        path = Path(path).expanduser()
+        content = read_json(file := path / SCHEMA if path.is_dir() else path)
+        try:
+            return cls.from_json(content)
+        except UserError as error:
+            raise UserError(f"{file} cannot be used: {error}") from None
+
+    @classmethod
+    def from_json(cls, content: Any) -> Self:
+        """The inverse of `to_json`; raises UserError if anything is wrong."""
+        if check_type(dict, content, "a schema").get("format", FORMAT) != FORMAT:
+            raise UserError("this schema is from a later version of manyhands: upgrade it")
+        _check_keys(check_type(_SchemaRecord, content), _SchemaRecord, "the schema")
+        return cls(
+            target=replace(_column(content["target"]), fill=0.0),
+            inputs=tuple(map(_column, content["inputs"])),
+            skipped=content.get("skipped", {}),
+            missing=tuple(map(str, content.get("missing", ()))),
+            normalise=content.get("normalise", True),
+        )
+
+    def to_json(self) -> Json:
+        """The content of ``schema.json``."""
+        return {
+            "format": FORMAT,
+            "target": _record(self.target, is_target=True),
+            "inputs": [_record(column) for column in self.inputs],
+            "skipped": dict(self.skipped),
+            "missing": list(self.missing),
+            "normalise": self.normalise,
+        }
+
+    def to_text(self) -> str:
+        """JSON for people to edit, with a line for each column."""
+        content, written = self.to_json(), json.JSONEncoder(ensure_ascii=False).encode
+        parts = {key: written(value) for key, value in content.items()}
+        parts["inputs"] = "[\n" + ",\n".join(f"    {written(column)}" for column in content["inputs"]) + "\n  ]"
+        return "{\n" + ",\n".join(f'  "{key}": {text}' for key, text in parts.items()) + "\n}\n"
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """Their names; empty for a regression."""
+        return self.target.categories
+
+    @property
+    def width(self) -> int:
+        """How many numbers the model gets for a row."""
+        return sum(column.width for column in self.inputs)
+
+    @property
+    def scaling(self) -> tuple[list[float], list[float]]:
+        """The mean and the standard deviation for each of these numbers."""
+        columns = [column for column in self.inputs for _ in range(column.width)]
+        return [column.mean for column in columns], [column.std for column in columns]
+
+    @property
+    def digest(self) -> str:
+        """A short text that is the same if the inputs and outputs of a model mean the same."""
+        columns = [(one.name, one.categories, one.mean, one.std) for one in self.inputs]
+        about = columns, self.classes, self.target.mean, self.target.std, self.normalise
+        return hashlib.sha256(repr(about).encode()).hexdigest()[:16]
+
+    def topics(self) -> dict[str, str]:
+        """The target, the inputs of each type, and the skipped columns, in words."""
+        kind = f"with the classes {listed(self.classes)}" if self.classes else "a number"
+        found = {"target": f"{self.target.name}, {kind}"}
+        for kind, title in _TITLES.items():
+            own = [column for column in self.inputs if column.type == kind]
+            names = [one.name + f" ({listed(one.categories, 4)})" * bool(one.categories) for one in own]
+            found[title] = listed(names, 12 if kind == "category" else 40)
+        return {topic: text for topic, text in (found | {"skipped": self._reasons}).items() if text}
+
+    def lines(self) -> list[str]:
+        return [f"{topic}: {text}" for topic, text in self.topics().items()]
+
+    @property
+    def _reasons(self) -> str:
+        return listed(f"{name} ({reason})" for name, reason in self.skipped.items())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Encoding:
+    """How the samples of a task were made from tables."""
+
+    scaled: bool = False
+    """whether the samples are scaled already. The built-in models do that in their first layer"""
+    whole: bool = False
+    """whether the model takes whole numbers, such as tokens"""
+    inferred: Schema | None = None
+    """the schema, if it came from the task's DataFrames: other training data then get another"""
+    earlier: bool = False
+    """whether they are for a stored run of the releases without schemas"""
+    corrected: bool = False
+    """whether those releases and this one make different samples"""
+    orders: tuple[tuple[str, int, int, tuple[int, ...]], ...] = ()
+    """for each DataFrame whose columns had another order: its part of the data, the start and end of its rows there,
+    and that order"""
+
+
+def _check_keys(record: Mapping[str, Any], kind: type, owner: str) -> None:
+    if unknown := record.keys() - kind.__annotations__.keys():
+        raise UserError(f"{owner} has the unknown entry '{min(unknown)}': it takes {', '.join(kind.__annotations__)}")
+
+
+def _column(record: _ColumnRecord) -> Column:
+    _check_keys(record, _ColumnRecord, f"the column '{record['name']}'")
+    names = tuple(map(str, record.get("classes") or record.get("categories", ())))
+    if record["type"] == "category":
+        return Column(name=record["name"], type="category", categories=names)
+    if names:
+        raise UserError(f"'{record['name']}' has categories: remove them, or make its type category")
+    mean, std = float(record.get("mean", 0)), float(record.get("std", 1))
+    return Column(name=record["name"], type=record["type"], fill=record.get("fill", mean), mean=mean, std=std)
+
+
+def _record(column: Column, is_target: bool = False) -> Json:
+    record: Json = {"name": column.name, "type": column.type}
+    if column.categories:
+        return record | {"classes" if is_target else "categories": list(column.categories)}
+    return record | ({} if is_target else {"fill": column.fill}) | {"mean": column.mean, "std": column.std}
