@@ -36,7 +36,7 @@ from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Plan, Tick
 from manyhands.system.spill import NO_SPILL, Spill, rest
-from manyhands.tasks.acting.actor import Actor
+from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.mesh import Axis, Ranks

@@ -60,7 +60,7 @@ class Strategy(Component):
     default_optimizer: ClassVar[str] = "sgd"
     """the optimizer of the workers, unless the run chooses one"""
     algorithm: ClassVar[str] = ""
-    """how workers that act in environments learn (`manyhands.tasks.acting.algorithms`); default: as the task says"""
+    """the algorithm of reinforcement learning that the strategy needs, such as v-trace; default: that of the task"""
 
     compression: OrText[Compression] = Uncompressed()
     """how updates are compressed, with error feedback; with many workers, an all-reduce may not save bytes"""

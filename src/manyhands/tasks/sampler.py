@@ -13,7 +13,7 @@ from manyhands.optim.schedule import Tick
 
 if TYPE_CHECKING:
     from manyhands.optim.loss_scaling import LossScaler
-    from manyhands.tasks.acting.actor import Actor
+    from manyhands.tasks.rollouts import Actor
 
 
 @dataclass(eq=False, slots=True)  # not frozen, which would take five times as long to make

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -26,11 +26,9 @@ from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.pairs import read_pairs
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.profile import Profile, Traits
+from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
-
-if TYPE_CHECKING:
-    from manyhands.tasks.acting.actor import Acting
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 
@@ -153,7 +151,7 @@ class Task:
     schema: Schema | None = None
     """the names, types, categories and scaling of the columns of tables, or the path of a ``schema.json``; default:
     what the training tables show"""
-    acting: "Acting | None" = None
+    acting: Acting | None = None
     """how the workers make their own data; the training samples are then empty, and the test samples are the seeds of
     episodes (`manyhands.acting_task`)"""
 
@@ -583,6 +581,19 @@ class Task:
         """``mean`` and ``std`` on the device of the samples, float32 [2, C]."""
         device = self.train.inputs.device if isinstance(self.train, Samples) else "cpu"
         return torch.tensor([self.mean, self.std], dtype=torch.float32, device=device)
+
+
+def learning_by(task: Task, algorithm: str) -> Task:
+    """Give a task of reinforcement learning the algorithm with this name. If it has that already, its options stay.
+
+    Raises UserError if the user has chosen another one.
+    """
+    assert task.acting
+    if task.acting.algorithm.name == algorithm:
+        return task
+    acting = task.acting.with_algorithm(algorithm, task.name)
+    train = acting.blank_samples(task.epoch_length)
+    return replace(task, train=train, loss=acting.algorithm.loss, optimizer=acting.algorithm.optimizer, acting=acting)
 
 
 def _first_of_each(groups: Indices, count: int) -> Indices:

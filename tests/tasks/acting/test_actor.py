@@ -15,7 +15,7 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.system.device import CPU
-from manyhands.tasks.acting.actor import Acting, Actor
+from manyhands.tasks.acting.actor import EnvironmentActing, EnvironmentActor
 from manyhands.tasks.acting.algorithms import DQN, PPO, Algorithm, log_probs_of
 from manyhands.tasks.acting.environments import CartPole, GridWorld, TensorCopies
 from manyhands.tasks.acting.policy import mlp
@@ -34,8 +34,8 @@ def model() -> nn.Module:
 
 
 def make_worker() -> TurnSampler:
-    acting = Acting(environment=CartPole(), algorithm=TWICE, copies=4)
-    return TurnSampler(np.arange(100), Actor(acting, 8, seed=3, rank=1))
+    acting = EnvironmentActing(environment=CartPole(), algorithm=TWICE, copies=4)
+    return TurnSampler(np.arange(100), EnvironmentActor(acting, 8, seed=3, rank=1))
 
 
 def following(worker: TurnSampler, size: int | None = None) -> Batch:

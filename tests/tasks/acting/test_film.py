@@ -8,7 +8,7 @@ import torch
 from manyhands import lab
 from manyhands.experiment.specification import Specification
 from manyhands.runs.reading import RunView
-from manyhands.tasks.acting.actor import CHARACTERS, PICTURES, Acting
+from manyhands.tasks.acting.actor import CHARACTERS, PICTURES, EnvironmentActing
 from manyhands.tasks.acting.algorithms import PPO
 from manyhands.tasks.acting.environments import ENVIRONMENTS, CartPole, GridWorld
 from manyhands.tasks.acting.gym import GymEnvironment
@@ -19,7 +19,7 @@ from manyhands.tasks.acting.task import acting_task
 @pytest.mark.parametrize("name", ENVIRONMENTS)
 def test_it_shows_the_first_test_episode_to_its_end(name: str) -> None:
     torch.manual_seed(1)
-    acting = Acting(environment=ENVIRONMENTS[name](), algorithm=PPO())
+    acting = EnvironmentActing(environment=ENVIRONMENTS[name](), algorithm=PPO())
     policy = mlp(acting.environment.shape, acting.environment.actions)
     film = acting.film(policy)
     assert film
@@ -39,7 +39,7 @@ def test_the_last_picture_is_the_outcome() -> None:
 
 def test_pictures_of_gymnasium() -> None:
     pytest.importorskip("pygame")
-    acting = Acting(environment=GymEnvironment("CartPole-v1"), algorithm=PPO())
+    acting = EnvironmentActing(environment=GymEnvironment("CartPole-v1"), algorithm=PPO())
     film = acting.film(mlp((4,), 2))
     assert film
     assert len(film["pictures"]) == film["steps"] + 1
@@ -49,19 +49,19 @@ def test_pictures_of_gymnasium() -> None:
 def test_what_cannot_be_drawn_has_no_film(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CartPole, "draw", lambda self, state: 1 / 0)
     with pytest.warns(UserWarning, match="cartpole cannot be drawn: ZeroDivisionError"):
-        assert Acting(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
+        assert EnvironmentActing(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
 
 
 @pytest.mark.parametrize("drawn", [None, "", b"<g/>", 1, "<script>", "<svg><g/></svg>"])
 def test_what_is_not_a_picture_for_reports_costs_only_the_film(drawn: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CartPole, "draw", lambda self, state: drawn)
     with pytest.warns(UserWarning, match="cartpole cannot be drawn: ValueError: draw must return SVG shapes as text"):
-        assert Acting(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
+        assert EnvironmentActing(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
 
 
 def test_an_environment_need_not_draw(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(CartPole, "draw")
-    assert Acting(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
+    assert EnvironmentActing(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
 
 
 def test_a_run_keeps_it(tmp_path: Path) -> None:

@@ -13,8 +13,9 @@ from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.acting.algorithms import A2C, PPO, VTrace
 from manyhands.tasks.acting.environments import CartPole, Environment, GridWorld
-from manyhands.tasks.acting.task import acting_task, learning_by
+from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.registry import load_task
+from manyhands.tasks.task import learning_by
 
 
 def test_a_name_has_the_options_of_environment_algorithm_and_model() -> None:

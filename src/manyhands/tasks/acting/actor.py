@@ -2,9 +2,9 @@
 
 import warnings
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,35 +12,48 @@ from torch import Tensor, nn
 from manyhands import seeds
 from manyhands.config.own_code import in_one_line
 from manyhands.config.svg import is_picture
-from manyhands.errors import RunError
+from manyhands.errors import RunError, UserError
 from manyhands.system.tensors import evaluation_mode, to_device
-from manyhands.tasks.acting.algorithms import Algorithm, Rollout
+from manyhands.tasks import rollouts
+from manyhands.tasks.acting.algorithms import ALGORITHMS, PPO, Algorithm, Rollout
 from manyhands.tasks.acting.copies import Copies
 from manyhands.tasks.acting.environments import Environment
 from manyhands.tasks.acting.gym import GymEnvironment
 from manyhands.tasks.acting.policy import Policy
+from manyhands.tasks.rollouts import Actor as Actor  # SHIM
+from manyhands.tasks.sources import Samples
 
-COPIES = 8
-"""environments of a worker, unless the task says otherwise"""
+USUAL = PPO()
+"""the algorithm of a task that names none"""
 PICTURES, CHARACTERS = 150, 100_000
 """of an episode in a report, at most"""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Acting:
-    """How the workers of a task make their own data."""
+class EnvironmentActing(rollouts.Acting):
+    """Workers act in an `Environment` or in one of Gymnasium, and learn with an `Algorithm`."""
 
     environment: Environment | GymEnvironment
     algorithm: Algorithm
-    copies: int = COPIES
-    """environments of each worker, which take their steps side by side"""
+
+    def actor(self, batch_size: int, seed: int, rank: int) -> "EnvironmentActor":
+        return EnvironmentActor(self, batch_size, seed, rank)
+
+    def with_algorithm(self, name: str, task_name: str) -> "EnvironmentActing":
+        if self.algorithm != USUAL:
+            raise UserError(
+                f"the strategy needs the algorithm {name}, but {task_name} has {self.algorithm}: remove the "
+                "algorithm and its options from the task"
+            )
+        return replace(self, algorithm=ALGORITHMS.parse(name))
+
+    def blank_samples(self, steps: int) -> Samples:
+        count = max(1, steps * self.algorithm.passes // self.algorithm.length)
+        inputs, targets = self.algorithm.empty(self.environment.shape)
+        return Samples(inputs.expand(count, *inputs.shape[1:]), targets.expand(count, *targets.shape[1:]))
 
     @torch.no_grad()
     def play(self, module: nn.Module, episodes: Tensor, explore: bool = False) -> Tensor:
-        """The return and the length of an episode for each seed, float32 [n, 2].
-
-        Takes the best action each time; with ``explore``, it explores as during the training.
-        """
         worlds = self.environment.copies(episodes.tolist(), next(module.parameters()).device)
         generator = torch.Generator().manual_seed(0)
         found = torch.zeros(len(episodes), 2, device=worlds.observations.device)
@@ -62,10 +75,6 @@ class Acting:
 
     @torch.no_grad()
     def film(self, module: nn.Module) -> dict[str, Any] | None:
-        """The first test episode, for ``episode.json``: its return, its steps, and pictures of some of them as SVG.
-
-        None if the environment cannot be drawn.
-        """
         device = next(module.parameters()).device
         ((total, steps),) = self.play(module, torch.zeros(1, dtype=torch.int64)).tolist()
 
@@ -87,32 +96,14 @@ class Acting:
             return None
 
 
-class Drawn(Protocol):
-    """A batch, as far as an actor looks at it."""
+class EnvironmentActor(rollouts.Actor):
+    """Collects the rollouts of one worker in its copies of the environment."""
 
-    @property
-    def number(self) -> int: ...
+    acting: EnvironmentActing
+    algorithm: Algorithm
 
-    def __len__(self) -> int: ...
-
-
-class Actor:
-    """The environments of one worker, and its experience in them.
-
-    The worker acts for the first of every ``algorithm.batches`` batches, and makes all of them from this experience:
-    one turn. The experience depends only on the seed, the state of the environments, the weights and the number of the
-    turn. So a batch is always the same, however often it is used.
-    """
-
-    def __init__(self, acting: Acting, batch_size: int, seed: int, rank: int) -> None:
-        self.acting, self.algorithm = acting, acting.algorithm
-        self.batch_size, self.seed, self.rank = batch_size, seed, rank
-        wanted = batch_size * self.algorithm.minibatches
-        self.copies = min(acting.copies, wanted)
-        self.pieces = ceil(wanted / self.copies)
-        """samples from each copy in a turn"""
-        self.turn = -1
-        """number of the turn whose samples it has now"""
+    def __init__(self, acting: EnvironmentActing, batch_size: int, seed: int, rank: int) -> None:
+        super().__init__(acting, batch_size, seed, rank)
         self._experience: tuple[Tensor, Tensor] | None = None
         """the inputs and targets of these samples"""
         self._worlds: Copies | None = None
@@ -120,15 +111,7 @@ class Actor:
         """number of the turn in which its environments began"""
         self._restored: Mapping[str, Tensor] = {}
 
-    def has(self, number: int) -> bool:
-        """Whether it has the experience for the batch of this number."""
-        return self.turn == number // self.algorithm.batches
-
     def act(self, module: nn.Module, number: int, pieces: Iterable[int]) -> int:
-        """Act for the batch of this number, unless it has done so; returns the samples from each copy.
-
-        ``pieces``: the numbers of these samples. It stops when they end.
-        """
         if self.has(number):
             return 0
         turn = number // self.algorithm.batches
@@ -138,8 +121,7 @@ class Actor:
         self.turn = turn
         return len(rollout.actions) // self.algorithm.length
 
-    def data(self, module: nn.Module, batch: Drawn) -> tuple[Tensor, Tensor]:
-        """The data of a batch: the inputs [b, …] and the targets [b, …]. Acts with the module if a turn begins."""
+    def data(self, module: nn.Module, batch: rollouts.Drawn) -> tuple[Tensor, Tensor]:
         self.act(module, batch.number, range(self.pieces))
         assert self._experience
         inputs, targets = self._experience
@@ -187,7 +169,6 @@ class Actor:
         return self._worlds
 
     def state(self) -> dict[str, Tensor]:
-        """What a checkpoint needs to continue. If an environment cannot be saved, it begins new episodes."""
         if self._experience is None or self._worlds is None:
             return dict(self._restored)
         inputs, targets = self._experience
@@ -196,7 +177,6 @@ class Actor:
         return {**numbers, "inputs": inputs, "targets": targets, **worlds}
 
     def restore(self, state: Mapping[str, Tensor], device: torch.device) -> None:
-        """Continue from what `state` returned."""
         if state:
             self.turn, self._restored = int(state["turn"]), state
             self._experience = state["inputs"].to(device), state["targets"].to(device)

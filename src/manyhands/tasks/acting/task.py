@@ -10,15 +10,16 @@ from torch import Tensor, nn
 
 from manyhands.config.own_code import split_name
 from manyhands.errors import UserError
-from manyhands.tasks.acting.actor import COPIES, Acting
+from manyhands.tasks.acting.actor import USUAL, EnvironmentActing
 from manyhands.tasks.acting.algorithms import ALGORITHMS, PPO, Algorithm
 from manyhands.tasks.acting.environments import ENVIRONMENTS, Environment
 from manyhands.tasks.acting.gym import GymEnvironment
 from manyhands.tasks.acting.policy import WIDTH, each_step, mlp
 from manyhands.tasks.names import parse_name, whole_option
+from manyhands.tasks.rollouts import COPIES
 from manyhands.tasks.task import Metric, Samples, Task
+from manyhands.tasks.task import learning_by as learning_by  # SHIM
 
-USUAL = PPO()
 EPISODES = 100
 """of a test"""
 STEPS = 10_000
@@ -64,15 +65,16 @@ def acting_task(
     if isinstance(environment, Environment):
         environment.try_out()
     shape = environment.shape
+    acting = EnvironmentActing(environment=environment, algorithm=algorithm, copies=copies)
     return Task(
         model=partial(each_step, model, len(shape)) if model else partial(mlp, shape, environment.actions),
-        train=_empty(environment, algorithm, steps),
+        train=acting.blank_samples(steps),
         test=Samples(torch.arange(EPISODES), torch.zeros(EPISODES)),
         loss=algorithm.loss,
         metrics=(RETURN, LENGTH),
         name=name or environment.name,
         optimizer=algorithm.optimizer,
-        acting=Acting(environment=environment, algorithm=algorithm, copies=copies),
+        acting=acting,
     )
 
 
@@ -106,33 +108,3 @@ def load_environment_task(name: str, data_dir: Path | None) -> Task:
     copies, steps = numbers.get("copies", COPIES), numbers.get("steps", STEPS)
     task = acting_task(world, algorithm=algorithm, copies=copies, steps=steps, name=name)
     return replace(task, model=partial(mlp, world.shape, world.actions, width=numbers.get("width", WIDTH)))
-
-
-def _empty(environment: Environment | GymEnvironment, algorithm: Algorithm, steps: int) -> Samples:
-    """As many samples as the algorithm makes of so many steps, without content: views of one zero."""
-    count = max(1, steps * algorithm.passes // algorithm.length)
-    inputs, targets = (one.expand(count, *one.shape[1:]) for one in algorithm.empty(environment.shape))
-    return Samples(inputs, targets)
-
-
-def learning_by(task: Task, name: str) -> Task:
-    """The same task with the algorithm of this name; if it has that already, its options stay.
-
-    Raises UserError if another one was chosen.
-    """
-    assert task.acting
-    if task.acting.algorithm.name == name:
-        return task
-    if task.acting.algorithm != USUAL:
-        raise UserError(
-            f"the strategy needs the algorithm {name}, but {task.name} has {task.acting.algorithm}: remove the "
-            "algorithm and its options from the task"
-        )
-    algorithm = ALGORITHMS.parse(name)
-    return replace(
-        task,
-        train=_empty(task.acting.environment, algorithm, task.epoch_length),
-        loss=algorithm.loss,
-        optimizer=algorithm.optimizer,
-        acting=replace(task.acting, algorithm=algorithm),
-    )
