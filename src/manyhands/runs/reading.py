@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import merge
 from pathlib import Path, PurePosixPath
+from pkgutil import resolve_name
 
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
@@ -35,6 +36,9 @@ from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WO
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 from manyhands.system.files import LocalPath
 
+_AS_HTML = "manyhands.report.notebook:run_html"
+_AS_SENTENCE = "manyhands.report.notebook:run_sentence"
+"""functions that take a `RunView` and return its display. Reports build on this module, so it finds them by name"""
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
 """the fact ``tested`` of runs in which each client has a model of its own, tested on its own samples"""
@@ -93,16 +97,14 @@ class RunView:
         return f"<RunView of {self.folder}: {self.strategy}, {self.status}>"
 
     def _repr_html_(self) -> str:
-        from manyhands.report.notebook import run_html
-
-        return run_html(self)
+        html: str = resolve_name(_AS_HTML)(self)
+        return html
 
     @property
     def summary(self) -> str:
         """The result in one sentence."""
-        from manyhands.report.notebook import run_sentence
-
-        return run_sentence(self).replace("\u00a0", " ")
+        sentence: str = resolve_name(_AS_SENTENCE)(self)
+        return sentence.replace("\u00a0", " ")
 
     @cached_property
     def evaluations(self) -> list[Json]:
