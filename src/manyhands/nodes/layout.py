@@ -95,7 +95,7 @@ class Layout:
         return sizes | {"frozen": self.frozen} if self.frozen else sizes
 
     def shard(self, place: int, shards: int) -> slice:
-        """One of ``shards`` parts of the T parameters, of nearly the same size, as in tensor_split."""
+        """Where one of ``shards`` nearly equal parts of the T parameters is, as in tensor_split."""
         return shard(self.parameters, place, shards)
 
     def pieces(self, part: slice) -> tuple[tuple[int, ...], ...]:

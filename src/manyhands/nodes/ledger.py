@@ -215,7 +215,7 @@ class NodeAccount:
 
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> Self:
-        """The inverse of `state`."""
+        """Restore an account from what `state` returned."""
         loss_sum, loss_samples = state.get("loss", (0.0, 0))
         return cls(
             samples=state["samples"],
@@ -242,7 +242,10 @@ class NodeAccount:
         return self.book_transfer(since, arrival.start, arrival.end, f"from {arrival.source}", str(arrival.source))
 
     def book_transfer(self, since: int, start: int, end: int, name: str, awaited: str = "all") -> int:
-        """As `book_arrival`, for anything that travelled from ``start`` to ``end``, such as a collective operation."""
+        """Book anything that travelled from ``start`` to ``end``, such as a collective operation.
+
+        Its time is hidden until ``since``, when the node began to wait for it. Returns when the node has it (ns).
+        """
         start = max(start, self.travelled)
         self.book("hidden", start, min(end, since), name)
         self.book("waiting", since, start, f"for {awaited}")

@@ -86,12 +86,12 @@ class Node:
 
     @property
     def place(self) -> int:
-        """This worker's place among the workers, from 0; usually its rank."""
+        """This worker's group rank: its index in `workers`, from 0. Usually that is its rank."""
         return self.workers.index(self.rank)
 
     @property
     def everybody(self) -> int:
-        """The number of workers, also of those that have crashed."""
+        """The world size without servers: the number of workers, including those that have crashed."""
         return len(self.samples_per_worker)
 
     def samples_of(self, worker: int) -> int:
@@ -105,7 +105,7 @@ class Node:
     initial_weights: Tensor
     """the weights that all nodes began with, float32 [P]; do not change them"""
     state: dict[str, Tensor] = field(default_factory=dict)
-    """all that is `kept`, by name"""
+    """the tensors that `kept` has made, by name"""
 
     @property
     def weights(self) -> Tensor:
@@ -192,7 +192,7 @@ class Node:
     completed: int = 0
     """epochs or rounds done"""
     progress: float = 0.0
-    """share of the whole training that is done, 0 to 1; messages carry it from servers to workers"""
+    """fraction of the whole training that is done, 0 to 1; messages carry it from servers to workers"""
 
     async def epochs(self) -> AsyncIterator[int]:
         """The numbers of the remaining epochs. They end early if the run has reached the accuracy to train for."""
@@ -249,14 +249,14 @@ class Node:
         return number
 
     def advance(self, share: float) -> None:
-        """Set the share of the current epoch or round that is done, 0 to 1; the learning rate follows."""
+        """Set the fraction of the current epoch or round that is done, 0 to 1; the learning rate follows."""
         self.progress = (self.completed + share) / self.plan.total
 
     def reached(self, share: float | None = None) -> None:
-        """Say that the weights have had this share of the current epoch, so that they can be evaluated within it.
+        """Report that this fraction of the current epoch is done, so that the weights can be evaluated within it.
 
         `steps` and `batches` do so. A coordinator with a loop of its own calls it after each change of its weights. The
-        default is the share that `progress` says.
+        default is the fraction that `progress` says.
         """
         if not self.marked_steps:
             return
@@ -293,7 +293,7 @@ class Node:
     # ---- batches and random choices
 
     seed: int
-    """of the run"""
+    """the seed of the run"""
     accumulated: int = 1
     """batches whose gradients are accumulated for one step"""
 
@@ -370,7 +370,7 @@ class Node:
     optimizer: Optimizer
     """takes the steps of `step` and `train`"""
     optimizer_state: dict[str, Tensor] = field(default_factory=dict)
-    """that of `step` and `learn`, such as the momentum; assign {} to begin anew"""
+    """the optimizer's state in `step` and `learn`, such as the momentum; assign {} to begin anew"""
     own_update: Literal["", "task", "strategy"] = ""
     """whose code takes the steps of `learn` and `train`, if any"""
     weigh_batch: Callable[[Batch, int], float] | None = None
@@ -382,7 +382,7 @@ class Node:
     sums: bool = False
     """whether the loss is a sum over a batch, so that the gradient of all batches is the sum of theirs"""
     job: int = NOTHING
-    """the number by which its next local steps can be halted; NOTHING: they cannot be halted"""
+    """the number by which `halt` can stop this node's next local steps; NOTHING: they cannot be halted"""
     vector_bytes: int = 0
     """memory traffic of vector arithmetic since the last call, in bytes; the simulation turns it into time"""
 
@@ -396,7 +396,7 @@ class Node:
             (await self.prepare_step(batch))(scale)
 
     async def prepare_step(self, batch: Batch) -> Callable[..., None]:
-        """As `learn`, but the parameters move only when you call the result, from wherever they are by then."""
+        """Compute a step on a batch, and return a function that applies it to the parameters as they are by then."""
         if not self.own_update:
             return partial(self.step, await self.gradient(batch))
         before = self.parameters.clone()
@@ -440,7 +440,7 @@ class Node:
         return skipped(gradient)
 
     async def _raw_gradient(self, batch: Batch) -> Tensor:
-        """Before `clip`, and before the check for an overflow."""
+        """The gradient of a batch before `clip`, and before the check for an overflow."""
         self.repeats_batches |= batch is self._last_batch and self.rank not in self.coordinators
         await self._begin_gradient(batch)
         if self.groups:
@@ -499,7 +499,7 @@ class Node:
         return self.initial_weights.new_full((1,), len(batch) if batch.weight is None else batch.weight)
 
     def by_weight(self, gradients: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
-        """As `weighted`, for a node that has the gradients of all workers, each with its `loss_weight`."""
+        """Scale the gradients of all workers by their `loss_weight`, so that their mean is that of all samples."""
         mean = self.average(weights)
         return [gradient * self.relative(weight, mean) for gradient, weight in zip(gradients, weights, strict=True)]
 
@@ -590,12 +590,12 @@ class Node:
         return await self._outputs(inputs, self.weights if weights is None else weights)
 
     async def act(self) -> bool:
-        """Act now if the next batch needs it, and return whether it does."""
+        """In reinforcement learning: collect a rollout now if the next batch needs one, and return whether it does."""
         assert self.sampler, "servers do not act"
         return await self._act_for(Batch(np.empty(0, np.int64), self.sampler.drawn, actor=self.sampler.actor))
 
     async def _act_for(self, *batches: Batch) -> bool:
-        """Act if these batches need new experience, and return whether they do."""
+        """Collect rollouts if these batches need new ones, and return whether they do."""
         if not isinstance(self.sampler, TurnSampler) or not (turns := self.sampler.new_turns(batches)):
             return False
         actor = self.sampler.actor
@@ -674,7 +674,7 @@ class Node:
     # ---- compressed messages; statistics at the end of a vector always travel as they are
 
     compression: Compression = field(default_factory=Uncompressed)
-    """that of the strategy"""
+    """how the strategy compresses its updates"""
 
     def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
         """The compressed form of an update. The error is added to the next update of the same stream.
@@ -753,7 +753,7 @@ class Node:
             self.arithmetic = "compute"
 
     def _hold_errors(self, stream: str) -> None:
-        """What the compression remembers waits until the next update."""
+        """Let the error feedback of a stream spill to disk until the next update."""
         self.spill.hold_in(self.state, (name for name in self.state if name.startswith(f"{stream}/")))
 
     def _statistics(self, size: int, given: int | None = None) -> int:
@@ -801,11 +801,11 @@ class Node:
     # ---- a part of the model. Its layers are in chunks; each computes a micro-batch forward, and later backward
 
     part_gradient: Callable[[Batch], Awaitable[Tensor]] = field(init=False)
-    """the gradient of a batch for this part, float32 [T]; the workers that hold the copy must all call it"""
+    """the gradient of a batch for this node's part of the model, float32 [T]; all that hold the copy must call it"""
     ties: Sequence[Tie] = ()
     """the parameters that other workers of its pipeline have too"""
     weighing: Weighing | None = None
-    """of the current batch, unless each of its samples counts the same"""
+    """the loss normaliser of the current batch; None if each of its samples counts the same"""
 
     @property
     def chunks(self) -> Sequence[Chunk]:
@@ -840,11 +840,14 @@ class Node:
         return outputs
 
     def set_aside(self, block: Chunk, part: Batch, inputs: Tensor) -> None:
-        """Keep only the inputs of some layers that have computed a micro-batch forward. `take_up` returns them."""
+        """Stash the inputs of a block for a micro-batch, and free its other activations (activation checkpointing).
+
+        Call it after the forward pass. `take_up` returns the inputs.
+        """
         self.held.set_aside(block, part.part, inputs)
 
     def take_up(self, block: Chunk, part: Batch) -> Tensor:
-        """The inputs with which these layers must compute the micro-batch again, before its backward pass."""
+        """Pop the inputs that `set_aside` has stashed, to recompute the block's activations for the backward pass."""
         return self.held.take_up(block, part.part)
 
     async def backward(
@@ -858,7 +861,7 @@ class Node:
         return await self._pass("W" if of == "weights" else "B", layer, part, compute, of != "all")
 
     def compare(self, part: Batch, outputs: Tensor, targets: Tensor, whole: Batch) -> Tensor:
-        """The gradient of the loss for the model's outputs on a part of a batch. Notes the loss."""
+        """Compute the loss of a micro-batch and record it; returns the loss gradient for the model's outputs."""
         outcome, gradient = self._compare(part, outputs, targets)
         notes = self.rank == self.groups["tensor"][0]  # all that share the layers have the same loss
         if outcome is None:  # in a dry run
@@ -911,13 +914,15 @@ class Node:
         ``travelling``: bytes of other gradients that the node holds meanwhile.
         """
         numbers = range(len(self.chunks)) if number is None else [number]
-        sizes = [self.held.sizes[each] for each in numbers]
+        sizes = [self.held.sizes[chunk] for chunk in numbers]
         self.held.release()
         gradient = self.no_gradient(sum(sizes))
-        for each, part in zip(numbers, torch.split(gradient, sizes), strict=True):
-            self.held.collect(each, part)
-        more = 0 if number is None else len(self.parameters) + (self.held.outer if number else 0)
-        self.account.ledger.hold("gradients", gradient.nbytes + more * gradient.element_size() + travelling)
+        for chunk, part in zip(numbers, torch.split(gradient, sizes), strict=True):
+            self.held.collect(chunk, part)
+        others = 0  # the numbers in the gradients that the node holds besides this one
+        if number is not None:
+            others = len(self.parameters) + (self.held.outer if number else 0)
+        self.account.ledger.hold("gradients", gradient.nbytes + others * gradient.element_size() + travelling)
         return gradient
 
     def by_chunk(self, gradient: Tensor) -> Sequence[Tensor]:
@@ -932,7 +937,7 @@ class Node:
                 part.copy_(summed)
 
     async def clip(self, gradient: Tensor) -> Tensor:
-        """The gradient of this part, scaled down if that of the whole model is longer than the optimizer allows.
+        """Clip the gradient of this node's part of the model, by the norm of the whole model's gradient.
 
         In fp16, this also undoes the loss scale of `compare`, so call it once for each step.
         """
@@ -950,11 +955,11 @@ class Node:
         return gradient * (self.optimizer.clip_norm / (total.sqrt() + 1e-6)).clamp(max=1.0)  # reading it would wait
 
     def share(self, number: int) -> slice:
-        """Where this node's share of a chunk is in the node's own parameters."""
+        """Where this node's shard of a chunk's weights is in the node's own parameters."""
         return self.held.shares[number]
 
     async def gather_weights(self, number: int) -> None:
-        """Gather the weights of a chunk from the workers, which own a share each, unless this node has them already."""
+        """Gather the weights of a chunk from the workers, which own a shard each, unless this node has them already."""
         if not self.held.has_weights(number):
             started = self._prefetched.pop(number, None)
             results = started or [partial(self.all_gather, *share) for share in self._shares(number)]
@@ -968,7 +973,7 @@ class Node:
             self._note_weights()
 
     def _shares(self, number: int) -> Iterator[tuple[Tensor, list[int]]]:
-        """This node's share of a chunk as it travels, with the sizes of all shares; then that of its frozen weights."""
+        """This node's shard of a chunk as it travels, with the sizes of all shards; then that of its frozen weights."""
 
         def sizes(whole: int) -> list[int]:
             each, longer = divmod(whole, len(self.workers))
@@ -983,14 +988,14 @@ class Node:
         self.account.ledger.hold("weights", self.model_bytes + self.held.weights_held + coming)
 
     def free_weights(self, number: int) -> None:
-        """Free the gathered weights of a chunk, unless others still need them. This node keeps its own share."""
+        """Free the gathered weights of a chunk, unless others still need them. This node keeps its own shard."""
         if not self.held.needs(number):
             self.held.free_weights(number)
 
     # ---- faults, and figures for the report
 
     faults: tuple[Fault, ...] = ()
-    """what it does wrong on purpose"""
+    """what this node does wrong on purpose"""
     warn: Callable[[str], None] = field(default=lambda warning: None)
     """tells the user something, once for all nodes of this process"""
 
@@ -1043,15 +1048,15 @@ class Node:
         raise NotImplementedError
 
     async def _gradient(self, batch: Batch) -> Tensor:
-        """The gradient if this node has the whole model."""
+        """The gradient of a batch, for a node that has the whole model."""
         raise NotImplementedError
 
     async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
-        """Take the steps, which change the node's weights. False if ``job`` was halted before the last."""
+        """Change the node's weights by a local step on each batch. False if ``job`` was halted before the last."""
         raise NotImplementedError
 
     async def _load(self, batch: Batch) -> Tensors:
-        """See `load`."""
+        """Read the samples of a batch, and prepare them for the model: the inputs, and last the targets."""
         raise NotImplementedError
 
     async def _end_round(self) -> None:
@@ -1084,7 +1089,7 @@ class Node:
         raise missing("next_number")
 
     async def add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
-        """The sum over the workers along an axis of the mesh, all of which call this."""
+        """All-reduce with a sum, over the workers along an axis of the mesh. All of them must call this."""
         raise missing("forward")
 
     async def _pass(
@@ -1101,7 +1106,7 @@ class Node:
         raise missing("act")
 
     async def _outputs(self, inputs: Tensor, weights: Tensor) -> Tensor:
-        """See `outputs`."""
+        """What the model returns for inputs [b, …] with these weights; without gradients."""
         raise missing("outputs")
 
     async def _stop_for_change(self) -> None:
@@ -1119,16 +1124,19 @@ class Node:
         return partial(_done, await self.all_gather(tensor, sizes))
 
     async def start_reduce_scatter(self, vector: Tensor) -> Started[Tensor]:
-        """Start a `reduce_scatter` in the same way. The vector must not change until it has ended."""
+        """Start a `reduce_scatter`. The vector must not change until it has ended.
+
+        All workers must start their operations, and wait for them, in the same order.
+        """
         return partial(_done, await self.reduce_scatter(vector))
 
     async def add_up_positions(self, tensor: Tensor) -> Tensor:
-        """This worker's positions [b, t / n, …] of the sum of a tensor [b, t, …] over its tensor axis."""
+        """Reduce-scatter a tensor [b, t, …] over the tensor axis: this worker's positions [b, t / n, …] of the sum."""
         ranks = self.groups["tensor"]
         return (await self.add_up(tensor, "tensor")).tensor_split(len(ranks), dim=1)[ranks.index(self.rank)].clone()
 
     async def gather_positions(self, tensor: Tensor) -> Tensor:
-        """The positions [b, t / n, …] of all n workers of the tensor axis together, [b, t, …]."""
+        """All-gather the positions [b, t / n, …] of the n workers of the tensor axis into [b, t, …]."""
         parts = [tensor if rank == self.rank else torch.zeros_like(tensor) for rank in self.groups["tensor"]]
         return await self.add_up(torch.cat(parts, dim=1), "tensor")
 
@@ -1152,9 +1160,9 @@ class Node:
     synced: SyncedGradient | None = None
     """computes the gradients if the model has SyncBatchNorm"""
     reads_ahead: int = 0
-    """how many of the following ones each batch names, so that a Dataset can be read in the meantime"""
+    """how many of the following batches each batch names, so that a Dataset can be read in the meantime"""
     wire: torch.dtype | None = None
-    """see `rounded`; None: tensors keep their types"""
+    """the type in which gradients and gathered weights travel (``--wire``); None: tensors keep their types"""
     recomputed_bytes: int = 0
     """with a part of the model: what the backward pass of a block that recomputes itself needs for each sample"""
     activations: int = 0
@@ -1164,17 +1172,17 @@ class Node:
     marked_steps: Sequence[int] = ()
     """of a coordinator: the steps after which the run is evaluated within an epoch, ascending"""
     take_snapshot: Callable[[int], None] = field(default=lambda step: None)
-    """called after each of them"""
+    """called after each of the `marked_steps`"""
     spill: Spill = NO_SPILL
-    """keeps its vectors, in memory or on disk"""
+    """keeps this node's vectors, in memory or on disk"""
     held: Stage = field(init=False)
-    """computes this node's part of the model"""
+    """the stage that this node holds: it computes the node's part of the model"""
     counted: Tensor | None = None
-    """for each parameter of such a part, one over the number of workers that have it, float32 [T]; None: all 1"""
+    """for each parameter of this node's stage, one over the number of workers that have it, float32 [T]; None: all 1"""
 
     @property
     def scaler(self) -> LossScaler | None:
-        """None unless it `scales_loss`."""
+        """The loss scaler of a run in fp16; otherwise None."""
         if not self.scales_loss:
             return None
         return LossScaler(self.kept("loss scale", LossScaler.initial_state()), partial(self.count, overflows=1))
@@ -1202,13 +1210,13 @@ class Node:
     over: bool = False
     """whether the training has ended, perhaps before the last planned epoch or round; coordinators know it first"""
     restored: bool = False
-    """whether it continues from a checkpoint"""
+    """whether this node continues from a checkpoint"""
     _reached: int = 0
     _last_batch: Batch | None = None
 
     @property
     def steps_done(self) -> int:
-        """Counted from the start of the run."""
+        """The number of steps that are done, counted from the start of the run."""
         return self.completed * self.plan.steps_per_epoch + self.begun
 
     async def stay_away(self) -> None:
@@ -1221,11 +1229,11 @@ class Node:
     account: NodeAccount = field(default_factory=NodeAccount)
     """what the cluster writes down about this node"""
     matrix_flops: int = 0
-    """as `vector_bytes`, for the operations in the matrix products of its optimizer"""
+    """operations in the optimizer's matrix products since the last call; the simulation turns them into time"""
     compressions: Counter[Use] = field(default_factory=Counter)
     """how often the compression was used since the last call; the simulation turns this into time, too"""
     arithmetic: Kind = "compute"
-    """the kind of time that its own arithmetic counts as"""
+    """the kind of time that this node's own arithmetic counts as"""
     lap: Callable[[], object] = field(default=lambda: None)
     """on a real clock: book the time since the last call as arithmetic"""
 
@@ -1301,7 +1309,7 @@ class Node:
 
     @property
     def holds_weights(self) -> bool:
-        """Whether it has weights now. A client has none before its first round, or after `forget`."""
+        """Whether this node has weights now. A client has none before its first round, or after `forget`."""
         return self._weights is not None
 
     def saved_numbers(self) -> dict[str, Any]:

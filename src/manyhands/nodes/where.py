@@ -28,7 +28,7 @@ def waits_at(waiting: Coroutine[Any, Any, Any] | BaseException) -> str:
 
 
 def runs_at(frame: FrameType) -> str:
-    """The same for a thread, by its innermost frame; empty if it is not in a strategy."""
+    """The line of a strategy that a thread is running, given its innermost frame; empty if it is not in a strategy."""
     for outer, number in traceback.walk_stack(frame):
         code = outer.f_code
         if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR) and _is_strategy(code.co_filename):

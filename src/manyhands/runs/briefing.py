@@ -131,24 +131,29 @@ def _metric(understood: UnderstoodRecord) -> str:
 def _optimizer(optimizer: OptimizerRecord, with_rates: bool) -> str:
     text = f"the task's {optimizer['name']}" if optimizer["own"] else optimizer["name"]
     if with_rates and (rates := optimizer["rates"]):
-        text += f", lr {rates[0]:g}" + f" to {rates[-1]:g} by group" * (len(rates) > 1)
+        text += f", lr {rates[0]:g}"
+        if len(rates) > 1:
+            text += f" to {rates[-1]:g} by group"
     return f"{text}, and {optimizer['server']} at the server" if optimizer["server"] else text
 
 
 def _scheduler(scheduler: SchedulerRecord) -> str:
     parts = [f"its scheduler steps after each {scheduler['after']}"] if scheduler["after"] else []
-    parts += ["warm-up"] * bool(scheduler["warm_up"])
-    parts += [f"schedule {scheduler['schedule']}"] * (scheduler["schedule"] != "constant")
+    if scheduler["warm_up"]:
+        parts.append("warm-up")
+    if scheduler["schedule"] != "constant":
+        parts.append(f"schedule {scheduler['schedule']}")
     return ", ".join(parts) or "no scheduler"
 
 
 def _recipe(options: Json) -> str:
     """The values in use of the other options for which a model brings its own defaults."""
     unit = "round" if options["rounds"] else "epoch"
+    augmentation = "augmentation" if options["augment"] else "no augmentation"
+    evaluations = "early evaluations" if options["evaluate_early"] else "no early evaluations"
     return (
         f"{_count(options[f'{unit}s'], unit)}, batch size {options['batch_size']:,} per worker, "
-        f"label smoothing {options['loss']['label_smoothing']:g}, {'no ' * (not options['augment'])}augmentation, "
-        f"{'no ' * (not options['evaluate_early'])}early evaluations"
+        f"label smoothing {options['loss']['label_smoothing']:g}, {augmentation}, {evaluations}"
     )
 
 

@@ -163,7 +163,7 @@ def check_ledger(ledger: Json) -> None:
 
 
 def check_partition(partition: Json) -> None:
-    """As `check_ledger`, for ``partition.json``."""
+    """Raise UserError if something that reports read from ``partition.json`` is missing or wrong."""
     check_type(PartitionRecord, partition)
     workers = len(partition["counts"])
     _need_table(partition["counts"], workers, len(partition["classes"]))
@@ -173,7 +173,7 @@ def check_partition(partition: Json) -> None:
 
 
 def check_evaluation(evaluation: Json) -> None:
-    """As `check_ledger`, for ``evaluation.json``. Without classes, it has nothing that reports read."""
+    """Raise UserError if ``evaluation.json`` is damaged. Without classes, it has nothing that reports read."""
     if "classes" not in evaluation:
         return
     check_type(EvaluationRecord, evaluation)
@@ -184,12 +184,12 @@ def check_evaluation(evaluation: Json) -> None:
 
 
 def check_sites(sites: Json) -> None:
-    """As `check_ledger`, for ``sites.json``."""
+    """Raise UserError if something that reports read from ``sites.json`` is missing or wrong."""
     check_type(SitesRecord, sites)
 
 
 def check_episode(episode: Json) -> None:
-    """As `check_ledger`, for ``episode.json``."""
+    """Raise UserError if something that reports read from ``episode.json`` is missing or wrong."""
     pictures = check_type(EpisodeRecord, episode)["pictures"]
     _need(bool(pictures) and all(map(is_picture, pictures)))
 
@@ -199,7 +199,7 @@ _OPERATIONS = {"compute": 3, "send": 3, "receive": 3, "ask": 2, "mean": 4, "end"
 
 
 def check_operations(content: Json) -> None:
-    """As `check_ledger`, for ``operations.json``."""
+    """Raise UserError if something that reports read from ``operations.json`` is missing or wrong."""
     if "unplayable" in content:
         check_type(UnplayableRecord, content)
         return

@@ -293,7 +293,7 @@ class RunFolder:
         return sorted(path for path in (self.path / "checkpoints").glob("[0-9]*") if path.name.isdecimal())
 
     def newest_checkpoint(self) -> tuple[str, int] | None:
-        """Its name, and when it was written; None if there is none."""
+        """The name of the newest checkpoint, and when it was written; None if there is none."""
         return next(((path.name, path.stat().st_mtime_ns) for path in reversed(self.checkpoints())), None)
 
     def read_checkpoints(self) -> Iterator[tuple[dict[str, Any], Path]]:
@@ -320,7 +320,7 @@ class RunFolder:
 
 
 def _read_checkpoint(path: Path) -> tuple[dict[str, Any], Path] | None:
-    """Its state, in the format in which it is stored, and its file of tensors; None if it is damaged."""
+    """A checkpoint's state, in the format in which it is stored, and its file of tensors; None if it is damaged."""
     from safetensors import SafetensorError, safe_open
 
     tensors = path / TENSORS

@@ -518,7 +518,7 @@ class OperationsRecord(TypedDict):
 
 
 class UnplayableRecord(TypedDict):
-    """The same, if the strategy cannot be played on another network."""
+    """``operations.json`` if the strategy cannot be played on another network."""
 
     unplayable: str
 

@@ -26,7 +26,7 @@ class ImagesRecord(TypedDict):
 class TableRecord(TypedDict):
     scaled: bool
     whole: bool
-    """these two are as in `Encoding`"""
+    """``scaled`` and ``whole`` are the fields of the task's `Encoding`"""
     target_shape: list[Count]
     """of one sample"""
     digest: NotRequired[str]
@@ -45,17 +45,18 @@ class Description(TypedDict):
 
 
 def describe(task: Task) -> Description:
-    found = Description(task=task.name, named=names_data(task.name), classes=list(task.classes))
+    description = Description(task=task.name, named=names_data(task.name), classes=list(task.classes))
     samples = task.train if isinstance(task.train, Samples) else None
     if task.encoding:
-        shape = list(samples.targets.shape[1:]) if samples else [1] * (not task.classes)
-        found["table"] = TableRecord(scaled=task.encoding.scaled, whole=task.encoding.whole, target_shape=shape)
+        usual_shape = [] if task.classes else [1]
+        shape = list(samples.targets.shape[1:]) if samples else usual_shape
+        description["table"] = TableRecord(scaled=task.encoding.scaled, whole=task.encoding.whole, target_shape=shape)
         if task.schema:
-            found["table"]["digest"] = Schema.from_json(task.schema.to_json()).digest
+            description["table"]["digest"] = Schema.from_json(task.schema.to_json()).digest
     elif samples and samples.inputs.dtype == torch.uint8 and samples.inputs.dim() == 4:
         mean, std = (None if values is None else list(map(float, values)) for values in (task.mean, task.std))
-        found["images"] = ImagesRecord(shape=list(task.input_shape), mean=mean, std=std)
-    return found
+        description["images"] = ImagesRecord(shape=list(task.input_shape), mean=mean, std=std)
+    return description
 
 
 def save_description(task: Task, folder: RunFolder) -> None:
@@ -80,5 +81,5 @@ def read_schema(folder: Path, table: TableRecord) -> Schema:
 def read_description(folder: Path) -> Description | None:
     """None if the folder has none; raises UserError if it is damaged."""
     file = folder / DESCRIPTION
-    found: Description | None = read_json(file, Description) if file.exists() else None
-    return found
+    description: Description | None = read_json(file, Description) if file.exists() else None
+    return description

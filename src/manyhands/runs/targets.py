@@ -67,7 +67,12 @@ def crossing(run: RunView, target: float, quantity: str = "seconds", *, data: st
 
 def _are_consecutive(run: RunView, before: Json, row: Json) -> bool:
     """Whether the shared model has changed only once between two evaluations. Stale updates arrive one by one."""
-    key = "round" if row.get("round") is not None else "exchange" if "exchange" in row else "step"
+    if row.get("round") is not None:
+        key = "round"
+    elif "exchange" in row:
+        key = "exchange"
+    else:
+        key = "step"
     first, second = finite(before.get(key)), finite(row.get(key))
     return first is not None and second == first + 1 and not staleness(run)
 

@@ -123,7 +123,7 @@ class TensorFile(Mapping[str, Tensor]):
         return view
 
     def shape_of(self, name: str) -> torch.Size:
-        """That of a tensor, without reading it."""
+        """The shape of a tensor, without reading it."""
         return torch.Size(self._entries[name].shape)
 
     def __getitem__(self, name: str) -> Tensor:

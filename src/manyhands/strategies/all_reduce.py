@@ -1,3 +1,5 @@
+"""Synchronous data parallelism, as in DistributedDataParallel. It is the simplest example of a strategy."""
+
 from dataclasses import dataclass
 from math import prod
 from typing import TYPE_CHECKING, Literal
@@ -42,7 +44,7 @@ class AllReduce(Strategy):
                 before = node.parameters.clone()
                 await node.learn(batch)
                 node.parameters.copy_(before + await adasum(node, node.parameters - before))
-            elif node.own_update and node.everybody == 1:
+            elif node.own_update and node.everybody == 1:  # the task's own update gives no gradient to average
                 await node.learn(batch)
             else:
                 node.step(await node.mean_gradient(batch, self.collective))
@@ -88,7 +90,7 @@ async def adasum(node: "Node", vector: "Tensor") -> "Tensor":
     assert workers & (workers - 1) == 0, f"{workers} workers are not a power of two"
     sizes = [prod(shape) for shape in node.layout.shapes] or [len(vector)]
     for power in range(workers.bit_length() - 1):
-        partner = node.workers[node.place ^ 1 << power]
+        partner = node.workers[node.place ^ (1 << power)]
         await node.send(partner, vector)
         (other,) = await node.receive(partner)
         vector = vector.clone()

@@ -72,7 +72,7 @@ class Strategy(Component):
     evaluates_while_training: ClassVar[bool] = False
     """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""
     needs: ClassVar[frozenset[Call]] = frozenset()
-    """which of the calls it makes that a cluster may lack (`manyhands.nodes.calls`); such a cluster refuses the run"""
+    """the calls of the strategy that a cluster may lack (`manyhands.nodes.calls`); such a cluster refuses the run"""
     symmetric: ClassVar[bool] = False
     """whether all workers do the same, and meet only in collective operations; dry runs then simulate one for all"""
     supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
@@ -93,7 +93,7 @@ class Strategy(Component):
     steps_locally: ClassVar[bool] = True
     """with rounds: whether clients take local steps, so that it makes sense to evaluate their own weights"""
     divides_by_lr: ClassVar[bool] = False
-    """whether it divides steps by their learning rate, so that the optimizer must have a single one"""
+    """whether the strategy divides steps by their learning rate, so that the optimizer must have a single one"""
     contrastive: ClassVar[bool] = False
     """whether clients add a contrastive term to their loss, which only PyTorch can compute"""
     needs_last_layer: ClassVar[bool] = False
@@ -106,13 +106,13 @@ class Strategy(Component):
     sharded: ClassVar[bool] = False
     """whether each server holds only a part of the weights"""
     shares_weights: ClassVar[bool] = False
-    """whether each worker owns only a part of the weights, as with ZeRO"""
+    """whether each worker owns only a shard of the weights, as with ZeRO"""
     divisible: ClassVar[bool] = False
-    """whether it works with `--mesh`, where several workers hold each copy of the model together"""
+    """whether the strategy works with `--mesh`, where several workers hold each copy of the model together"""
     rounds_to_wire: ClassVar[bool] = False
-    """whether it sends everything through calls that follow `--wire`, such as `Node.mean_gradient`"""
+    """whether the strategy sends everything through calls that follow `--wire`, such as `Node.mean_gradient`"""
     divided_axis: ClassVar[Literal["", "pipeline", "tensor"]] = ""
-    """the axis of `--mesh` that the strategy is about"""
+    """the axis of `--mesh` along which the strategy divides the model"""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -120,13 +120,15 @@ class Strategy(Component):
             cls.symmetric = vars(cls).get("symmetric", False)
 
     def __post_init__(self) -> None:
-        """Reads texts, and raises UserError for a wrong option; strategies that check more call this first."""
+        """Parse options that are texts, and raise UserError for a wrong one. Subclasses call this first."""
         accept_fields(self, "--strategy.", f" of {self.name}")
 
     async def worker(self, node: "Node") -> None:
+        """What each worker does, from the start of the training to its end."""
         raise NotImplementedError
 
     async def server(self, node: "Node") -> None:
+        """What each server does, if the strategy has `servers`."""
         raise NotImplementedError
 
     @property
@@ -152,7 +154,8 @@ class Strategy(Component):
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:
         """Correct what nodes keep about each other, because workers have crashed or returned.
 
-        ``kept``: change these dictionaries. ``present``: the workers that are there now. ``samples``: of each worker.
+        ``kept``: change these dictionaries. ``present``: the workers that are there now. ``samples``: how many each
+        worker holds.
         """
 
     @property
@@ -179,13 +182,13 @@ class Strategy(Component):
     # ---- Timing
 
     def delay(self, workers: int) -> float:
-        """How many updates old the weights of a gradient are on average when it is used."""
+        """The mean staleness: how many updates old the weights of a gradient are when it is used."""
         return 0.0
 
     def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
         """For options that can make the training diverge: the largest values that are safe.
 
-        ``shapes``: of the layers. `manyhands.experiment.stability` warns of larger values.
+        ``shapes``: the shapes of the layers. `manyhands.experiment.stability` warns of larger values.
         """
         return {}
 

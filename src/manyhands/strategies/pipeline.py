@@ -44,12 +44,12 @@ class Pipeline(DividedModel):
         most = blocks // self.schedule.chunks
         stages = max(size for size in range(1, workers + 1) if workers % size == 0 and size <= max(1, most))
         if stages == 1 < workers:
-            each = f" with {self.schedule.chunks} chunks per worker" if self.schedule.chunks > 1 else ""
+            chunks = f" with {self.schedule.chunks} chunks per worker" if self.schedule.chunks > 1 else ""
+            model = f"a model with {blocks} {'block' if blocks == 1 else 'blocks'}"
+            if most > 1:
+                raise UserError(f"{workers} workers cannot form pipelines{chunks} for {model}: use --workers {most}")
             raise UserError(
-                f"{workers} workers cannot form pipelines{each} for a model with {blocks} "
-                f"{'block' if blocks == 1 else 'blocks'}: use --workers {most}"
-                * (most > 1)
-                or f"a model with {blocks} {'block' if blocks == 1 else 'blocks'} is too short for a pipeline{each}: "
+                f"{model} is too short for a pipeline{chunks}: "
                 "it must be an nn.Sequential or have an nn.ModuleList with more blocks, which pass on one tensor"
             )
         return Mesh(data=workers // stages, pipeline=stages)

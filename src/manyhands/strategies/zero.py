@@ -65,7 +65,10 @@ class Zero(DividedModel):
         return own
 
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
-        """The same, block by block: no worker ever has all gradients or, in stage 3, all weights."""
+        """The mean gradient for this worker's share of the weights, computed and averaged block by block.
+
+        No worker ever has all gradients or, in stage 3, all weights.
+        """
         means, parts = Means(node, self.overlap), node.micro_batches(batch)
         if node.weighing:  # gradients cannot be weighed after they are averaged
             for part in parts if node.global_mean else parts[1:]:

@@ -51,7 +51,7 @@ class ForwardWork:
 
 
 def loss_work(outputs: float) -> ForwardWork:
-    """Of a cross-entropy in float32, for a model with so many outputs of 16 bits: it converts them, then normalises."""
+    """The work of a float32 cross-entropy on this many outputs of 16 bits: it converts them, then normalises."""
     return ForwardWork(activations=7 * outputs, calls=3)
 
 

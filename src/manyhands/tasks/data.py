@@ -325,7 +325,7 @@ def _words_in(column: Any) -> list[str]:
 
 
 def _class_names(dataset: Any) -> tuple[str, ...]:
-    """As torchvision and Hugging Face list them."""
+    """The names of a dataset's classes, where torchvision and Hugging Face keep them; empty if it has none."""
     features = getattr(dataset, "features", None)
     if isinstance(features, Mapping) and (key := target_key(features)):
         return tuple(getattr(features[key], "names", ()))

@@ -30,7 +30,7 @@ class Loader:
 
 @dataclass(frozen=True, eq=False)
 class Loaders:
-    """Those of a task's training samples: one for all, or one for each client."""
+    """The settings of the DataLoaders of a task's training samples: one for all, or one for each client."""
 
     each: tuple[Loader, ...] = (Loader(),)
     owners: Indices | None = None
@@ -43,11 +43,12 @@ class Loaders:
         """Raises UserError if its weights do not suit its dataset."""
         batches, dataset = loader.batch_sampler, loader.dataset
         sampler: Any = getattr(batches, "sampler", batches)
+        seeds_readers = loader.num_workers and loader.worker_init_fn
         options = Loader(
             batch_size=getattr(batches, "batch_size", None),
             drops_last=bool(getattr(batches, "drop_last", False)),
             readers=loader.num_workers,
-            ignored=("its own seeds, not worker_init_fn",) * bool(loader.num_workers and loader.worker_init_fn),
+            ignored=("its own seeds, not worker_init_fn",) if seeds_readers else (),
         )
         order = getattr(type(sampler), "__iter__", None)
         weighted = order is torch_data.WeightedRandomSampler.__iter__
@@ -64,12 +65,13 @@ class Loaders:
         else:
             usual = isinstance(sampler, torch_data.SubsetRandomSampler | Sequence)
             unknown = "" if usual or isinstance(dataset, torch_data.IterableDataset) else type(sampler).__name__
-        instead = (f"its own random order, not the {unknown}",) * bool(unknown)
-        return cls((replace(options, ignored=options.ignored + instead),))
+        if unknown:
+            options = replace(options, ignored=(*options.ignored, f"its own random order, not the {unknown}"))
+        return cls((options,))
 
     @classmethod
     def joined(cls, clients: Sequence["Loaders | None"], sizes: Sequence[int]) -> Self | None:
-        """Of clients with so many samples, each after the other."""
+        """Join the loaders of clients whose samples follow each other; ``sizes`` has their numbers of samples."""
         if not any(clients):
             return None
         parts = [one or cls() for one in clients]
@@ -86,8 +88,8 @@ class Loaders:
         )
 
     def select(self, places: Indices) -> Self:
-        """Those of the samples at these positions."""
-        owners, chances = (None if one is None else one[places] for one in (self.owners, self.chances))
+        """The loaders for only the samples at these positions."""
+        owners, chances = (None if array is None else array[places] for array in (self.owners, self.chances))
         return replace(self, owners=owners, chances=chances)
 
     def fit(self, samples: Any) -> bool:
@@ -122,9 +124,11 @@ class Loaders:
 
     def replaced(self, batch_size: int) -> str:
         """What differs in a run with this batch size, in one line; empty if nothing does."""
-        sizes = sorted({one.batch_size or batch_size for one in self.each} - {batch_size})
-        others = " or ".join(map(str, sizes[:3]))
-        differences = [f"batches of {batch_size} samples (--batch-size), not {others}"] * bool(sizes)
+        sizes = sorted({loader.batch_size or batch_size for loader in self.each} - {batch_size})
+        differences = []
+        if sizes:
+            others = " or ".join(map(str, sizes[:3]))
+            differences.append(f"batches of {batch_size} samples (--batch-size), not {others}")
         differences += dict.fromkeys(text for loader in self.each for text in loader.ignored)
         return f"the run differs from the DataLoader: it uses {', and '.join(differences)}" if differences else ""
 

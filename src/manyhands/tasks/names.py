@@ -12,7 +12,7 @@ from manyhands.tasks.plugins import tabular, zoo
 from manyhands.tasks.suffixes import COMPRESSIONS, SUFFIXES
 
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
-"""the built-in ones; ``gym:NAME`` is one of Gymnasium"""
+"""the built-in environments; ``gym:NAME`` is one of Gymnasium"""
 GYM, HUB = "gym:", "hf:"
 NO_TABLE = "table"
 """in place of a file, for a server of sites that has no data: ``table/logistic``"""

@@ -74,7 +74,8 @@ def micro_sizes(samples: int, micro_batch: int | None) -> list[int]:
     if micro_batch is None or samples <= micro_batch:
         return [samples]
     full, rest = divmod(samples, micro_batch)
-    return [micro_batch] * full + [rest] * (rest > 0)
+    sizes = [micro_batch] * full
+    return [*sizes, rest] if rest else sizes
 
 
 @dataclass(frozen=True, eq=False, kw_only=True, slots=True)
@@ -93,7 +94,8 @@ class Drawing:
     @property
     def kept(self) -> int:
         """The samples in a pass that are not dropped."""
-        return self.length - self.length % self.batch_size * self.drops_last
+        dropped = self.length % self.batch_size if self.drops_last else 0
+        return self.length - dropped
 
     def order(self, samples: np.ndarray, *purpose: int | str) -> np.ndarray:
         """The ``length`` samples of a pass. Without replacement, none comes again before all others have come."""

@@ -14,7 +14,7 @@ from manyhands.errors import UserError
 from manyhands.tasks.spelling import listed, tidy
 
 SCHEMA = "schema.json"
-"""its name beside a model"""
+"""the name of the file beside a model"""
 FORMAT = 1
 LARGEST = 3.4e38
 """of the numbers in a table, which become float32"""
@@ -106,7 +106,7 @@ class Schema:
 
     @classmethod
     def from_json(cls, content: Any) -> Self:
-        """The inverse of `to_json`; raises UserError if anything is wrong."""
+        """Make a schema from the content of a ``schema.json``; raises UserError if anything is wrong."""
         if check_type(dict, content, "a schema").get("format", FORMAT) != FORMAT:
             raise UserError("this schema is from a later version of manyhands: upgrade it")
         _check_keys(check_type(_SchemaRecord, content), _SchemaRecord, "the schema")
@@ -138,7 +138,7 @@ class Schema:
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """Their names; empty for a regression."""
+        """The names of the classes; empty for a regression."""
         return self.target.categories
 
     @property
@@ -148,26 +148,25 @@ class Schema:
 
     @property
     def scaling(self) -> tuple[list[float], list[float]]:
-        """The mean and the standard deviation for each of these numbers."""
+        """The mean and the standard deviation for each number that the model gets."""
         columns = [column for column in self.inputs for _ in range(column.width)]
         return [column.mean for column in columns], [column.std for column in columns]
 
     @property
     def digest(self) -> str:
         """A short text that is the same if the inputs and outputs of a model mean the same."""
-        columns = [(one.name, one.categories, one.mean, one.std) for one in self.inputs]
+        columns = [(column.name, column.categories, column.mean, column.std) for column in self.inputs]
         about = columns, self.classes, self.target.mean, self.target.std, self.normalise
         return hashlib.sha256(repr(about).encode()).hexdigest()[:16]
 
     def topics(self) -> dict[str, str]:
         """The target, the inputs of each type, and the skipped columns, in words."""
         kind = f"with the classes {listed(self.classes)}" if self.classes else "a number"
-        found = {"target": f"{self.target.name}, {kind}"}
+        topics = {"target": f"{self.target.name}, {kind}"}
         for kind, title in _TITLES.items():
-            own = [column for column in self.inputs if column.type == kind]
-            names = [one.name + f" ({listed(one.categories, 4)})" * bool(one.categories) for one in own]
-            found[title] = listed(names, 12 if kind == "category" else 40)
-        return {topic: text for topic, text in (found | {"skipped": self._reasons}).items() if text}
+            names = [_with_categories(column) for column in self.inputs if column.type == kind]
+            topics[title] = listed(names, 12 if kind == "category" else 40)
+        return {topic: text for topic, text in (topics | {"skipped": self._reasons}).items() if text}
 
     def lines(self) -> list[str]:
         return [f"{topic}: {text}" for topic, text in self.topics().items()]
@@ -194,6 +193,11 @@ class Encoding:
     orders: tuple[tuple[str, int, int, tuple[int, ...]], ...] = ()
     """for each DataFrame whose columns had another order: its part of the data, the start and end of its rows there,
     and that order"""
+
+
+def _with_categories(column: Column) -> str:
+    """The name of a column, and its first categories if it has any."""
+    return f"{column.name} ({listed(column.categories, 4)})" if column.categories else column.name
 
 
 def _check_keys(record: Mapping[str, Any], kind: type, owner: str) -> None:

@@ -317,7 +317,9 @@ class Items(Source):
             # A function that pads or pops in place must not change the items of a list for good.
             return self.collate(map_leaves(_copied, items) if isinstance(self.dataset, list) else items)
         except Exception as error:
-            some = ", ".join(map(str, rows[:8])) + ", …" * (len(rows) > 8)
+            some = ", ".join(map(str, rows[:8]))
+            if len(rows) > 8:
+                some += ", …"
             raise UserError(f"collate fails for the items {some} of {self.name}: {in_one_line(error)}") from error
 
     def example(self, count: int) -> Any:
@@ -332,7 +334,7 @@ class Items(Source):
 
     @cached_property
     def _labels(self) -> Indices | None:
-        """Those that the dataset lists, if some items confirm them: it may change them when it reads an item."""
+        """The labels that the dataset lists, if some items confirm them: it may change them when it reads an item."""
         listed = listed_labels(self.dataset)
         if listed is None:
             return None
@@ -359,7 +361,7 @@ class Items(Source):
         return int(targets) if are_classes(targets) and len(targets) == 1 else None
 
     def for_evaluation(self, test: Source) -> "Items":
-        """The same items, collated like the test samples if their own ``collate`` mixes the classes."""
+        """A source for evaluating these items: it collates like ``test`` if their own ``collate`` mixes the classes."""
         mixes = self.collate and not are_classes(targets_of(self.example(2))) and self._label(0) is not None
         if mixes and are_classes(targets_of(test.example(1))):
             return replace(self, collate=getattr(test, "collate", None), keeps_collate=True)
@@ -377,7 +379,7 @@ class Items(Source):
 
     @cached_property
     def digest(self) -> str:
-        """Of all items if they are in memory; otherwise of their number, some of them, and the labels if listed."""
+        """A digest of all items if they are in memory; otherwise of their number, a few items, and listed labels."""
         if isinstance(self.dataset, Columns | list):
             content = getattr(self.dataset, "tensors", self.dataset)
         else:
@@ -401,7 +403,7 @@ class Items(Source):
         return Samples.of(tuple(map(torch.cat, zip(*batches, strict=True))))
 
     def listed(self) -> "Items":
-        """The same items, each read once, in a list."""
+        """Read each item once, and return a source that keeps them in a list."""
         with seeds.seeded(0):
             items = [item for _, part in self._pass() for item in self._items(self.places[part].tolist())]
         return replace(self, dataset=items, places=np.arange(len(items)))

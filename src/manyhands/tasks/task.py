@@ -1,7 +1,7 @@
 """A task: data, a model, a loss and metrics."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -79,8 +79,9 @@ def _changed(build: Callable[[], nn.Module], change: Callable[[nn.Module], nn.Mo
 
 def _like(optimizer: Any, original: nn.Module, model: nn.Module) -> Any:
     """The optimizer of a model, for a copy of this model."""
-    own = dict(model.named_parameters())
-    return deepcopy(optimizer, {id(one): own[name] for name, one in original.named_parameters() if name in own})
+    copies = dict(model.named_parameters())
+    replacements = {id(parameter): copies[name] for name, parameter in original.named_parameters() if name in copies}
+    return deepcopy(optimizer, replacements)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -95,10 +96,10 @@ class Task:
     model: Callable[[], nn.Module]
     """a module, which is copied, or a class or function that makes one"""
     train: Source = NO_DATA
-    """only the server of ``--cluster sites`` can do without data"""
+    """the training data; only the server of ``--cluster sites`` can do without them"""
     test: Source = NO_DATA
     validation: Source | None = None
-    """what ``--until``, ``--patience``, ``--keep best`` and tuning look at"""
+    """the data that ``--until``, ``--patience``, ``--keep best`` and tuning look at"""
     collate: Collate | None = None
     """makes a batch from a list of items; default: that of the DataLoader, or torch's"""
     step: Callable[[Any, Any], Any] | None = None
@@ -108,14 +109,14 @@ class Task:
     """``test_step(model, batch)`` is for test and validation data. It returns what ``step`` may return, or only
     ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
     test_batch_size: int | None = None
-    """of evaluations; default: that of the DataLoader of the test or validation data, or as many as fit"""
+    """the batch size of evaluations; default: that of the test or validation DataLoader, or as many as fit"""
     update: Callable[[Any, Any, Any], Any] | None = None
     """``update(model, optimizer, batch)`` is the whole body of your loop, with its backward passes and the steps of its
     optimizers, and returns the loss. It needs one worker, or a strategy that exchanges only weights"""
     name: str = ""
     """default: ``custom/`` and the model's name"""
     classes: tuple[str, ...] = ()
-    """names; default: those in the data, or the class numbers"""
+    """the names of the classes; default: those in the data, or the class numbers"""
     loss: Callable[[Any, Any], Tensor] | None = None
     """compares outputs with targets, and returns one number for the batch or for each sample; default: the loss that
     the model returns, or the cross-entropy"""
@@ -129,7 +130,7 @@ class Task:
     """a function that makes a ``torch.optim`` optimizer for the model, or a list of them; or a built-in optimizer. The
     run can choose another one. Default: that of a LightningModule, or of the strategy"""
     scheduler: Callable[..., Any] | None = None
-    """a function that makes a scheduler of torch or timm for that optimizer. If it takes a second argument, that is
+    """a function that makes a scheduler of torch or timm for the optimizer. If it takes a second argument, that is
     the number of times that the scheduler will step"""
     scheduler_interval: Literal["step", "epoch"] = "step"
     """when the scheduler steps: after each step of the optimizer, or after each epoch or round"""
@@ -140,40 +141,40 @@ class Task:
     """whether inputs of type uint8, or the first of several, are divided by 255. Default: yes, unless the model is seen
     to scale them itself; a step gets them as they are, unless the task has ``mean`` or ``augmentation``"""
     mean: tuple[float, ...] | None = None
-    """per channel (dimension 1 of a batch), to normalise the inputs, or the first of several, after that scaling"""
+    """per channel (dimension 1 of a batch), to normalise the inputs, or the first of several, after ``scale_inputs``"""
     std: tuple[float, ...] | None = None
     augmentation: Augmentation | None = None
-    """of training images; of several inputs, it changes only the first"""
+    """random changes of the training images; of several inputs, it changes only the first"""
     groups: Any = None
     """natural group of each training sample, whole numbers or names [n], for the partition `groups`"""
     test_groups: Any = None
-    """the same for the test samples; the partition `groups` then tests each worker on its own groups"""
+    """natural group of each test sample; the partition `groups` then tests each worker on its own groups"""
     schema: Schema | None = None
     """the names, types, categories and scaling of the columns of tables, or the path of a ``schema.json``; default:
     what the training tables show"""
     acting: Acting | None = None
-    """how the workers make their own data; the training samples are then empty, and the test samples are the seeds of
-    episodes (`manyhands.acting_task`)"""
+    """for reinforcement learning: how the workers collect rollouts. The training samples are then empty, and the test
+    samples are the seeds of episodes (`manyhands.acting_task`)"""
 
     # The task and the preparation of a run fill these in.
     clients: tuple[str, ...] = field(default=(), repr=False)
-    """their names, if each has its own dataset; `groups` then has their numbers"""
+    """the names of the clients, if each has its own dataset; `groups` then has their numbers"""
     inferred_clients: tuple[str, ...] = field(default=(), repr=False)
     """the parts of the data whose equally long pairs are taken as clients"""
     syncs_norms: bool = field(default=True, repr=False)
     """false for a stored run in which SyncBatchNorm was each worker's own batch norm"""
     validation_groups: Any = field(default=None, repr=False)
     loader_batch_sizes: Mapping[str, int] = field(default_factory=dict, repr=False)
-    """by the name of each part of the data that came with a DataLoader"""
+    """the batch size of each part of the data that came with a DataLoader, by the name of the part"""
     encoding: Encoding | None = field(default=None, repr=False)
     loader: Loaders | None = field(default=None, repr=False)
-    """of the training data, if they came with one"""
+    """the settings of the DataLoader, if the training data came with one"""
     notes: tuple[str, ...] = field(default=(), repr=False)
     """what a run does differently from the user's own loop, a line each"""
     profile: Profile | None = field(default=None, repr=False)
-    """what the examination has observed"""
+    """what the examination, a trial of the model before the training, has observed"""
     traits: Traits | None = field(default=None, repr=False)
-    """those of the profile. Without one, what is known so far: the server of sites has no samples to examine."""
+    """the traits in ``profile``, or what is known without one: the server of sites has no samples to examine"""
 
     def __post_init__(self) -> None:
         if self.profile:
@@ -210,13 +211,9 @@ class Task:
         self._set(name=self.name or f"custom/{label}")
         if isinstance(model, nn.Module):
             self._set(model=partial(copy_of, model))
-        several = optimizer if isinstance(optimizer, list | tuple) and optimizer else [optimizer]
-        if all(isinstance(one, torch.optim.Optimizer) for one in several):
-            if any(isinstance(inner, torch.optim.Optimizer) for one in several for inner in vars(one).values()):
-                raise UserError("an optimizer that wraps another cannot be copied: write optimizer=lambda model: …")
-            own = set(model.parameters()) if isinstance(model, nn.Module) else set()
-            if not all(one in own for each in several for group in each.param_groups for one in group["params"]):
-                raise UserError("the optimizer has parameters of another model: write optimizer=lambda model: …")
+        optimizers = optimizer if isinstance(optimizer, list | tuple) and optimizer else [optimizer]
+        if all(isinstance(given, torch.optim.Optimizer) for given in optimizers):
+            _check_can_be_copied(optimizers, model)
             self._set(optimizer=partial(_like, optimizer, model))
         forms = {
             "model": "a module, or a function that makes one",
@@ -246,19 +243,20 @@ class Task:
             raise UserError(f"reduction must be 'mean' or 'sum', not {self.reduction!r:.60}")
         if not isinstance(self.scale_inputs, bool | None):
             raise UserError(f"scale_inputs must be True or False, not {self.scale_inputs!r:.60}")
-        if isinstance(self.loss, nn.Module) and any(one.requires_grad for one in self.loss.parameters()):
+        if isinstance(self.loss, nn.Module) and any(weight.requires_grad for weight in self.loss.parameters()):
             raise UserError(
                 "the loss has trainable parameters, which workers would not share: make it a part of the model and "
                 "call it in step=, or freeze it with requires_grad_(False)"
             )
 
     def _take_values(self) -> None:
-        """One value stands for a tuple of one, and a number of classes for their numbers."""
+        """Expand short forms: one value stands for a tuple of one, and a number of classes for their numbers."""
         given: dict[str, Any] = vars(self)
         if not isinstance(classes := given["classes"], Guess):
             self._set(classes=tuple(map(str, range(classes) if isinstance(classes, int) else classes)))
         self._set(**{name: (given[name],) for name in ("mean", "std") if isinstance(given[name], int | float)})
-        self._set(name=str(self.name), statistics=(one,) if isinstance(one := given["statistics"], str) else tuple(one))
+        statistics = given["statistics"]
+        self._set(name=str(self.name), statistics=(statistics,) if isinstance(statistics, str) else tuple(statistics))
 
     def _listed(self, given: Mapping[str, Any]) -> tuple[str, ...]:
         """The parts of the data that are lists with a pair of tensors for each client."""
@@ -292,7 +290,7 @@ class Task:
         self._set(loader_batch_sizes={**self.loader_batch_sizes, **sizes})
 
     def batch_size_of(self, part: Literal["test", "validation"]) -> int | None:
-        """The batch size for these data, if the user has chosen one."""
+        """The batch size for the test or the validation data, if the user has chosen one."""
         return self.test_batch_size or self.loader_batch_sizes.get(part) or self.loader_batch_sizes.get("test")
 
     def _guess(self, chosen: tuple[str, ...], listed: tuple[str, ...]) -> None:
@@ -305,7 +303,9 @@ class Task:
         if "train" in tensors and self.loss is None and self.step is None:
             classes = self._classes_in({"train": tensors["train"]} if self.test_step else tensors, classes)
         metrics = () if isinstance(self.metrics, Guess) else as_measures(self.metrics)
-        usual = ACCURACY if classes or (self.loss is None and self.step is None and not tensors) else LOSS
+        has_default_loss = self.loss is None and self.step is None
+        may_classify = has_default_loss and not tensors  # only the examination will see the targets
+        usual = ACCURACY if classes or may_classify else LOSS
         self._set(classes=classes, metrics=metrics or Guess([usual]))
 
     def _classes_in(self, tensors: Mapping[str, Samples], classes: tuple[str, ...]) -> tuple[str, ...]:
@@ -328,9 +328,9 @@ class Task:
             problem = f"targets must be from 0 to {count - 1}, one for each class, not {bottom if bottom < 0 else top}"
         module = without_weights(self.model)
         if not (hasattr(module, "training_step") or hasattr(module, "config")):  # these bring their own loss
-            raise UserError(
-                problem + " or test_step=, with which it is evaluated" * bool(self.update and "loss" in problem)
-            )
+            if self.update and "loss" in problem:
+                problem += " or test_step=, with which it is evaluated"
+            raise UserError(problem)
         return Guess()
 
     @property
@@ -384,7 +384,7 @@ class Task:
 
     @property
     def original_model(self) -> Callable[[], nn.Module]:
-        """``model`` before any `with_model`."""
+        """The function that makes the model, without the changes of `with_model`."""
         make = self.model
         while isinstance(make, partial) and hasattr(make, "__wrapped__"):
             make = make.__wrapped__
@@ -397,7 +397,7 @@ class Task:
     # ---- other tasks from this one
 
     def first(self, count: int) -> "Task":
-        """The same task with the first ``count`` of its training samples, or all if there are fewer.
+        """A copy of the task with the first ``count`` training samples, or all if there are fewer.
 
         If each client has its own dataset, each keeps the same share of it.
         """
@@ -411,11 +411,11 @@ class Task:
         return replace(self, train=train, groups=groups, loader=self.loader_of(np.arange(len(train))))
 
     def loader_of(self, places: Indices) -> Loaders | None:
-        """``loader`` for a task with the training samples at these positions."""
+        """The settings of the DataLoaders for only the training samples at these positions; None if there are none."""
         return self.loader.select(places) if self.loader else None
 
     def first_tests(self, count: int) -> "Task":
-        """As `first`, for the test samples."""
+        """A copy of the task with the first ``count`` test samples, or all if there are fewer."""
         if self.clients and self.test_groups is not None:
             places = _first_of_each(self.test_groups, count)
             return replace(self, test=self.test.select(places), test_groups=self.test_groups[places])
@@ -423,7 +423,7 @@ class Task:
         return replace(self, test=self.test.first(count), test_groups=groups)
 
     def without_streams(self, samples: int | None, test_samples: int | None) -> "Task":
-        """The same task after its streams have been read, to their end or to these numbers of samples."""
+        """A copy of the task whose IterableDatasets have been read, to their end or to these numbers of samples."""
         limits = {"train": samples, "validation": test_samples, "test": test_samples}
         streams = {name: part for name, part in self._parts.items() if isinstance(part, ItemStream)}
         read: dict[str, Any] = {name: part.first(limits[name] or len(part)) for name, part in streams.items()}
@@ -434,7 +434,7 @@ class Task:
         return replace(self, **read, notes=(*self.notes, *notes)) if read else self
 
     def without_open_files(self, holds: Callable[[Source], bool]) -> "Task":
-        """The same task after the Datasets that other processes cannot get have been read."""
+        """A copy of the task in which the Datasets that other processes cannot get have been read into memory."""
         stuck = {name: part for name, part in self._parts.items() if isinstance(part, Items) and holds(part)}
         read: dict[str, Any] = {name: part.listed() for name, part in stuck.items()}
         notes = [
@@ -445,7 +445,7 @@ class Task:
         return replace(self, **read, notes=(*self.notes, *notes)) if read else self
 
     def with_validation(self, share: float) -> "Task":
-        """The same task with a share of its training samples as validation data: in every run the same ones.
+        """A copy of the task with a fraction of its training samples as validation data, the same in every run.
 
         Each group keeps at least one training sample. Raises UserError if that leaves none for one of the two.
         """
@@ -472,13 +472,13 @@ class Task:
         )
 
     def with_model(self, change: Callable[[nn.Module], nn.Module]) -> "Task":
-        """The same task with another model: what ``change`` returns for the one that the task makes."""
+        """A copy of the task that passes each new model through ``change``, and uses what that returns."""
         model = partial(_changed, self.model, change)
         model.__wrapped__ = self.model  # type: ignore[attr-defined]  # this is the code that counts for a run
         return replace(self, model=model)
 
     def to(self, device: torch.device) -> "Task":
-        """The same task with its loss, and the samples that it has in memory, on ``device``."""
+        """A copy of the task with its loss, and the samples that it has in memory, on ``device``."""
         moved: dict[str, Any] = {name: part.to(device) for name, part in self._parts.items()}
         if isinstance(self.loss, nn.Module) and device.type != "cpu":  # it may have class weights
             moved["loss"] = copy_of(self.loss).to(device)
@@ -520,7 +520,7 @@ class Task:
         return self.unpack(self.train.example(count))
 
     def test_example(self, most: int) -> Any:
-        """The same of the first test samples, and no more than a batch of them."""
+        """A batch of the first test samples, as the model and the loss take it; no larger than a test batch."""
         return self.unpack(self.test.example(min(most, self.batch_size_of("test") or most)))
 
     def prepared(self, limit: int) -> Tensor | None:
@@ -596,6 +596,17 @@ def learning_by(task: Task, algorithm: str) -> Task:
     return replace(task, train=train, loss=acting.algorithm.loss, optimizer=acting.algorithm.optimizer, acting=acting)
 
 
+def _check_can_be_copied(optimizers: Sequence[torch.optim.Optimizer], model: object) -> None:
+    """Raise UserError unless these optimizers of torch can be copied along with the model."""
+    attributes = [value for optimizer in optimizers for value in vars(optimizer).values()]
+    if any(isinstance(value, torch.optim.Optimizer) for value in attributes):
+        raise UserError("an optimizer that wraps another cannot be copied: write optimizer=lambda model: …")
+    parameters = set(model.parameters()) if isinstance(model, nn.Module) else set()
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    if not all(parameter in parameters for group in groups for parameter in group["params"]):
+        raise UserError("the optimizer has parameters of another model: write optimizer=lambda model: …")
+
+
 def _first_of_each(groups: Indices, count: int) -> Indices:
     """The positions of ``count`` samples: the first ones of each group, and the same share of each."""
     sizes, order = np.bincount(groups), np.argsort(groups, kind="stable")
@@ -607,6 +618,6 @@ def _check_alike(train: Samples, other: Samples, name: str) -> None:
     """Raise UserError if samples differ from the training samples in type or shape."""
     for what in ("targets", "inputs"):
         tensors = [[part.targets] if what == "targets" else part.all_inputs for part in (train, other)]
-        kinds = [", ".join(f"{one.dtype} {list(one.shape[1:])}" for one in own) for own in tensors]
+        kinds = [", ".join(f"{tensor.dtype} {list(tensor.shape[1:])}" for tensor in part) for part in tensors]
         if kinds[0] != kinds[1]:
             raise UserError(f"training and {name} {what} differ in type or shape: {kinds[0]} and {kinds[1]}")

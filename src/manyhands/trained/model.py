@@ -133,7 +133,7 @@ class TrainedModel:
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """Their names, in the order of the model's outputs."""
+        """The names of the classes, in the order of the model's outputs."""
         return tuple(self._description["classes"])
 
     def predict(self, data: Any) -> Predictions:

@@ -17,7 +17,7 @@ from manyhands.errors import UserError
 from manyhands.runs.model_description import TableRecord
 from manyhands.system.terminal import warn
 from manyhands.tasks.datasets import hub, hub_images
-from manyhands.tasks.datasets.fine_tuning import TEXTS, TextBatch
+from manyhands.tasks.datasets.fine_tuning import TEXTS, TextBatch, input_columns
 from manyhands.tasks.datasets.folders import files_in
 from manyhands.tasks.datasets.image_folder import images_among
 from manyhands.tasks.datasets.image_table import FILES, paths_in
@@ -73,10 +73,9 @@ def of_table(data: Any, schema: Schema, record: TableRecord, trained: Mapping[st
 def of_texts(data: Any, collate: TextBatch, classes: Sequence[str], options: Mapping[str, str]) -> NewData:
     """From a table with the columns that the ``options`` of a task name."""
     rows, given = _rows(data, {"header": "true"})[0], options.get("inputs", "")
-    wanted = [[one] for one in ([given] if rows.find([given]) else given.split("+"))] if given else [list(TEXTS)]
-    columns = [rows.texts(rows.column("inputs", names)) for names in wanted]
+    columns = [rows.texts(column) for column in input_columns(rows, given, TEXTS)]
     items = [{"inputs": texts, "labels": 0} for texts in zip(*columns, strict=True)]
-    batches = ({key: one for key, one in collate(some).items() if key != "labels"} for some in _in_batches(items))
+    batches = ({key: value for key, value in collate(batch).items() if key != "labels"} for batch in _in_batches(items))
     return NewData(rows, batches, *_classes(rows.file, _labels(rows, options), classes))
 
 

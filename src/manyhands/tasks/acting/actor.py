@@ -26,7 +26,7 @@ from manyhands.tasks.sources import Samples
 USUAL = PPO()
 """the algorithm of a task that names none"""
 PICTURES, CHARACTERS = 150, 100_000
-"""of an episode in a report, at most"""
+"""the most pictures of an episode in a report, and the most characters in all of them"""
 
 
 @dataclass(frozen=True, kw_only=True)

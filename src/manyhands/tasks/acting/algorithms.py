@@ -266,7 +266,7 @@ class DQN(Algorithm):
         return torch.where((explores < share)[..., None], 1e9 * (1 + random), 0.0)
 
     def values(self, outputs: Tensor) -> Tensor:
-        """Those of the best actions."""
+        """The value of each state […] is that of its best action."""
         return values_of(outputs).amax(-1)
 
     def samples(self, rollout: Rollout) -> tuple[Tensor, Tensor]:

@@ -37,7 +37,7 @@ class Transition(NamedTuple):
     """[n, *shape]: after the step, before any new episode"""
 
     def to(self, device: torch.device) -> Transition:
-        """The same on a device."""
+        """This transition with its tensors on a device."""
         return self if self.rewards.device == device else Transition(*[part.to(device) for part in self])
 
 

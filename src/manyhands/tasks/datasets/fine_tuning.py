@@ -223,11 +223,7 @@ def _of_files(
     The paths of images are relative to their file.
     """
     datasets, first = hub.library(), tables[0]
-    given = options.get("inputs")
-    wanted: list[Sequence[str]] = (
-        [[one] for one in ([given] if first.find([given]) else given.split("+"))] if given else []
-    )
-    inputs = [first.column("inputs", names) for names in wanted or [IMAGES if images else TEXTS]]
+    inputs = input_columns(first, options.get("inputs", ""), IMAGES if images else TEXTS)
     chosen = {role: first.column(role, [options[role]]) for role in ("targets", "groups") if role in options}
     if labelled and (usual := first.find(TARGETS)):
         chosen.setdefault("targets", usual)
@@ -332,3 +328,11 @@ def _pieces(
         raise UserError(f"{name}: the texts in '{column}' are empty: choose another column with inputs=COLUMN")
     order = np.random.default_rng(0).permutation(len(pieces))
     return [pieces[place][0] for place in order], np.array([pieces[place][1] for place in order])
+
+
+def input_columns(rows: Rows, option: str, usual: Sequence[str]) -> list[str]:
+    """The columns that the option ``inputs`` names, such as ``title+body``; without it, one with a ``usual`` name."""
+    if not option:
+        return [rows.column("inputs", usual)]
+    names = [option] if rows.find([option]) else option.split("+")
+    return [rows.column("inputs", [name]) for name in names]

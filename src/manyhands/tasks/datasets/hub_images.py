@@ -55,7 +55,7 @@ def statistics(images: Pixels) -> tuple[tuple[float, ...], tuple[float, ...]]:
 
 
 def decoded(name: str, parts: Sequence[Any]) -> Iterator[tuple[str, Any]]:
-    """As `decode`, for each image in the only column of all parts."""
+    """Decode each image in the only column of all parts; yields words for it, and the image of Pillow."""
     from datasets import Image
 
     for part in parts:

@@ -107,7 +107,7 @@ _read_once = cache(_read)
 
 
 def _read_embedded(card: Card, folder: Path, files: tuple[File, ...], size: int) -> Split:
-    """As `_read`. These files are small and never change, and unpacking them takes as long as a small run."""
+    """Read a split that is part of the package, with a cache: unpacking it takes as long as a small run."""
     images, labels = _read_once(card, folder, files, size)
     return Split(images.copy(), labels.copy())
 

@@ -27,7 +27,7 @@ def read(card: Card, folder: Path) -> tuple[tuple[Numbers, Numbers], tuple[Numbe
 
 
 def in_pieces(card: Card, length: int) -> Card:
-    """The same text in samples of another length."""
+    """The card of a text that is cut into samples of this length."""
     size = card.files[0].size  # each character is one byte
     start = int(TRAINED * size)
     train, test = ((part - 1) // length for part in (start, size - start))

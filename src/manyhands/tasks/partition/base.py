@@ -57,7 +57,7 @@ class Partition(Value):
         return np.split(np.argsort(owners, kind="stable"), np.cumsum(sizes)[:-1])
 
     def _owners_by(self, groups: Indices | None, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
-        """As `_owners`, for partitions that use the natural groups of the samples."""
+        """The worker of each sample, int64 [n]. Override this if a partition uses the samples' natural groups."""
         return self._owners(targets, workers, rng)
 
     def _owners(self, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
@@ -81,7 +81,7 @@ class Partition(Value):
 
 
 class _Partitions(Family[Partition]):
-    """Also reads several partitions joined by +, such as ``dirichlet:0.3+noise:0.1``."""
+    """The partitions by name. Several can be joined by +, such as ``dirichlet:0.3+noise:0.1``."""
 
     def parse(self, text: str) -> Partition:
         # Only a + before a name joins partitions: a number can be 1e+5, and a file can be called a+b.npy.

@@ -87,7 +87,7 @@ def _with_points(texts: Any) -> Any:
 
 
 def _spelled_numbers(texts: Cells, decimal: str) -> Numbers:
-    """As `numbers`, also with separators of thousands, a unit, and the digits of other scripts."""
+    """The numbers in cells that can have separators of thousands, a unit, and the digits of other scripts."""
     if not pc.all(pc.string_is_ascii(texts)).as_py():
         texts = pa.chunked_array([list(map(plain, texts.to_pylist()))], pa.string())
     texts, divisor = without(pc.ascii_lower(pc.ascii_trim_whitespace(texts)), _USUAL_GAPS), 1

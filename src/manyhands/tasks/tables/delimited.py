@@ -105,8 +105,9 @@ def grid_of(file: Path, records: Iterable[Record], names: Sequence[str], delimit
         for line, cells in some:
             if len(cells) != count:
                 if (len(cells) < least and not is_total(cells)) or width(cells) > count:
+                    noun = "cell" if len(cells) == 1 else "cells"
                     raise UserError(
-                        f"{file}, line {line} has {len(cells)} cell{'s' * (len(cells) != 1)}, but there are {least} "
+                        f"{file}, line {line} has {len(cells)} {noun}, but there are {least} "
                         f"columns: give it a cell for each column, and put quotes around cells with {delimiter!r}"
                     )
                 cells += [""] * (count - len(cells))
@@ -122,18 +123,18 @@ def named(file: Path, names: Sequence[str], grid: Grid, delimiter: str = ",") ->
     if not len(lines):
         raise UserError(f"{file} has no rows of data")
     kept = ~(_equal(columns, names) | _equal(columns, [""] * len(names)))
-    found: dict[str, Cells] = {}
+    by_name: dict[str, Cells] = {}
     for place, (name, cells) in enumerate(zip(names, columns, strict=True)):
         if name or not any(names):
-            found[name or f"{UNNAMED}{place + 1}"] = cells
+            by_name[name or f"{UNNAMED}{place + 1}"] = cells
         elif not _equal([cells], [""]).all():
-            if _is_index(cells) and not found:
+            if _is_index(cells) and not by_name:
                 index = cells
             else:
                 name = f"{UNNAMED}{place + 1}"
-                found[name + "_" * (name in names)] = cells
-    unnamed = frozenset(found.keys() - set(names))
-    return Rows(file=file, columns=found, lines=lines, delimiter=delimiter, index=index, unnamed=unnamed).only(kept)
+                by_name[f"{name}_" if name in names else name] = cells
+    unnamed = frozenset(by_name.keys() - set(names))
+    return Rows(file=file, columns=by_name, lines=lines, delimiter=delimiter, index=index, unnamed=unnamed).only(kept)
 
 
 def _equal(columns: Sequence[Cells], row: Sequence[str]) -> NDArray[np.bool_]:

@@ -76,7 +76,7 @@ def earlier_task(name: str) -> Task:
 
 
 def _numbers(files: Sequence[Rows], options: Mapping[str, str], names: Sequence[str]) -> tuple[Numbers, set[str]]:
-    """These columns of all files, [rows, columns], and the names of those with true and false."""
+    """The numbers in the named columns of all files, [rows, columns], and the names of those with true and false."""
     parts, truths = [], set()
     for rows in files:
         own = {name: rows.column("inputs", [name]) for name in names}

@@ -43,7 +43,7 @@ def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> Table:
 
 
 def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) -> NDArray[Any]:
-    """These rows as the model takes them, [rows, schema.width]. Warns of missing cells and unknown categories.
+    """The model's inputs for some rows, [rows, schema.width]. Warns of missing cells and unknown categories.
 
     Raises one UserError for all columns that the table lacks, or for all that have wrong cells.
     """
@@ -118,13 +118,20 @@ def targets_of(table: Table, schema: Schema, rows: Places) -> tuple[NDArray[Any]
 def _own_names(rows: Rows, schema: Schema) -> list[str]:
     """What a table calls each input."""
     exact = {schema.target.name, *(column.name for column in schema.inputs)}
-    found = {column.name: rows.find([column.name]) or "" for column in schema.inputs}
-    if lacking := [f"'{name}'" for name, own in found.items() if not own or (own != name and own in exact)]:
-        known = {*found.values(), *(rows.find([name]) for name in (schema.target.name, *schema.skipped))}
-        others = listed(f"'{name}'" for name in rows.columns if name not in known)
-        hint = f"; its other columns are {others}" * bool(others) if rows.has_header else ": add a line with the names"
-        raise UserError(f"{rows.file} lacks the column{'s' * (len(lacking) > 1)} {listed(lacking, 30)}{hint}")
-    return list(found.values())
+    spellings = {column.name: rows.find([column.name]) or "" for column in schema.inputs}
+    lacking = [
+        f"'{name}'" for name, spelled in spellings.items() if not spelled or (spelled != name and spelled in exact)
+    ]
+    if not lacking:
+        return list(spellings.values())
+    known = {*spellings.values(), *(rows.find([name]) for name in (schema.target.name, *schema.skipped))}
+    noun = "columns" if len(lacking) > 1 else "column"
+    problem = f"{rows.file} lacks the {noun} {listed(lacking, 30)}"
+    if not rows.has_header:
+        problem += ": add a line with the names"
+    elif others := listed(f"'{name}'" for name in rows.columns if name not in known):
+        problem += f"; its other columns are {others}"
+    raise UserError(problem)
 
 
 def _categories(table: Table, name: str, column: Column, rows: Places, result: str) -> tuple[Places, NDArray[np.bool_]]:

@@ -220,7 +220,7 @@ def _warn_of_dates(table: Table, column: str, sample: Sequence[str]) -> None:
 
 
 def _are_few_and_far(values: Numbers) -> bool:
-    """As the codes of diagnoses and towns are, but not grades, years or round doses."""
+    """Whether values are few and far apart, like codes of diagnoses or towns, but not grades, years or round doses."""
     different = np.unique(values[:5000])
     is_few = 2 < len(different) <= min(FEW, len(values) / 5)
     return bool(is_few and different[0] >= 100 and np.ptp(different) > 0.1 * different[0] and (different % 5).any())

@@ -41,7 +41,7 @@ _BYTES_OF_A_CELL = 20
 
 
 def read_rows(file: Path, *, indented: bool = False) -> Rows:
-    """As `read_table`, for a file that must name its columns, without a last row that is called Total."""
+    """The rows of a file that must name its columns, without a last row that is called Total."""
     rows = read_table(file, header=True, indented=indented, spaces=False)
     if all(map(is_number, rows.columns)):
         raise UserError(f"{file} begins with numbers, but it must have the names of the columns: add such a line")

@@ -77,7 +77,7 @@ class Rows:
         return {name.removeprefix(UNNAMED): name for name in self.unnamed} | {loose(one): one for one in self.columns}
 
     def column(self, option: str, names: Sequence[str]) -> str:
-        """As `find`, but raises UserError that names the option which chooses the column."""
+        """The first of these columns that the file has; otherwise raises UserError, which names the ``option``."""
         if found := self.find(names):
             return found
         lacks = f"has no column '{names[0]}'" if len(names) == 1 else f"has no column with a usual name for {option}"

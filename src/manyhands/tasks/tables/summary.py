@@ -32,7 +32,7 @@ _UNUSABLE = ("identifier", "text")
 
 
 class Sums(TypedDict):
-    """Of the cells that are not missing."""
+    """The count and the sums of a column's cells that are not missing."""
 
     count: Count
     sum: Annotated[float, Bounds(least=-1e60, most=1e60)]
@@ -63,13 +63,16 @@ def summary_lines(summary: Summary) -> list[str]:
     """The whole content of a summary, in words."""
     lines = [f"{summary['rows']:,} training rows, {'to be' if summary['normalise'] else 'not'} scaled"]
     for column in (summary["target"], *summary["columns"]):
-        parts = [f"{column['name']}: {'the target, ' * (column is summary['target'])}{column['kind']}"]
+        role = "the target, " if column is summary["target"] else ""
+        parts = [f"{column['name']}: {role}{column['kind']}"]
         if sums := column.get("sums"):
             parts.append(f"count {sums['count']:,}, sum {sums['sum']:g}, squares {sums['squares']:g}")
         if values := column.get("values"):
-            parts.append(", ".join(name + f" ({count:,})" * bool(count) for name, count in values.items()))
+            parts.append(", ".join(f"{name} ({count:,})" if count else name for name, count in values.items()))
         lines.append("; ".join(parts))
-    return lines + [f"words for missing cells: {', '.join(summary['missing'])}"] * bool(summary["missing"])
+    if summary["missing"]:
+        lines.append(f"words for missing cells: {', '.join(summary['missing'])}")
+    return lines
 
 
 def merge(summaries: Mapping[str, Summary]) -> Schema:

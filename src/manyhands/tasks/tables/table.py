@@ -80,7 +80,7 @@ class Table:
         self._codes: set[tuple[str, float]] = set()
 
     def with_missing(self, words: Sequence[str]) -> "Table":
-        """The same table in which these cells are missing too."""
+        """A table in which cells with these words count as missing too."""
         return self if set(words) <= set(self.missing) else Table(self.rows, self._options, self._used, words)
 
     @cached_property
@@ -116,11 +116,13 @@ class Table:
         return self._values[column, kind]
 
     def checked(self, column: str, kind: Type) -> Numbers:
-        """As `values`, but raises UserError for a wrong cell."""
+        """The column as numbers, with NaN where a cell is missing; raises UserError for a wrong cell."""
         values = self.values(column, kind)
         if len(wrong := np.flatnonzero((values > LARGEST) | (values < -LARGEST))):
             problem = f"is not {_WANTED[kind]}" if np.isinf(values[wrong[0]]) else "is too large"
-            raise UserError(f"{self.cell(column, wrong[0])} {problem}" + f" ({len(wrong):,} cells)" * (len(wrong) > 1))
+            if len(wrong) > 1:
+                problem += f" ({len(wrong):,} cells)"
+            raise UserError(f"{self.cell(column, wrong[0])} {problem}")
         return values
 
     def cell(self, column: str, row: int | np.integer) -> str:

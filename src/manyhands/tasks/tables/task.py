@@ -277,7 +277,7 @@ class TableFiles:
         missing = table.gaps(target, classes)
         for row in np.flatnonzero(missing)[:1]:
             is_among_words = rows.text(target, row).isalpha() and not is_number(rows.text(target, missing.argmin()))
-            advice = "; if it is a class, list all with classes=A+B" * is_among_words
+            advice = "; if it is a class, list all with classes=A+B" if is_among_words else ""
             warn([f"{table.cell(target, row)} is missing, so the row is skipped ({missing.sum():,} in all){advice}"])
         return np.flatnonzero(~missing)
 
@@ -297,7 +297,7 @@ def roles_of(rows: Rows, options: Mapping[str, str]) -> Roles:
     try:
         target = rows.column("targets", [options["targets"]] if "targets" in options else usual)
     except UserError as error:
-        hint = "; if the file has no names, add header=false" * any(map(is_number, rows.columns))
+        hint = "; if the file has no names, add header=false" if any(map(is_number, rows.columns)) else ""
         raise UserError(f"{error}{hint}") from None
     group = rows.column("groups", [options["groups"]]) if "groups" in options else ""
     skipped, numbers, categories = columns("skip"), columns("numbers"), columns("categories")
@@ -309,7 +309,8 @@ def roles_of(rows: Rows, options: Mapping[str, str]) -> Roles:
         warn([f"{rows.file}: the inputs without a name are called {listed(unnamed)}"])
     amounts = options.get("regression") == "true" or target in numbers
     classes = options.get("regression") == "false" or target in categories or "classes" in options
-    if both := [target] * (amounts and classes) + [column for column in numbers if column in categories]:
+    both = [target] if amounts and classes else [column for column in numbers if column in categories]
+    if both:
         raise UserError(f"the options say that '{both[0]}' has amounts, and also that it has categories: remove one")
     return Roles(
         target=target,

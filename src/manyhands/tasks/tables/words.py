@@ -11,7 +11,7 @@ from manyhands.tasks.spelling import tidy
 NO_NAME = frozenset(("", "na", "n/a", "#n/a", "<na>", "n.a.", "nan", "null", "?", ".", "\\n"))
 """what people write for a missing class or category, in lower case"""
 MISSING = NO_NAME | {"none", "nat", "-", "--", "–", "—"}
-"""and for a missing number or date"""
+"""what people write for a missing number or date"""
 GAP_CODES = (-9, -99, -999, -9999, 99, 999, 9999)
 """numbers that often stand for a missing one"""
 TRUTHS = {"no": 0, "yes": 1, "false": 0, "true": 1}
@@ -30,7 +30,7 @@ Name = int | str | None
 
 
 def loose(name: str) -> str:
-    """The same for names that differ only in case, or in spaces, hyphens and underscores."""
+    """A key that is equal for names that differ only in case, or in spaces, hyphens and underscores."""
     return re.sub(r"[\s_-]+", "_", unicodedata.normalize("NFKC", name).strip().casefold())
 
 
@@ -76,12 +76,13 @@ def respelled(names: Sequence[Any], known: Iterable[Any]) -> list[Any]:
 
 
 def meaning(name: str) -> str:
-    """The same for spellings of one category: Male and male; 1, 01, 1.0, yes and true; 2.50 and 2,5."""
+    """A key that is equal for spellings of one category: Male and male; 1, 01, 1.0, yes and true; 2.50 and 2,5."""
     if (number := TRUTHS.get(name.lower(), whole(name))) is not None:
         return str(number)
     if re.fullmatch(r"-?\d+[.,]\d+", name):
         return name.replace(",", ".").rstrip("0")
-    return "-" * name.startswith("-") + loose(name).rstrip(".")
+    sign = "-" if name.startswith("-") else ""
+    return sign + loose(name).rstrip(".")
 
 
 def places_among(known: Sequence[str], names: Iterable[str]) -> list[int]:
