@@ -2,10 +2,13 @@
 
 Each process works for one thread, which waits for its answers. The processes are copies of the simulation's process, so
 they share its data. They hold only the clients that they compute, in memory that they share with the simulation.
+
+A plug-in can offer such helpers on other machines, as a `HelperPool`.
 """
 
 import pickle
 import traceback
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from io import BytesIO
@@ -31,8 +34,41 @@ NOWHERE = torch.empty(0)
 """in place of weights that are in the shared memory"""
 
 
-class Helper:
-    """Computes as a `Learner` does, in a process of its own. ``others``: those that were started before."""
+class LearnerProxy(ABC):
+    """Has a learner in another process compute. The results are those of a learner in this process, bit for bit."""
+
+    @abstractmethod
+    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
+        """The gradient and the loss of a worker's batch. Updates the batch statistics in ``weights``."""
+
+    @abstractmethod
+    def train_many(
+        self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
+    ) -> list[list[float]]:
+        """Take the local steps of several clients, which changes their weights; returns the losses of each."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """End the other process."""
+
+
+class HelperPool(ABC):
+    """Cores on other machines that compute for a simulation. A subclass is constructed with the run's `Runtime`."""
+
+    cores: int
+    """how many helpers can compute at the same time"""
+
+    @abstractmethod
+    def helper(self) -> LearnerProxy:
+        """Start a helper with a core of its own."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Disconnect from the other machines."""
+
+
+class Helper(LearnerProxy):
+    """A learner in a copy of this process. ``others``: the helpers that were started before."""
 
     def __init__(self, learner: Learner, others: "Sequence[Helper]") -> None:
         size = len(learner.initial_weights)
@@ -44,7 +80,6 @@ class Helper:
         self._process, self._pipe = fork(_serve, learner, self._places, others=pipes, daemon=True)
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
-        """As `Learner.gradient`."""
         self._places[0] = weights
         count, loss, batch.weight = self._ask(_gradient, batch, rank)
         weights[count:] = self._places[0, count:]  # batch statistics
@@ -53,16 +88,16 @@ class Helper:
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
-        """As `Learner.train_many`."""
         losses: list[list[float]] = []
         for start in range(0, len(clients), len(self._places)):
             part = clients[start : start + len(self._places)]
             places = self._places[: len(part)].unbind()  # a small model has room for thousands
             for place, client in zip(places, part, strict=True):
                 place.copy_(client.weights)
-            own, weights = self._ask(_train, [replace(client, weights=NOWHERE) for client in part], optimizer, mask)
-            losses += own
-            set_loss_weights(part, weights)
+            without_weights = [replace(client, weights=NOWHERE) for client in part]
+            part_losses, batch_weights = self._ask(_train, without_weights, optimizer, mask)
+            losses += part_losses
+            set_loss_weights(part, batch_weights)
             for place, client in zip(places, part, strict=True):
                 client.weights.copy_(place)
             rest()
@@ -79,7 +114,6 @@ class Helper:
         return answer
 
     def close(self) -> None:
-        """End the process."""
         self._pipe.close()
         self._process.terminate()
         self._process.join()
@@ -101,11 +135,12 @@ def _train(
 
 
 def loss_weights(clients: Sequence[ClientSteps]) -> list[float | None]:
-    """Those of all their batches, for the process that has the originals."""
+    """The weight of the loss of each batch of some clients, to send to the process that has the original batches."""
     return [batch.weight for client in clients for batch in client.batches]
 
 
 def set_loss_weights(clients: Sequence[ClientSteps], weights: Sequence[float | None]) -> None:
+    """Give the batches of some clients the `loss_weights` that another process has computed."""
     for batch, weight in zip((batch for client in clients for batch in client.batches), weights, strict=True):
         batch.weight = weight
 

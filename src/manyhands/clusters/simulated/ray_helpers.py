@@ -1,7 +1,7 @@
 """Actors on a Ray cluster that compute for a simulation: one for each core, on any number of machines.
 
-They do what the processes of `helpers` do on this machine, with the same results. An actor keeps nothing from one
-computation to the next. If its machine is lost, another machine gets one more actor, which repeats the computation.
+The results are those of a simulation on one machine. An actor keeps nothing from one computation to the next. If its
+machine is lost, another machine gets one more actor, which repeats the computation.
 """
 
 import warnings
@@ -16,7 +16,7 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
 from manyhands.clusters.shipment import check_sendable
-from manyhands.clusters.simulated.helpers import loss_weights, set_loss_weights
+from manyhands.clusters.simulated.helpers import HelperPool, LearnerProxy, loss_weights, set_loss_weights
 from manyhands.config.own_code import own_modules
 from manyhands.errors import RunError
 from manyhands.experiment.runtime import Runtime
@@ -26,7 +26,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.training.learner import ClientSteps
 
 
-class RayCluster:
+class RayCluster(HelperPool):
     """The cores of a cluster, each with the experiment."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -44,15 +44,14 @@ class RayCluster:
         self.cores = int(ray.cluster_resources().get("CPU", 1))
 
     def helper(self) -> "RayHelper":
-        """An actor with a core of its own."""
         return RayHelper(self._runtime)
 
     def close(self) -> None:
         self._connection.close()
 
 
-class RayHelper:
-    """Computes as a `Learner` does, somewhere in the cluster."""
+class RayHelper(LearnerProxy):
+    """A learner in an actor somewhere in the cluster."""
 
     def __init__(self, runtime: "ray.ObjectRef[Runtime]") -> None:
         self._runtime = runtime
@@ -75,21 +74,19 @@ class RayHelper:
                 raise RunError(f"the Ray cluster failed: {str(error).partition(chr(10))[0]}") from None
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
-        """As `Learner.gradient`."""
-        gradient, loss, after, batch.weight = self._ask("gradient", weights, batch, rank)
-        weights[len(gradient) :] = after  # batch statistics
+        gradient, loss, statistics, batch.weight = self._ask("gradient", weights, batch, rank)
+        weights[len(gradient) :] = statistics
         return gradient.clone(), loss
 
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
-        """As `Learner.train_many`."""
-        weights, losses, weighed = self._ask("train_many", list(clients), optimizer, mask)
-        set_loss_weights(clients, weighed)
+        losses: list[list[float]]
+        weights, losses, batch_weights = self._ask("train_many", list(clients), optimizer, mask)
+        set_loss_weights(clients, batch_weights)
         for client, trained in zip(clients, weights, strict=True):
             client.weights.copy_(trained)
-        found: list[list[float]] = losses
-        return found
+        return losses
 
     def close(self) -> None:
         ray.kill(self._actor)
@@ -111,9 +108,9 @@ class _Computer:
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> tuple[list[Tensor], list[list[float]], list[float | None]]:
-        own = [replace(client, weights=client.weights.clone()) for client in clients]
-        losses = self._learner.train_many(own, optimizer, mask)
-        return [client.weights for client in own], losses, loss_weights(own)
+        copies = [replace(client, weights=client.weights.clone()) for client in clients]
+        losses = self._learner.train_many(copies, optimizer, mask)
+        return [client.weights for client in copies], losses, loss_weights(copies)
 
 
 def _to_numpy(tensor: Tensor) -> Any:
