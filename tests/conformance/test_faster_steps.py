@@ -14,8 +14,8 @@ from toys import Dropped, Normed, Plain, Spared, toy
 
 from manyhands import Specification, Task, lab
 from manyhands.errors import RunError
-from manyhands.experiment import kernel_choice
 from manyhands.experiment.cluster import Simulated
+from manyhands.experiment.kernel_choice import kernels_for
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
 from manyhands.training.fast import compiled
@@ -167,7 +167,7 @@ def test_auto_compiles_only_long_runs_and_a_resumed_run_keeps_its_choice(
 ) -> None:
     def chosen(model: type[nn.Module], epochs: int) -> str:
         experiment = lab.prepare(specify("all-reduce", 2, epochs=epochs), toy(model))
-        return kernel_choice.kernels_for(experiment, may_compile=True).name
+        return kernels_for(experiment, may_compile=True).name
 
     assert [chosen(Plain, epochs) for epochs in (2, 1000, 10_000)] == ["torch", "torch", "compiled"]
     assert "compiling the training step (auto: compiling pays in a run of 300,000 gradients)" in capsys.readouterr().err
@@ -175,7 +175,7 @@ def test_auto_compiles_only_long_runs_and_a_resumed_run_keeps_its_choice(
     assert not capsys.readouterr().err
     with pytest.raises(KeyboardInterrupt):
         train(specify("all-reduce", 2, epochs=10_000), toy(), tmp_path, observer=Interrupt(1))
-    monkeypatch.setattr(kernel_choice, "FEWEST_STEPS", 10**9)
+    monkeypatch.setattr("manyhands.training.fast.choice.FEWEST_STEPS", 10**9)
     with pytest.raises(KeyboardInterrupt):
         lab.resume(tmp_path, task=toy(), observer=Interrupt(2))
     assert record(Run(tmp_path))["kernels"]["chosen"] == "compiled"

@@ -19,6 +19,7 @@ from manyhands.experiment.hardware import PLAIN_CPU, Hardware, choose_hardware
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Single
 from manyhands.tasks.models.llama import GroupedAttention
+from manyhands.training.fast.choice import FastKernels
 
 IMAGES = torch.rand(16, 1, 4, 4, generator=torch.Generator().manual_seed(0)), torch.arange(16) % 2
 ONE = Specification(strategy=Single(), epochs=1, batch_size=8, evaluate_early=False)
@@ -110,13 +111,13 @@ def test_errors_of_a_gpu_say_what_to_do(fail, line, tmp_path):
 
 def test_auto_times_the_kernels_that_the_run_would_use(monkeypatch):
     """Eager steps are slower on this GPU than on the processor, and recorded ones are faster."""
-    measure = hardware.gradient_seconds
+    measure = FastKernels.gradient_seconds
 
-    def seconds(experiment, kernels, *others):
-        assert measure(experiment, kernels, *others) > 0
+    def seconds(provider, experiment, kernels, *others):
+        assert measure(provider, experiment, kernels, *others) > 0
         return 0.001 if kernels.name == "cuda-graph" else 0.002
 
-    monkeypatch.setattr(hardware, "gradient_seconds", seconds)
+    monkeypatch.setattr(FastKernels, "gradient_seconds", seconds)
     monkeypatch.setattr(hardware, "step_seconds", lambda _, __, device: 0.003 if device.type == "cpu" else 0.004)
     with emulated_gpu() as gpu:
         assert choose_hardware(lab.prepare(ONE, TASK)).device.type == "cuda"

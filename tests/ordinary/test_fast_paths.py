@@ -14,7 +14,6 @@ from torch import nn
 
 from emulated_gpu import emulated_gpu
 from manyhands import Processes, Simulated, Task, train
-from manyhands.experiment import kernel_choice
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import compiled, native
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
@@ -42,7 +41,7 @@ def every_path_is_worth_it(monkeypatch):
         native.library()
     except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
-    monkeypatch.setattr(kernel_choice, "FEWEST_TRANSFORMER_STEPS", 0)
+    monkeypatch.setattr("manyhands.training.fast.choice.FEWEST_TRANSFORMER_STEPS", 0)
     monkeypatch.setattr(compiled, "_COMPILED", {})
     monkeypatch.setattr(torch, "compile", lambda graph, **_: graph)
 

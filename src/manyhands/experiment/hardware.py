@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hints import hints_for
-from manyhands.experiment.kernel_choice import ON_PROCESSOR, Kernels, gradient_seconds, kernels_for
+from manyhands.experiment.kernel_choice import ON_PROCESSOR, Kernels, kernel_provider, kernels_for
 from manyhands.experiment.precision_choice import STEP_SECONDS, choose, has_bf16, time_step
 from manyhands.system.device import CPU, cuda_settings, explaining_gpu_errors, faster_device, read_device
 from manyhands.system.redirection import redirected
@@ -123,14 +123,17 @@ def _measured_device(experiment: Experiment, at_once: int, nodes: int, threads: 
     specification, batch = experiment.specification, _Specimen.of(experiment).batch
 
     def seconds(device: torch.device) -> float:
-        """With the kernels that the run would use there."""
+        """The time of a step on a device, with the kernels that the run would use there."""
         precision, samples = _precision(experiment, device), len(batch[-1])
         eager = step_seconds(experiment, precision, device)
-        if (kernels := kernels_for(experiment, precision, device, threads)).name == "torch":
+        kernels = kernels_for(experiment, precision, device, threads)
+        if kernels.name == "torch":
             return eager
-        timed = min(samples, max(EXAMPLES, int(samples * STEP_SECONDS / eager))) if device == CPU else samples
+        timed = samples
+        if device == CPU:  # a slow model is timed with fewer samples
+            timed = min(samples, max(EXAMPLES, int(samples * STEP_SECONDS / eager)))
         with cuda_settings(device, specification.gpu_algorithms, tf32=False):
-            return gradient_seconds(experiment, kernels, precision, device, timed) * samples / timed
+            return kernel_provider().gradient_seconds(experiment, kernels, precision, device, timed) * samples / timed
 
     options = specification.precision, specification.kernels, specification.gpu_algorithms, specification.lora
     key = experiment.task.name, *(tensor.shape for tensor in batch), *options, specification.recompute, at_once, nodes

@@ -1,60 +1,27 @@
-"""Chooses what computes the gradients of a run: the fast path that would pay, if the gate admits it."""
+"""The kernels of a run: eager PyTorch, or a faster way to compute gradients.
 
-import timeit
-import warnings
+All faster ways belong to a plug-in, which implements `KernelProvider`. A run that asks for PyTorch does not load it.
+"""
+
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
-from typing import Self, TypeVar
+from dataclasses import dataclass
+from pkgutil import resolve_name
+from typing import Self
 
 import torch
 
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.record_privacy import record_privacy
-from manyhands.system import terminal
-from manyhands.system.device import CPU, repeatable, synchronize, torch_threads
-from manyhands.tasks.profile import EXAMPLES, FEW
-from manyhands.training.fallback import Unsupported
-from manyhands.training.fast import native
-from manyhands.training.fast.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
-from manyhands.training.fast.cuda_graph import WARM_UP
-from manyhands.training.fast.gate import admit, check_features, probe, reason_of
-from manyhands.training.fast.images.team import PANEL
-from manyhands.training.fast.learners import (
-    ChannelsLastLearner,
-    CompiledLearner,
-    FastLearner,
-    GraphLearner,
-    NativeLearner,
-    TransformerLearner,
-    WinogradLearner,
-    learner_for,
-    takes_tokens,
-)
-from manyhands.training.inspection.models import borrowed
+from manyhands.system.device import CPU
+from manyhands.tasks.task import Task
 from manyhands.training.learner import Learner
-from manyhands.training.loss import loss_of
 from manyhands.training.precision import FP32, Precision
 
-L = TypeVar("L", bound=Learner)
-
-MOST_WEIGHTS = 500_000
-"""``auto`` leaves larger models to PyTorch, which computes them about as fast as the native kernels"""
-MOST_TRANSFORMER_WEIGHTS, LONGEST_TEXT = 2_000_000, 256
-"""and larger transformers, and longer texts, whose attention it computes in less memory"""
-FEWEST_TRANSFORMER_STEPS = 200
-"""and transformers in runs with fewer gradients, which would gain too little to round differently"""
-MOST_THREADS = 4
-"""and also those of processes with more threads than this, because the kernels use only one (assumed, not measured)"""
-FEWEST_IMAGE_FLOPS = 50_000_000
-"""of a batch's forward pass; with fewer, the calls of kernels for single layers cost more than they save"""
-MOST_RECORDED_FLOPS = 200e9
-"""of a batch's forward pass on real workers. With more, a GPU probably computes longer than it takes to start its
-kernels, so that it is worth more to communicate during the backward pass (assumed, not measured)"""
+PROVIDER = "manyhands.training.fast.choice:FastKernels"
+"""the `KernelProvider` of the plug-in"""
 ON_PROCESSOR = ("native", "winograd", "channels-last", "compiled")
+"""the kernels that cannot use a GPU"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -72,8 +39,34 @@ class Kernels:
 
     @classmethod
     def from_json(cls, data: Mapping[str, str]) -> Self:
-        """The inverse of ``to_json``."""
+        """Read the entry ``kernels`` of ``run.json``."""
         return cls(name=data["chosen"], why=data["why"])
+
+
+class KernelProvider(ABC):
+    """Offers faster ways to compute gradients than eager PyTorch."""
+
+    @abstractmethod
+    def choose(
+        self, experiment: Experiment, precision: Precision, device: torch.device, threads: int, *, may_compile: bool
+    ) -> Kernels:
+        """Try the kernels that a specification asks for, or with ``auto`` those that would pay. See `kernels_for`."""
+
+    @abstractmethod
+    def learner_class(self, kernels: Kernels, task: Task) -> type[Learner]:
+        """The class of the learners that compute a task with kernels that `choose` has returned."""
+
+    @abstractmethod
+    def gradient_seconds(
+        self, experiment: Experiment, kernels: Kernels, precision: Precision, device: torch.device, samples: int
+    ) -> float:
+        """Measure the time of a gradient of so many samples, with kernels that `choose` has returned."""
+
+
+def kernel_provider() -> KernelProvider:
+    """Load the plug-in."""
+    provider: KernelProvider = resolve_name(PROVIDER)()
+    return provider
 
 
 def kernels_for(
@@ -84,236 +77,23 @@ def kernels_for(
     *,
     may_compile: bool = False,
 ) -> Kernels:
-    """The kernels of the specification. ``threads``: how many PyTorch would use for a gradient.
+    """Choose the kernels of an experiment. Compiled kernels are compiled now.
 
-    Raises UserError if it asks for native kernels that cannot train the task, or for CUDA graphs without a GPU. If it
-    asks for others in vain, a line says why, and PyTorch computes eagerly. Compiled ones are compiled now.
+    ``threads``: how many PyTorch would use for a gradient.
+    ``may_compile``: whether ``auto`` may compile the step if the run is long enough.
+
+    Raises UserError if the specification asks for native kernels that cannot train the task, or for CUDA graphs without
+    a GPU. If other kernels cannot be used, a line says why, and PyTorch computes eagerly.
     """
-    wanted, trial = experiment.specification.kernels, _Trial(experiment, precision, device, threads)
-    if wanted == "torch":
+    if experiment.specification.kernels == "torch":
         return Kernels(name="torch", why="asked for")
     if record_privacy(experiment.specification):
         return Kernels(name="torch", why="auto: DP-SGD needs the gradient of each record")
-    if wanted == "compiled":
-        try:
-            return trial.compile(trial.traced(), "asked for")
-        except Unsupported as reason:
-            return _instead("compiled", reason)
-    try:
-        if wanted == "cuda-graph" or (wanted == "auto" and device.type == "cuda"):
-            chosen = trial.graph(if_safe=wanted == "auto")
-        elif wanted in ("winograd", "channels-last"):
-            chosen = trial.winograd() if wanted == "winograd" else trial.channels_last()
-        else:
-            chosen = trial.fastest() if wanted == "auto" else trial.native(if_faster=False)
-        return chosen if wanted == "auto" else replace(chosen, why="asked for")
-    except Unsupported as reason:
-        if wanted == "cuda-graph" and device.type == "cuda":
-            return _instead("recorded for the GPU", reason)
-        if wanted != "auto":
-            problem = f"--kernels {wanted} cannot train {experiment.task.name}: {reason}; use --kernels torch"
-            raise UserError(problem) from None
-        eager = Kernels(name="torch", why=f"auto: {reason}")
-    steps = gradients_in(experiment)
-    if may_compile and steps >= FEWEST_STEPS and experiment.layout.parameters <= MOST_COMPILED_WEIGHTS:
-        with suppress(Unsupported):
-            if (learner := trial.traced()).compiled.pays_in(steps):
-                return trial.compile(learner, f"auto: compiling pays in a run of {steps:,} gradients")
-    return eager
+    return kernel_provider().choose(experiment, precision, device, threads, may_compile=may_compile)
 
 
-def gradient_seconds(
-    experiment: Experiment, kernels: Kernels, precision: Precision, device: torch.device, samples: int
-) -> float:
-    """The time of a gradient of so many samples with kernels that the gate has admitted."""
-    learner = _Trial(experiment, precision, device, 1).learner(learner_for(kernels.name, experiment.task))
-    request = probe(learner, samples)
-
-    def compute() -> None:
-        learner.gradient(*request)
-        synchronize(device)
-
-    return min(timeit.repeat(compute, number=1, repeat=WARM_UP + 4))
-
-
-def _instead(what: str, reason: Unsupported) -> Kernels:
-    terminal.warn([why := f"training steps are not {what}: {reason}"])
-    return Kernels(name="torch", why=why)
-
-
-@dataclass(frozen=True)
-class _Trial:
-    """Tries the fast paths for a run. Each method raises Unsupported if the run cannot take its path."""
-
-    experiment: Experiment
-    precision: Precision
-    device: torch.device
-    threads: int
-
-    def fastest(self) -> Kernels:
-        """On a processor, without compiling."""
-        try:
-            return self.native(if_faster=True)
-        except Unsupported:
-            if not self._has_large_convolutions():
-                raise
-        try:
-            return self.winograd()
-        except Unsupported as reason:
-            return replace(self.channels_last(), why=f"auto: {reason}")
-
-    def winograd(self) -> Kernels:
-        self._check_processor()
-        native.library()
-        self._admit_layers(WinogradLearner)
-        return Kernels(name="winograd", why="auto: faster than PyTorch for convolutional networks")
-
-    def channels_last(self) -> Kernels:
-        self._check_processor()
-        self._admit_layers(ChannelsLastLearner)
-        return Kernels(name="channels-last", why="asked for")
-
-    def _has_large_convolutions(self) -> bool:
-        architecture = self.experiment.architecture
-        if not any(one.dim() == 4 and min(one.shape[:2]) >= PANEL for one in architecture.meta_module.parameters()):
-            return False
-        return self._batch_flops() >= FEWEST_IMAGE_FLOPS
-
-    def _batch_flops(self) -> float:
-        typical = self.experiment.architecture.passes(FP32).typical
-        return typical.end.flops / typical.samples * max(self.experiment.batch_sizes)
-
-    def native(self, *, if_faster: bool) -> Kernels:
-        self._check_processor()
-        native.library()
-        tokens = takes_tokens(self.experiment.task)
-        if if_faster:
-            self._check_gain(tokens)
-        self._admit(self.learner(TransformerLearner if tokens else NativeLearner))
-        return Kernels(name="native", why="auto: faster than PyTorch for small models")
-
-    def graph(self, *, if_safe: bool) -> Kernels:
-        if self.device.type != "cuda":
-            raise Unsupported("only a CUDA GPU can record training steps")
-        check_whole_model(self.experiment)
-        if self.precision.name == "fp16":
-            raise Unsupported("the loss scale of fp16 changes during the run")
-        specification = self.experiment.specification
-        communicates = isinstance(specification.cluster, Processes) and specification.size > 1
-        if if_safe and communicates and self._batch_flops() > MOST_RECORDED_FLOPS:
-            raise Unsupported("steps this long gain little from a CUDA graph, which cannot overlap with communication")
-        check_features(GraphLearner, traits := self.experiment.task.traits)
-        if if_safe and not (traits and traits.known):  # no recording is checked again during a run
-            raise Unsupported("the model or its loss has code of its own, which may depend on a global variable")
-        self._admit(self.learner(GraphLearner))
-        return Kernels(name="cuda-graph", why="auto: a GPU gets a step in one call")
-
-    def traced(self) -> CompiledLearner:
-        self._check_processor()
-        check_pure_step(self.experiment, self.precision)
-        learner = self.learner(CompiledLearner)
-        if self.experiment.specification.accumulate > 1 and not learner.averages_samples:
-            raise Unsupported("--accumulate needs the loss of each sample")
-        return learner
-
-    def compile(self, learner: CompiledLearner, why: str) -> Kernels:
-        terminal.tell(f"manyhands: compiling the training step ({why}); the first time, this takes up to a minute")
-        try:
-            with torch_threads(self.threads), warnings.catch_warnings(action="ignore"):  # about torch's own code
-                admit(learner, learner, [probe(learner, learner.compiled.step.samples, 1)])
-        except Unsupported as reason:
-            return _instead("compiled", reason)
-        return Kernels(name="compiled", why=why)
-
-    def _check_processor(self) -> None:
-        if self.device.type != "cpu":
-            raise Unsupported("the run uses a GPU")
-        _check_float32(self.precision)
-        check_whole_model(self.experiment)
-        if getattr(self.experiment.specification.cluster, "executor", "") == "cohorts":
-            raise Unsupported("--cluster.executor cohorts computes with vmap")
-
-    def _check_gain(self, tokens: bool) -> None:
-        if self.experiment.layout.parameters > (most := MOST_TRANSFORMER_WEIGHTS if tokens else MOST_WEIGHTS):
-            raise Unsupported(f"native kernels are no faster above {most:,} weights")
-        if tokens and self.experiment.task.example(FEW)[0].shape[1] > LONGEST_TEXT:
-            raise Unsupported(f"PyTorch needs less memory for texts of more than {LONGEST_TEXT} tokens")
-        if self.threads > MOST_THREADS:
-            raise Unsupported(f"each process has {self.threads} threads, and the kernels use only one")
-        if tokens and gradients_in(self.experiment) < FEWEST_TRANSFORMER_STEPS:
-            raise Unsupported(f"native kernels gain little in fewer than {FEWEST_TRANSFORMER_STEPS} steps")
-
-    def learner(self, kind: type[L]) -> L:
-        """One like those of the run."""
-        task, specification = self.experiment.task, self.experiment.specification
-        if issubclass(kind, FastLearner):
-            check_features(kind, task.traits)
-        if self.device.type == "cpu":
-            task = replace(task, model=partial(borrowed, task))
-        elif isinstance(task.loss, torch.nn.Module):
-            task = task.first(specification.batch_size).first_tests(1).to(self.device)
-        make = partial(
-            kind,
-            task,
-            loss=loss_of(task, specification.loss),
-            precision=self.precision,
-            device=self.device,
-            seed=specification.seed,
-            micro_batch=specification.batch_size,
-        )
-        try:
-            return make()
-        except (TypeError, IndexError, KeyError) as error:  # a layer is called in a way that the path does not know
-            raise Unsupported(reason_of(error)) from None
-
-    def _admit_layers(self, kind: type[ChannelsLastLearner]) -> None:
-        """These paths run the model's own code in every step, so a small batch is enough."""
-        learner = self.learner(kind)
-        admit(learner, learner, [probe(learner, EXAMPLES)])
-        if not learner.traits.known:
-            try:
-                learner.check_evaluation()
-            except Exception as error:
-                raise Unsupported(reason_of(error)) from None
-
-    def _admit(self, learner: FastLearner) -> None:
-        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest."""
-        sizes = {EXAMPLES} if learner.traits.known else {pick(self.experiment.batch_sizes) for pick in (min, max)}
-        with repeatable(self.device):
-            admit(learner, learner, [probe(learner, samples) for samples in sorted(sizes)])
-
-
-def check_whole_model(experiment: Experiment) -> None:
-    """Raise Unsupported if the run needs PyTorch's own backward pass."""
-    if experiment.placement.divided:
-        raise Unsupported("no worker has the whole model")
-    if experiment.placement.recomputation():
-        raise Unsupported("the run recomputes blocks")
-    if experiment.synced_norms:
-        raise Unsupported("workers wait for each other in SyncBatchNorm")
-    if experiment.has_own_update:
-        raise Unsupported("your own code takes the steps")
-    if experiment.specification.strategy.contrastive:
-        raise Unsupported("clients have a contrastive loss")
-
-
-def check_pure_step(experiment: Experiment, precision: Precision) -> None:
-    """Raise Unsupported if the steps of the run can neither be compiled nor computed together on a processor."""
-    check_whole_model(experiment)
-    _check_float32(precision)
-    if (size := experiment.specification.batch_size) not in experiment.batch_sizes:
-        raise Unsupported(f"no worker has a full batch of {size} samples")
-
-
-def _check_float32(precision: Precision) -> None:
-    if precision.is_mixed:
-        raise Unsupported(f"the run computes in {precision.name}")
-
-
-def gradients_in(experiment: Experiment) -> int:
-    """About how many gradients all workers compute, unless the run stops early."""
-    specification, strategy = experiment.specification, experiment.specification.strategy
-    if local_steps := getattr(strategy, "local_steps", 0) if strategy.unit == "round" else 0:
-        return specification.total * strategy.cohort_size(specification.size) * local_steps
-    samples = specification.total * strategy.epochs_per_round() * len(experiment.task.train)
-    return round(samples / specification.batch_size)
+def learner_class(kernels: Kernels, task: Task) -> type[Learner]:
+    """The class of the learners that compute a task with these kernels."""
+    if kernels.name == "torch":
+        return Learner
+    return kernel_provider().learner_class(kernels, task)

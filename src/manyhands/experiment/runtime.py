@@ -10,6 +10,7 @@ from torch import Tensor
 
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.hardware import PLAIN_CPU, Hardware
+from manyhands.experiment.kernel_choice import learner_class
 from manyhands.experiment.record_privacy import mechanism_of, record_privacy
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
@@ -28,7 +29,6 @@ from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Columns, Items
 from manyhands.tasks.task import Task
 from manyhands.training.fallback import Fallbacks
-from manyhands.training.fast.learners import learner_for
 from manyhands.training.learner import Learner
 from manyhands.training.loss import OwnLoss, loss_of
 from manyhands.training.own_update import UpdatingLearner
@@ -90,7 +90,7 @@ class Runtime:
             updating = self._learner(UpdatingLearner)
             updating.local_step = self.experiment.specification.strategy.own_step
             return updating
-        return self._learner(learner_for(self.hardware.kernels.name, self.task))
+        return self._learner(learner_class(self.hardware.kernels, self.task))
 
     def make_paged_learner(self) -> PagedLearner:
         """The learner of a process that holds only a part of the model."""

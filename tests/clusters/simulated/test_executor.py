@@ -18,7 +18,9 @@ from torch import Tensor, nn
 
 from manyhands import lab
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.executor import Choice, Executor, choose_executor
+from manyhands.clusters.simulated.executor import Executor
+from manyhands.clusters.simulated.executor_choice import Choice, choose_executor
+from manyhands.clusters.simulated.helpers import Helper
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.hardware import PLAIN_CPU
@@ -177,6 +179,12 @@ def test_clients_with_little_work_are_computed_one_after_another(
     assert sorted(rank for part in found for rank in part) == list(range(9))
 
 
+def test_eager_pytorch_needs_no_plug_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("manyhands.experiment.kernel_choice.PROVIDER", "absent:Provider")
+    monkeypatch.setattr("manyhands.clusters.simulated.dispatch.PROVIDER", "absent:Provider")
+    lab.train(specify(rounds=1), task=images(), out=tmp_path)
+
+
 def test_prepared_inputs_change_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = lab.train(specify(), task=images(), out=tmp_path / "prepared")
     monkeypatch.setattr("manyhands.clusters.simulated.executor.PREPARED_BYTES", 0)
@@ -203,6 +211,7 @@ def test_a_process_that_dies_ends_the_run_with_a_clear_message() -> None:
     executor = Executor(Runtime(lab.prepare(specify(), images())), threads=2, kind="processes")
     try:
         helper = executor._helpers[0]
+        assert isinstance(helper, Helper)
         assert helper._process.pid
         os.kill(helper._process.pid, signal.SIGKILL)
         with pytest.raises(RunError, match=r"was ended, perhaps for lack of memory$"):
