@@ -50,13 +50,12 @@ class Hardware:
     def to_json(self) -> dict[str, Any]:
         """The entries ``device``, ``hints``, ``precision`` and ``kernels`` of ``run.json``."""
         device: dict[str, Any] = {"chosen": self.device.type, "why": self.why}
-        device |= {"algorithms": self.algorithms} if self.algorithms != Hardware.algorithms else {}
-        return {
-            "device": device,
-            **({"hints": list(self.hints)} if self.hints else {}),
-            "precision": self.precision.to_json(),
-            "kernels": self.kernels.to_json(),
-        }
+        if self.algorithms != Hardware.algorithms:
+            device["algorithms"] = self.algorithms
+        entries: dict[str, Any] = {"device": device}
+        if self.hints:
+            entries["hints"] = list(self.hints)
+        return entries | {"precision": self.precision.to_json(), "kernels": self.kernels.to_json()}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any], device: torch.device) -> Self:
@@ -104,14 +103,17 @@ def _given_device(experiment: Experiment) -> tuple[torch.device, str] | None:
     if traits and traits.devices:
         named = max(traits.devices, key=str)
         is_shared = isinstance(specification.cluster, Processes)  # these take the GPUs of their machine in turn
-        return read_device(str(named) if named.index and not is_shared else named.type), "auto: the task's code uses it"
+        name = str(named) if named.index and not is_shared else named.type
+        return read_device(name), "auto: the task's code uses it"
     reasons = {
         "--kernels cuda-graph is for a GPU": specification.kernels == "cuda-graph",
         f"--precision {specification.precision} is for a GPU": specification.precision in ("tf32", "fp16"),
         "a divided model is not timed": _holds_a_part(experiment),
     }
     reason = next((why for why, applies in reasons.items() if applies), "")
-    return (torch.device("cuda"), f"auto: {reason}") if reason and torch.cuda.is_available() else None
+    if reason and torch.cuda.is_available():
+        return torch.device("cuda"), f"auto: {reason}"
+    return None
 
 
 def _holds_a_part(experiment: Experiment) -> bool:
@@ -180,11 +182,11 @@ class _Specimen(NamedTuple):
     batch: tuple[Tensor, ...]
     loss: Callable[[Any, Tensor], Tensor]
     step: TaskStep | None = None
-    """if the task's own is not of that form"""
+    """the task's step, if it does not have that form"""
 
     @classmethod
     def of(cls, experiment: Experiment, device: torch.device = CPU) -> "_Specimen":
-        """With the first training samples; with at most `EXAMPLES` unless they are in memory."""
+        """The specimen of a task with its first training samples: at most `EXAMPLES` unless they are in memory."""
         task, loss = experiment.task, experiment.loss
         if device != CPU and not experiment.placement.divided and (blocks := experiment.placement.recomputation()):
             task = task.with_model(blocks.apply)  # the step may not fit otherwise
@@ -197,7 +199,7 @@ class _Specimen(NamedTuple):
         return cls(task, (torch.zeros(samples),) * 2, lambda value, _: value, TaskStep(task, loss))
 
     def model(self, device: torch.device) -> nn.Module:
-        """One that can be moved to this device."""
+        """A model that can be moved to this device."""
         model = borrowed(self.task) if device.type == "cpu" else self.task.model()
         return _ByRows(model, self.step) if self.step else model
 

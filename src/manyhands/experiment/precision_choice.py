@@ -26,7 +26,7 @@ LOSS_TOLERANCE = 0.1
 PROBE_SECONDS = 4.0
 PROBE_STEPS = 10
 STEP_SECONDS = 0.3
-"""to time the steps of one device"""
+"""the time that may be spent to measure the steps of one device"""
 
 
 def choose(
@@ -70,7 +70,7 @@ def check_loss_scaling(experiment: Experiment) -> None:
 
 
 def why_no_loss_scaling(experiment: Experiment) -> str:
-    """A clause; empty if the run could use fp16."""
+    """Why a run in fp16 could not scale its loss, as a clause; empty if it could."""
     specification, strategy = experiment.specification, experiment.specification.strategy
     compresses = strategy.averages_gradients and not isinstance(strategy.compression, Uncompressed)
     obstacles = {

@@ -31,6 +31,7 @@ from manyhands.tasks.task import Task
 from manyhands.training.fallback import Fallbacks
 from manyhands.training.learner import Learner
 from manyhands.training.loss import OwnLoss, loss_of
+from manyhands.training.mesh import Ranks
 from manyhands.training.own_update import UpdatingLearner
 from manyhands.training.parallel.division import Division
 from manyhands.training.parallel.hollow import Hollow
@@ -47,7 +48,7 @@ from manyhands.training.step import TaskStep
 N = TypeVar("N", bound=Node)
 L = TypeVar("L", bound=Learner)
 SLOW_BATCH, SLOW_RUN = 0.002, 0.5
-"""seconds of reading, for a batch and for all of them, from which on another process does it"""
+"""another process reads the samples if that takes more seconds than this, for a batch and for the whole run"""
 MOST_READERS = 8
 """processes that read for one GPU, unless more are asked for"""
 
@@ -60,7 +61,7 @@ class Runtime:
     hardware: Hardware = PLAIN_CPU
 
     def __getstate__(self) -> dict[str, Any]:
-        """Another process finds out the rest by itself."""
+        """Pickle only the fields: another process computes the cached properties by itself."""
         return {"experiment": self.experiment, "hardware": self.hardware}
 
     @property
@@ -94,11 +95,12 @@ class Runtime:
 
     def make_paged_learner(self) -> PagedLearner:
         """The learner of a process that holds only a part of the model."""
-        _ = self.task  # its samples belong in memory
+        _ = self.task  # made outside `paged`, because its samples belong in memory
         with paged():
             return self._learner(PagedLearner)
 
     def _learner(self, kind: type[L]) -> L:
+        """A learner of this class, with the settings of the run."""
         return kind(
             self.task,
             loss=loss_of(self.task, self.experiment.specification.loss),
@@ -111,8 +113,10 @@ class Runtime:
 
     @cached_property
     def fallbacks(self) -> Fallbacks:
-        """What the learners of this process have given up."""
+        """The faster ways to compute that this process has given up during the run, and why."""
         return Fallbacks()
+
+    # ---- reading ahead
 
     @cached_property
     def reads_ahead(self) -> bool:
@@ -120,25 +124,36 @@ class Runtime:
         task = self.task
         if self.experiment.specification.readers == 0 or not (self._readers or self._reads_slowly):
             return False
-        if task.traits and task.traits.devices and not all(one.is_cpu for one in tensors_in(task.train.example(2))):
+        names_a_device = task.traits and task.traits.devices
+        if names_a_device and not all(tensor.is_cpu for tensor in tensors_in(task.train.example(2))):
             return False  # a copy of this process cannot use the GPU
         return can_fork() and not holds_open_files(task.train)
 
     @property
     def _reads_slowly(self) -> bool:
+        """Whether reading takes long enough to give it to another core."""
         task, spec = self.task, self.experiment.specification
-        seconds = task.traits.item_seconds if task.traits and isinstance(task.train, Items) else 0.0
-        slow = seconds * spec.batch_size > SLOW_BATCH and seconds * len(task.train) * spec.total > SLOW_RUN
-        return slow and available_cores() > 1
+        if not (task.traits and isinstance(task.train, Items)):
+            return False
+        batch_seconds = task.traits.item_seconds * spec.batch_size
+        run_seconds = task.traits.item_seconds * len(task.train) * spec.total
+        return batch_seconds > SLOW_BATCH and run_seconds > SLOW_RUN and available_cores() > 1
 
     @cached_property
     def _readers(self) -> int:
-        """``--readers``, the ``num_workers`` of the task's DataLoader, or the cores that a GPU leaves idle; else 0."""
+        """How many processes should read; 0 if the options, the task and the device all leave that open."""
         train, loader = self.task.train, self.task.loader
-        if not (isinstance(train, Items) and (train.collate or not isinstance(train.dataset, Columns))):
+        if not isinstance(train, Items):
             return 0
-        idle = min(torch.get_num_threads() - 1, MOST_READERS) if self.device.type != "cpu" and self._reads_slowly else 0
-        return self.experiment.specification.readers or (loader.readers if loader else 0) or idle
+        if isinstance(train.dataset, Columns) and not train.collate:
+            return 0
+        if asked_for := self.experiment.specification.readers:
+            return asked_for
+        if loader and loader.readers:  # the num_workers of the task's DataLoader
+            return loader.readers
+        if self.device.type != "cpu" and self._reads_slowly:  # the cores that a GPU leaves idle
+            return min(torch.get_num_threads() - 1, MOST_READERS)
+        return 0
 
     def make_reader(self, workers: int) -> Reader | None:
         """What reads ahead for this number of workers in this process; None if nothing does. Close it at the end."""
@@ -147,14 +162,15 @@ class Runtime:
             return None
         processes = self._readers or max(1, min(workers, available_cores() // 2))
         parts = placement.accumulated * placement.divided.micro_batches if placement.divided else spec.accumulate
-        return Reader(self.task.train, processes, most=(1 + max(1, self._readers)) * min(workers, 64) * parts + 2)
+        batches_per_worker = 1 + max(1, self._readers)  # the present one, and those that are read ahead
+        return Reader(self.task.train, processes, most=batches_per_worker * min(workers, 64) * parts + 2)
+
+    # ---- nodes
 
     @cached_property
     def activations(self) -> int:
         """The bytes that a worker with the whole model keeps from a forward pass for the backward pass."""
         return 0 if self.experiment.placement.division else self.experiment.activation_bytes(self.hardware.precision)
-
-    # ---- nodes
 
     @overload
     def make_nodes(self, learner: Learner) -> Callable[[int], Node]: ...
@@ -166,78 +182,103 @@ class Runtime:
         ``kind`` gets the fields of `Node`. By default the node belongs to no cluster: it can hold samples and weights,
         but not send or compute.
         """
-        experiment, layout = self.experiment, Layout.of(learner.module)
-        spec, mesh, samples = experiment.specification, experiment.mesh, experiment.split.sizes
-        needs_mask = spec.chosen_optimizer.needs_decay_mask and not experiment.placement.divided
-        mask = decay_mask(learner.module).to(learner.device) if needs_mask else None
-        initial = learner.initial_weights if learner.home == learner.device else torch.empty(0, device=learner.device)
-        accumulated = min(experiment.placement.accumulated, *filter(None, samples))  # the same at all workers
-        warn = cache(lambda warning: terminal.warn([warning]))
+        experiment, spec = self.experiment, self.experiment.specification
+        common = self._common_fields(learner)
 
         def make(rank: int) -> Node:
-            works = rank < spec.size
+            is_worker = rank < spec.size
             node = kind(
+                **common,
                 rank=rank,
-                role="worker" if works else "server",
-                workers=mesh.groups_of(rank)["data"] if works and mesh.holders > 1 else experiment.workers,
+                role="worker" if is_worker else "server",
+                workers=self._peers(rank),
                 servers=experiment.servers,
                 coordinators=experiment.coordinators,
-                layout=layout,
-                initial_weights=initial,
-                plan=experiment.plan,
-                seed=spec.seed,
-                accumulated=accumulated,
-                optimizer=experiment.optimizer,
-                compression=spec.strategy.compression,
-                wire=torch.bfloat16 if spec.wire == "bf16" else None,
                 faults=experiment.faults.get(rank, ()),
                 sampler=self.sampler_of(rank),
-                samples_per_worker=samples,
-                decay_mask=mask,
-                shard=self._shard(rank, layout),
+                shard=self._shard(rank, common["layout"]),
                 keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
-                scales_loss=spec.precision == "fp16",
-                uses_all=learner.traits.known,
-                own_update="task" if experiment.task.update else "strategy" if experiment.has_own_update else "",
-                warn=warn,
-                global_mean=spec.loss_mean == "global",
-                sums=learner.traits.sums,
-                weigh_batch=learner.weigh if learner.traits.weighs and not record_privacy(spec) else None,
                 reads_ahead=max(1, self._readers) if learner.loader.reader else 0,
-                activations=self.activations if works else 0,
-                evaluates_after=spec.evaluates_after,
+                activations=self.activations if is_worker else 0,
                 account=NodeAccount(trace=Trace(limit_for(spec.nodes))),
             )
             if experiment.synced_norms:
-                node.synced = SyncedGradient(
-                    partial(self._learner, PausingLearner), [*experiment.synced_norms.values()]
-                )
-            if (divided := experiment.placement.divided) and (division := experiment.placement.division):
-                node.groups = mesh.groups_of(rank) | ({"model": experiment.workers} if division.shared_by > 1 else {})
-                node.part_gradient = partial(divided.gradient, node)
-                node.ties = division.ties(rank)
-                node.recomputed_bytes = self.recomputation.largest if self.recomputation else 0
-                node.hold(*self._part(node, learner, division))
+                make_learner = partial(self._learner, PausingLearner)
+                node.synced = SyncedGradient(make_learner, list(experiment.synced_norms.values()))
+            self._give_part(node, learner)
             return node
 
         return make
 
+    def _common_fields(self, learner: Learner) -> dict[str, Any]:
+        """The fields of `Node` that are the same for all ranks."""
+        experiment, spec = self.experiment, self.experiment.specification
+        samples = experiment.split.sizes
+        needs_mask = spec.chosen_optimizer.needs_decay_mask and not experiment.placement.divided
+        weights_on_device = learner.home == learner.device
+        return {
+            "layout": Layout.of(learner.module),
+            "initial_weights": learner.initial_weights if weights_on_device else torch.empty(0, device=learner.device),
+            "plan": experiment.plan,
+            "seed": spec.seed,
+            "accumulated": min(experiment.placement.accumulated, *filter(None, samples)),
+            "optimizer": experiment.optimizer,
+            "compression": spec.strategy.compression,
+            "wire": torch.bfloat16 if spec.wire == "bf16" else None,
+            "samples_per_worker": samples,
+            "decay_mask": decay_mask(learner.module).to(learner.device) if needs_mask else None,
+            "scales_loss": spec.precision == "fp16",
+            "uses_all": learner.traits.known,
+            "own_update": self._own_update(),
+            "warn": cache(lambda warning: terminal.warn([warning])),  # each warning once
+            "global_mean": spec.loss_mean == "global",
+            "sums": learner.traits.sums,
+            "weigh_batch": learner.weigh if learner.traits.weighs and not record_privacy(spec) else None,
+            "evaluates_after": spec.evaluates_after,
+        }
+
+    def _own_update(self) -> str:
+        """Whose code takes the steps: "task" or "strategy"; empty if the optimizer does."""
+        if self.experiment.task.update:
+            return "task"
+        return "strategy" if self.experiment.has_own_update else ""
+
+    def _peers(self, rank: int) -> Ranks:
+        """The workers that hold the same part of the model as this node: all of them, unless the model is divided."""
+        mesh = self.experiment.mesh
+        if rank < self.experiment.specification.size and mesh.holders > 1:
+            return mesh.groups_of(rank)["data"]
+        return self.experiment.workers
+
+    def _give_part(self, node: Node, learner: Learner) -> None:
+        """If the model is divided, give a node its part, and the groups of workers that it exchanges tensors with."""
+        experiment = self.experiment
+        divided = experiment.placement.divided
+        if not (divided and (division := experiment.placement.division)):
+            return
+        node.groups = dict(experiment.mesh.groups_of(node.rank))
+        if division.shared_by > 1:
+            node.groups["model"] = experiment.workers
+        node.part_gradient = partial(divided.gradient, node)
+        node.ties = division.ties(node.rank)
+        node.recomputed_bytes = self.recomputation.largest if self.recomputation else 0
+        node.hold(*self._part(node, learner, division))
+
     def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
         """A node's part of the model, and the weights with which it begins."""
-        pages = isinstance(learner, PagedLearner)
-        borrows = isinstance(division, TracedDivision) and not pages
+        is_paged = isinstance(learner, PagedLearner)
+        borrows = isinstance(division, TracedDivision) and not is_paged
         hollow = Hollow(learner.module, self.device, shards_frozen=division.one_at_a_time, borrows_frozen=borrows)
         learner.bind(learner.initial_weights)
-        with paged(pages):
+        with paged(is_paged):
             chunks, places = division.part(learner.module, node.rank, hollow), division.places(node.rank)
         divided = self.experiment.placement.divided
-        kind: Callable[..., Stage] = Stage
+        make_stage: Callable[..., Stage] = Stage
         if isinstance(division, TracedDivision):
-            kind = partial(
-                ZeroStage if division.pauses else PipelineStage, load=partial(learner.loader.inputs, rank=node.place)
-            )
+            load = partial(learner.loader.inputs, rank=node.place)
+            make_stage = partial(ZeroStage if division.pauses else PipelineStage, load=load)
         step = TaskStep(learner.task, OwnLoss(next_token_of_shares)) if division.splitting.vocabulary else learner.step
-        stage = kind(
+        stage = make_stage(
             chunks,
             self.hardware.precision,
             self.device,
@@ -257,6 +298,7 @@ class Runtime:
         return stage, places.take(learner.initial_weights, self.device)
 
     def sampler_of(self, rank: int) -> Sampler | None:
+        """What draws the batches of a node; None for a server, and for a worker without samples."""
         spec = self.experiment.specification
         if rank >= spec.size or not len(self.experiment.split.train[rank]):
             return None
@@ -306,4 +348,4 @@ class Runtime:
             return division.squared_distance(node.rank, node.weights, weights)
         if self.experiment.specification.strategy.sharded:
             return 0.0
-        return sum(float((own - mean).square_().sum()) for own, mean in windows(node.weights, weights))
+        return sum(float((piece - mean).square_().sum()) for piece, mean in windows(node.weights, weights))

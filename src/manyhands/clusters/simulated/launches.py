@@ -5,7 +5,9 @@ from manyhands.tasks.cost import ForwardWork
 
 
 class Launches:
-    """Within a pass, it runs ahead of its GPU. So it delays a split model only if the kernels are short.
+    """The clock of the processor that starts a GPU's kernels.
+
+    Within a pass, it runs ahead of its GPU. So it delays a split model only if the kernels are short.
 
     work: of the forward pass of the whole model.
     slower: how many times as long this processor needs.
@@ -24,6 +26,6 @@ class Launches:
         self._done += round(share * self._passes_ns)
 
     def collective(self) -> int:
-        """When it has started one more collective operation between two layers (ns)."""
+        """Start a collective operation between two layers; returns when the processor is done with that (ns)."""
         self._done += self._call_ns
         return self._done

@@ -52,15 +52,16 @@ def stay_identical(experiment: Experiment) -> bool:
 
 
 def _is_deterministic(optimizer: Optimizer) -> bool:
-    """Whether its step depends only on its arguments. Your own could add noise, or count its calls."""
+    """Whether an optimizer's step depends only on its arguments. Your own could add noise, or count its calls."""
     if not isinstance(optimizer, TorchOptimizer):
         return is_of_package(type(optimizer))
     return all(map(_is_unchanged, optimizer.flat.optimizers))
 
 
-def _is_unchanged(own: object) -> bool:
-    hooked = any(hooks for name, hooks in vars(own).items() if name.endswith("_hooks"))
-    return type(own).__module__.startswith("torch.optim.") and not hooked and "step" not in vars(own)
+def _is_unchanged(optimizer: object) -> bool:
+    """Whether an optimizer is one of PyTorch's, without hooks and with its own ``step``."""
+    hooked = any(hooks for name, hooks in vars(optimizer).items() if name.endswith("_hooks"))
+    return type(optimizer).__module__.startswith("torch.optim.") and not hooked and "step" not in vars(optimizer)
 
 
 def may_change_weights(learner: Learner) -> bool:
@@ -76,7 +77,7 @@ class Replica:
     optimizer_state: dict[str, Tensor]
     _steps: int = 0
     _gradient: Callable[[], Tensor | None] = lambda: None
-    """of the last step; a weak reference"""
+    """a weak reference to the gradient of the last step"""
     _lr: float = 0.0
 
     def equals(self, node: Node) -> bool:

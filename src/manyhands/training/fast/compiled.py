@@ -65,7 +65,7 @@ class CompiledGradient:
         return steps * self._operators * SAVED_PER_OPERATOR >= MARGIN * compiling
 
     def __call__(self, weights: Tensor, data: Sequence[Tensor]) -> Results:
-        """As `PureStep`, for a batch that it takes."""
+        """The gradient, the loss and the new statistics, for a batch that `PureStep.takes` accepts."""
         with torch.no_grad():
             return self._compiled(weights, self.step.constants, _copies(data))
 

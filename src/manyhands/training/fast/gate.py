@@ -36,13 +36,15 @@ class FastPath(Protocol):
     supports: ClassVar[frozenset[Feature]]
 
     def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
-        """As `Learner.gradient`, for each request."""
+        """The gradient and the loss for each request. Updates the batch statistics in its weights."""
 
 
 def check_features(path: type[FastPath], traits: Traits | None) -> None:
-    """The first half of `admit`, which takes no time and no model."""
-    if lacking := [one for one in Feature if traits and one in traits.features - path.supports]:
-        raise Unsupported(lacking[0].value)
+    """Raise Unsupported if a task has a feature that a path lacks. Unlike `admit`, it needs no time and no model."""
+    lacking = traits.features - path.supports if traits else frozenset()
+    for feature in Feature:
+        if feature in lacking:
+            raise Unsupported(feature.value)
 
 
 def admit(path: FastPath, learner: Learner, requests: Sequence[Request], checked: Iterable[int] | None = None) -> None:

@@ -239,8 +239,10 @@ class LayerTable(TorchFunctionMode):
             raise Unsupported("there are kernels only for biases with one number per output")
         if max(x.dim(), result.dim()) > 4:
             raise Unsupported("there are kernels only for images and vectors")
-        places = mask if weight is None else self._weights[weight], -1 if bias is None else self._weights[bias]
-        start, shapes = self._start, [(*one.shape[1:], 1, 1)[:3] for one in (x, result)]
+        weight_place = mask if weight is None else self._weights[weight]
+        bias_place = -1 if bias is None else self._weights[bias]
+        places = weight_place, bias_place
+        start, shapes = self._start, [(*tensor.shape[1:], 1, 1)[:3] for tensor in (x, result)]
         if kind not in (RELU, DROPOUT):  # these change their inputs
             self._start, self.numbers = self.numbers, self.numbers + prod(result.shape[1:])
         self.layers.append([kind, start, self._start, *shapes[0], *shapes[1], side, padding, columns_first, *places])

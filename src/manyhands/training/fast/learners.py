@@ -52,7 +52,8 @@ class VectorLearner(FastLearner, ABC):
 
     def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
         gradient = self._new_gradient()
-        return gradient, (self._add_eagerly if self.fallbacks.kernels else self._add)(gradient, weights, batch, rank)
+        add = self._add_eagerly if self.fallbacks.kernels else self._add
+        return gradient, add(gradient, weights, batch, rank)
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
         assert self.state.weights is not None
@@ -73,7 +74,7 @@ class VectorLearner(FastLearner, ABC):
         """Add the gradient of a batch at ``weights`` to ``gradient``, which is zero; returns the loss."""
 
     def _add_eagerly(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
-        """The same with PyTorch's backward pass."""
+        """Add the gradient of a batch to ``gradient`` with PyTorch's backward pass; returns the loss."""
         self.bind(weights)
         self.collect(gradient)
         return self.autograd(batch, rank)
@@ -172,7 +173,7 @@ class ChannelsLastLearner(FastLearner):
 
 
 class WinogradLearner(ChannelsLastLearner):
-    """The same with the native kernels for the layers of convolutional networks."""
+    """Runs the model's own code, with native kernels for the layers of convolutional networks."""
 
     def _prepare(self) -> None:
         super()._prepare()
@@ -219,7 +220,7 @@ class CompiledLearner(VectorLearner):
 
     @property
     def averages_samples(self) -> bool:
-        """See `_averages_samples`."""
+        """Whether the loss is known to be a mean in which all samples count the same."""
         targets, _ = self.compiled.step.shapes[-1]
         return _averages_samples(self, len(targets))
 

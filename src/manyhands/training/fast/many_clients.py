@@ -73,7 +73,7 @@ class ManyClients:
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
-        """As `Learner.train_many`, which computes those that cannot be computed together."""
+        """Take the local steps of clients together, or else one after another; returns the losses of each."""
         if not self.failed and self.takes(clients):
             try:
                 return self.train(clients, optimizer, mask)
@@ -137,7 +137,7 @@ class ManyClients:
         self._checked = len(checked)
 
     def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
-        """As `Learner.gradient`, from a local step of each client at the rate 1."""
+        """The gradient and the loss for each request, found by a local step with the learning rate 1."""
         count = self._learner.parameters
         clients = [ClientSteps(rank, weights, [batch], lr=1.0) for weights, batch, rank in requests]
         found = []

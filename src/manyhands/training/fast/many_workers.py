@@ -46,7 +46,7 @@ class ManyWorkers:
         return [(gradients[row].clone(), losses[row], statistics[row]) for row in range(len(given))]
 
     def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
-        """As `Learner.gradient`, for several workers."""
+        """The gradient and the loss for each request. Updates the batch statistics in its weights."""
         learner, found = self._learner, dict[int, tuple[Tensor, Tensor]]()
         full: dict[int, tuple[Tensor, Sequence[Tensor]]] = {}
         for place, (weights, batch, rank) in enumerate(requests):
@@ -70,7 +70,7 @@ class ManyWorkers:
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
-        """As `Learner.train_many`, with the steps side by side. Each client stops at a loss that is not finite."""
+        """Take the local steps of clients side by side; returns the losses of each, up to one that is not finite."""
         steps = [self._learner.stepper(one.weights, optimizer, one.lr, mask, one.objective) for one in clients]
         losses: list[list[float]] = [[] for _ in clients]
         for batches in zip_longest(*(client.batches for client in clients)):

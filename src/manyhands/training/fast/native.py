@@ -120,7 +120,7 @@ class NativeGradient:
 
 
 class TransformerGradient:
-    """As `NativeGradient`, for a transformer that predicts a class for each token of a text."""
+    """Computes gradients of a transformer that predicts a class for each token. Each thread needs its own."""
 
     def __init__(self, module: nn.Module, task: Task, loss: object) -> None:
         self._network, self._numbers = describe_transformer(module, task, loss)
@@ -176,7 +176,7 @@ class _Samples(ctypes.Structure):
 
     @classmethod
     def of(cls, inputs: Tensor, targets: Tensor) -> Self:
-        """It keeps the tensors alive."""
+        """The addresses of these tensors, which stay alive as long as the result."""
         samples = cls(inputs.data_ptr(), targets.data_ptr(), targets.numel())
         samples.tensors = inputs, targets
         return samples

@@ -149,8 +149,8 @@ class Trace(TorchFunctionMode):
             case "add" if len(arguments) == 2 and not options:
                 self._add(result, SUM, *map(self.whole, arguments))
             case "relu" | "gelu" if arguments and result is not arguments[0]:
-                kind = RELU if name == "relu" else TANH_GELU if options.get("approximate") == "tanh" else GELU
-                self._add(result, kind, self.whole(arguments[0]))
+                gelu = TANH_GELU if options.get("approximate") == "tanh" else GELU
+                self._add(result, RELU if name == "relu" else gelu, self.whole(arguments[0]))
             case "dropout" if arguments and options.get("p") == 0:
                 return arguments[0]
             case "arange":

@@ -32,7 +32,7 @@ class _Arguments(ctypes.Structure):
 def convolve(
     team: Team, x: Tensor, weight: Tensor, bias: Tensor | None, stride: int, padding: tuple[int, int]
 ) -> Tensor | None:
-    """As ``F.conv2d`` for float32 images [b, c, h, w]; None if no kernel suits the layer."""
+    """Compute ``F.conv2d`` for float32 images [b, c, h, w]; None if no kernel suits the layer."""
     (samples, inputs, height, width), (outputs, _, side, _), (top, left) = x.shape, weight.shape, padding
     rows, columns = (height + 2 * top - side) // stride + 1, (width + 2 * left - side) // stride + 1
     if weight.shape[1:] != (inputs, side, side) or outputs % PANEL or min(rows, columns) < 1 or max(padding) >= side:
@@ -53,7 +53,7 @@ def convolve(
 
 
 def dense(team: Team, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor | None:
-    """As ``F.linear`` for float32 vectors [b, c]; None if no kernel suits the layer."""
+    """Compute ``F.linear`` for float32 vectors [b, c]; None if no kernel suits the layer."""
     outputs, inputs = weight.shape
     if inputs % PANEL or outputs % PANEL or x.shape[1] != inputs:
         return None
@@ -87,7 +87,11 @@ class _Convolution(torch.autograd.Function):
         if dx is not None and layer.stride > 1 and not (layer.top and layer.left):  # some pixels have no effect
             dx.zero_()
         in_place = needs_weight and ctx.team.accumulates and _takes_sums(weight)
-        dweight = weight.grad if in_place else weight.new_zeros(weight.shape) if needs_weight else None
+        dweight = None
+        if in_place:
+            dweight = weight.grad
+        elif needs_weight:
+            dweight = weight.new_zeros(weight.shape)
         dbias = torch.zeros_like(bias) if needs_bias else None
         ctx.team.run(ctx.kernel, layer, x=x, weight=weight.contiguous(), dy=dy, dx=dx, dweight=dweight, dbias=dbias)
         return dx, None if in_place else dweight, dbias, None, None

@@ -42,8 +42,10 @@ class ChannelsLast(TorchFunctionMode):
     def _call(self, function: Function, x: Tensor, others: Any, options: Any) -> Any:
         if function is torch.conv2d and x.dim() == 4 and others:
             _, inputs, *window = others[0].shape
-            # oneDNN would corrupt memory, see `precision_choice.meets_onednn_defect`.
-            x = x.contiguous() if window == [1, 1] and inputs < PANEL else channels_last(x) if is_eager() else x
+            if window == [1, 1] and inputs < PANEL:
+                x = x.contiguous()  # oneDNN would corrupt memory, see `precision_choice.meets_onednn_defect`
+            elif is_eager():
+                x = channels_last(x)
         elif function in _DRAWS_IN_MEMORY_ORDER and _has_channels_last(x):
             result = function(x.contiguous(), *others, **options)
             return x.copy_(result) if options.get("inplace") else result

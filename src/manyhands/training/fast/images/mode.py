@@ -191,5 +191,8 @@ def _pair(option: Any) -> tuple[int, int] | None:
 
 
 def _square(option: Any) -> int | None:
-    """The same, if they are equal."""
-    return pair[0] if (pair := _pair(option)) and pair[0] == pair[1] else None
+    """An option's number, if it has the same one for rows and columns."""
+    pair = _pair(option)
+    if pair and pair[0] == pair[1]:
+        return pair[0]
+    return None

@@ -58,12 +58,18 @@ class Norm:
         momentum: float = 0.0,
         measures: bool = True,
     ) -> Self:
-        """Of float32 images [b, c, h, w]. If it ``measures`` them, it updates the ``running`` mean and variance now."""
+        """Prepare to normalize float32 images [b, c, h, w].
+
+        If it ``measures`` their mean and variance, it updates the ``running`` ones now.
+        """
         x, (samples, channels, height, width) = channels_last(x), x.shape
         arguments = _Arguments(samples, height * width, channels, groups, measures, epsilon, momentum)
         moments = x.new_empty(samples if groups else 1, 2, channels)
         team.run("moments", arguments, x=x, moments=moments, running_mean=running[0], running_variance=running[1])
-        gain, bias = x.new_ones(channels) if gain is None else gain, x.new_zeros(channels) if bias is None else bias
+        if gain is None:
+            gain = x.new_ones(channels)
+        if bias is None:
+            bias = x.new_zeros(channels)
         return cls(team, arguments, moments, x, gain, bias)
 
     def output(self, replaced: Tensor | None = None) -> Tensor:

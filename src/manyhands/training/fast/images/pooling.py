@@ -19,7 +19,7 @@ class _Arguments(ctypes.Structure):
 
 
 def max_pool(team: Team, x: Tensor, side: int, stride: int, padding: int) -> Tensor | None:
-    """As ``F.max_pool2d`` for float32 images [b, c, h, w]; None if PyTorch would refuse the sizes."""
+    """Compute ``F.max_pool2d`` for float32 images [b, c, h, w]; None if PyTorch would refuse the sizes."""
     samples, channels, height, width = x.shape
     rows, columns = ((size + 2 * padding - side) // stride + 1 for size in (height, width))
     if min(rows, columns, side) < 1 or 2 * padding > side:

@@ -19,7 +19,7 @@ class _Arguments(ctypes.Structure):
 
 
 def relu(team: Team, x: Tensor) -> Tensor | None:
-    """As ``F.relu`` for float32 images [b, c, h, w]; None if they are few or have another layout."""
+    """Compute ``F.relu`` for float32 images [b, c, h, w]; None if they are few or have another layout."""
     if x.numel() < LEAST or not x.is_contiguous(memory_format=torch.channels_last):
         return None
     y: Tensor = _ReLU.apply(x, team)  # type: ignore[no-untyped-call]

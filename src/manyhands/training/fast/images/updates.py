@@ -33,7 +33,7 @@ def clear(team: Team, gradient: Tensor, zero: float) -> Tensor:
 
 
 def descend(team: Team, sgd: SGD, weights: Tensor, gradient: Tensor, state: Mapping[str, Tensor], lr: float) -> None:
-    """As ``sgd.step`` for contiguous vectors, float32 [T], in one pass over them."""
+    """Take a step of SGD with contiguous vectors, float32 [T], in one pass over them."""
     team.run("descend", _Arguments(len(weights), by=Descent.of(sgd, state, lr)), weights=weights, gradient=gradient)
 
 
