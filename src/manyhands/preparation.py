@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import TypeVar
 
 import torch
@@ -18,7 +19,6 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.placement import holds_shares
 from manyhands.experiment.specification import QUICKLY_TESTED, Specification
 from manyhands.experiment.split import with_classes_of_data
-from manyhands.experiment.table_defaults import with_table_defaults
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
 from manyhands.runs.client_models import has_own_models, only_shared
@@ -42,6 +42,7 @@ from manyhands.training.parallel.recomputation import blocks_to_recompute
 from manyhands.training.reader import holds_open_files
 
 AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
+TABLE_DEFAULTS = "manyhands.experiment.table_defaults:with_table_defaults"
 
 
 def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
@@ -183,7 +184,8 @@ def with_trained_model(adopted: Adopted, specification: Specification) -> Task:
 
 def with_task_defaults(specification: Specification, task: Task) -> Specification:
     """The specification with the defaults that the task has."""
-    specification = with_table_defaults(specification, task)
+    if hasattr(task.original_model, "schema"):  # the built-in models of tables have one
+        specification = resolve_name(TABLE_DEFAULTS)(specification, task)
     optimizer = specification.optimizer or (FromTask() if callable(task.optimizer) else task.optimizer)
     lr = specification.lr or None
     if not lr and task.traits and isinstance(optimizer, FromTask):

@@ -294,7 +294,7 @@ TEST_LOADERS = 13
 TESTS_ALL_CLIENTS = 14
 """a run that began before this revision keeps its test samples, so that its rows can be compared"""
 SYNCED_NORMS = 20
-"""a run that began before this revision keeps SyncBatchNorm apart, because its strategy may be unable to synchronise it"""
+"""a run that began before this revision keeps SyncBatchNorm apart, as its strategy may be unable to synchronise it"""
 EQUAL_CLIENTS = 23
 """a run that began before this revision keeps its pairs as samples, because its checkpoints count those"""
 GPU_CLOCK = 24

@@ -7,7 +7,6 @@ import numpy as np
 from manyhands.advice.question import Device, Question
 from manyhands.advice.settings import Setting
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
-from manyhands.clusters.simulated.outline import Outline
 from manyhands.config.units import bytes_per_second
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated

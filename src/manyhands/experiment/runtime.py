@@ -22,7 +22,6 @@ from manyhands.system.cores import available_cores
 from manyhands.system.forks import can_fork
 from manyhands.system.paging import paged, windows
 from manyhands.system.spill import rest
-from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.models.vocabulary import next_token_of_shares
 from manyhands.tasks.sampler import Sampler, TurnSampler
@@ -305,7 +304,7 @@ class Runtime:
         samples, place = self.experiment.split.train[rank], rank // self.experiment.mesh.holders
         size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
         if self.experiment.task.acting:
-            return TurnSampler(samples, Actor(self.experiment.task.acting, size, spec.seed, place))
+            return TurnSampler(samples, self.experiment.task.acting.actor(size, spec.seed, place))
         drawing = self.experiment.drawings[rank]
         return Sampler(samples, drawing.batch_size * spec.accumulate, spec.seed, place, drawing)
 

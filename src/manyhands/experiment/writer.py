@@ -163,7 +163,7 @@ class RunWriter:
         return checkpoint
 
     def follow(self, lead: Callable[[], Node]) -> None:
-        """Tell the callback that the training begins. ``lead`` gives the first coordinator, which knows the progress."""
+        """Tell the callback that the training begins. ``lead`` gives the first coordinator, for its progress."""
         record = self.recorder.folder.read_run()
         self.recorder.callback.on_train_begin(record, lambda: self.evaluator.progress(lead().progress))
 

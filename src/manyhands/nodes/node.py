@@ -209,6 +209,7 @@ class Node:
             await self._end_round()
 
     rounds = epochs
+    """The numbers of the remaining rounds. They end early if the run has reached the accuracy to train for."""
 
     async def steps(self) -> AsyncIterator[int]:
         """The numbers of the remaining steps."""

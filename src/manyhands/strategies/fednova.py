@@ -53,6 +53,6 @@ class FedNova(Federated):
         super().check(workers)
         if self.privacy.private:
             raise UserError(
-                f"{self.name} does not work with --strategy.privacy: clients also send the distance of their steps, "
-                "and it would be clipped together with the update. Use another strategy."
+                f"{self.name} does not work with --strategy.privacy {self.privacy}: clients also send the distance of "
+                "their steps, and it would be clipped together with the update. Use dp-sgd or another strategy."
             )

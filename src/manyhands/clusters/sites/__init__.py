@@ -5,6 +5,7 @@ either side can be restarted at any time.
 
 - both sides: `messages`, `checks`, `comparison`, `experiments`, `scores`
 - the server: `backend`, `server` (the strategy), `hub` (the connections), `replies`
-- a site: `joining`, `site` (the connection and the job), `site_worker` (the orders), `site_node`, `site_folder`, `options`
+- a site: `joining`, `site` (the connection and the job), `site_worker` (the orders), `site_node`, `site_folder`,
+  `options`
 - what carries the messages: `transport`; the built-in one is `websocket`, with `invitations`
 """

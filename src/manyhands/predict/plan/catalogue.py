@@ -26,6 +26,7 @@ from manyhands.predict.plan.transformer import (
     shape_in,
 )
 from manyhands.system import terminal
+from manyhands.tasks import transformers_library
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.tasks.models import pretrained
 from manyhands.tasks.models.shapes import on_meta
@@ -100,13 +101,13 @@ def _from_config(config: dict[str, Any], source: str, context: int | None, lora:
     has = "no model_type" if kind is None else f"an unknown architecture, {kind!r}"
     unknown = f"{source} has {has}: use a model like llama or gpt2, or a task (FILE.py:NAME)"
     try:
-        transformers = pretrained.library()
+        transformers = transformers_library.library()
     except UserError:
         raise UserError(f"{unknown}. With the library transformers, more are known") from None
     if not isinstance(kind, str) or kind not in transformers.CONFIG_MAPPING:
         raise UserError(unknown)
     try:
-        with pretrained.quietly():
+        with transformers_library.quietly():
             return _built(transformers, transformers.AutoConfig.for_model(**config), source, context, lora)
     except UserError as error:
         raise UserError(f"cannot plan {source} ({kind}): {error}") from None

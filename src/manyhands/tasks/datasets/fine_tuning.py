@@ -21,7 +21,8 @@ from manyhands.system.terminal import bar, tell, warn
 from manyhands.tasks.datasets import hub
 from manyhands.tasks.datasets.folders import tell_classes
 from manyhands.tasks.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
-from manyhands.tasks.models import pretrained, whole
+from manyhands.tasks.models import pretrained
+from manyhands.tasks.names import whole_option
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.tables.files import files_of
 from manyhands.tasks.tables.parts import TARGETS, check_options
@@ -168,7 +169,7 @@ def _white(name: str, parts: Sequence[Any], inputs: Sequence[str]) -> int:
 
 
 def _context(source: str, options: Mapping[str, str], most: int, usual: int) -> int:
-    context = whole("context", options.get("context", min(most, usual)), most)
+    context = whole_option("context", options.get("context", min(most, usual)), most)
     if context < 4:
         raise UserError(f"context={context} is too short for {source}: use at least 4 tokens")
     return context

@@ -13,6 +13,7 @@ from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.system.packages import optional
 from manyhands.system.terminal import tell
+from manyhands.tasks.names import whole_option
 from manyhands.tasks.datasets.folders import Columns, files_in, is_for_the_library, stamp, tell_classes
 from manyhands.tasks.datasets.hub_images import read_images, statistics
 from manyhands.tasks.datasets.image_folder import image_parts
@@ -70,10 +71,8 @@ def _image_data(dataset: str, data_dir: Path | None, version: int, **chosen: str
 
     ``version`` is different after the files have changed.
     """
-    from manyhands.tasks.models import whole
-
     name, normalise = f"hf:{dataset}", read("normalise", bool, chosen.get("normalise", "true"))
-    size = whole("size", chosen["size"]) if "size" in chosen else None
+    size = whole_option("size", chosen["size"]) if "size" in chosen else None
     load_part = loader(dataset, chosen, data_dir, images=True, built_in=True)
     train, test = parts_of(name, dataset, load_part, chosen, partial(labelled, name, chosen))
     parts = train, test.select(np.random.default_rng(0).permutation(len(test)))  # for --test-samples: many are sorted

@@ -7,11 +7,10 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands.tasks.tokens import IGNORED
 from manyhands.tasks.datasets.catalogue import Card
 
 Numbers = NDArray[np.int64]
-IGNORED = -1
-"""the target of a place that does not count"""
 TRAINED = 0.9
 """share of a text that is for training: its beginning"""
 _SPEAKER = re.compile(r"^([^\n:]+):$", re.MULTILINE)

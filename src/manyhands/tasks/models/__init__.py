@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from manyhands.config.values import read
 from manyhands.errors import UserError
+from manyhands.tasks.names import whole_option
 
 if TYPE_CHECKING:
     from torch import nn
@@ -76,11 +77,4 @@ def text_option(option: str, value: str | int) -> int:
     """The value of an option of a language model; raises UserError if it cannot have it."""
     if option in _SWITCHES:
         return bool(read(option, bool, str(value).lower()))
-    return whole(option, value, _LARGEST.get(option, 9_999))
-
-
-def whole(option: str, value: str | int, most: int = 9_999) -> int:
-    """The number that an option has as a text; raises UserError if it is not a usual size."""
-    if not str(value).isdecimal() or not 0 < int(value) <= most:
-        raise UserError(f"{option} must be a whole number from 1 to {most:,}, not '{value}'")
-    return int(value)
+    return whole_option(option, value, _LARGEST.get(option, 9_999))

@@ -13,30 +13,7 @@ from torch import nn
 from manyhands.errors import UserError
 from manyhands.system.packages import optional
 from manyhands.system.terminal import warn
-
-_LOADING = RLock()
-"""transformers changes global settings of torch while it loads a model"""
-
-
-def library() -> Any:
-    """The module ``transformers``; raises UserError if it is not installed."""
-    return optional("transformers", "hf:MODEL needs the library transformers", install="transformers")
-
-
-@contextmanager
-def quietly() -> Iterator[None]:
-    """Hide the reports and bars of transformers: a run makes its model many times."""
-    logging = library().logging
-    with _LOADING:
-        level, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
-        logging.set_verbosity_error()
-        logging.disable_progress_bar()
-        try:
-            yield
-        finally:
-            logging.set_verbosity(level)
-            if bars:
-                logging.enable_progress_bar()
+from manyhands.tasks.transformers_library import library, name_classes, quietly
 
 
 @dataclass(frozen=True)
@@ -91,14 +68,6 @@ def classifier(source: str, config: Any, classes: Sequence[str], dtype: str) -> 
     config.problem_type = "single_label_classification"
     kind = "AutoModelForImageClassification" if takes_images(config) else "AutoModelForSequenceClassification"
     return Pretrained(source, kind, config, dtype)
-
-
-def name_classes(config: Any, classes: Sequence[str]) -> None:
-    """Write the classes into a config. Mere numbers do not replace the names that it has for them."""
-    numbers = list(classes) == list(map(str, range(config.num_labels)))
-    if not numbers or config.id2label[0] == "LABEL_0":
-        config.id2label = dict(enumerate(classes))
-        config.label2id = {name: number for number, name in enumerate(classes)}
 
 
 def predicts_tokens(config: Any) -> bool:

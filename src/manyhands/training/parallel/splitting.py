@@ -16,7 +16,7 @@ from torch import nn
 
 from manyhands.system.tensors import floating, trainable
 from manyhands.tasks.layers.protocols import ResidualBlock, ResidualStack
-from manyhands.tasks.layers.protocols import Shareable as Shareable
+from manyhands.tasks.layers.protocols import Shareable
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.training.known_layers import hooks_of, is_known
