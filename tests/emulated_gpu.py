@@ -484,6 +484,8 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0) -> Iterator[EmulatedGPU]:
         patch.setattr(torch.cuda, "get_device_capability", lambda device=None: gpu.capability)
         patch.setattr(torch.backends.mps, "is_available", lambda: kind == "mps")
         patch.setattr(torch.accelerator, "synchronize", lambda device=None: gpu.wait("synchronizes"))
+        # Optimizers ask the driver of this accelerator for its stream. A CUDA build has one even without a GPU.
+        patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: None)
         patch.setattr(torch, "Generator", Generator)
         if kind == "cuda":  # the emulation belongs to this thread; Apple's GPU is never used by another one
             patch.setattr(Executor, "submit", Executor._at_once)
