@@ -2,8 +2,9 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
+
+import forked
 
 README = Path(__file__).parents[1] / "README.md"
 SCRIPT = """
@@ -38,7 +39,7 @@ def test_the_task_and_the_loop_train_a_script(tmp_path: Path) -> None:
         loop,
         "assert (model(x).argmax(1) == y).all()",
     ]
-    done = subprocess.run([sys.executable, "-c", "\n".join(code)], cwd=tmp_path, capture_output=True, text=True)
+    done = subprocess.run([*forked.python(), "-c", "\n".join(code)], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert list((tmp_path / "runs").glob("*/model.safetensors"))
 

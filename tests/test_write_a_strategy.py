@@ -2,10 +2,11 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+import forked
 
 PAGE = Path(__file__).parents[1] / "docs" / "write-a-strategy.md"
 CODE = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL)[0]
@@ -17,7 +18,7 @@ def test_the_example_learns_on_both_clusters(cluster: str, tmp_path: Path) -> No
     code = CODE.replace("Simulated()", cluster).replace("RunView, Simulated,", "Processes, RunView, Simulated,")
     assert cluster in code
     (tmp_path / "random_pairs.py").write_text(code)
-    done = subprocess.run([sys.executable, "random_pairs.py"], cwd=tmp_path, capture_output=True, text=True)
+    done = subprocess.run([*forked.python(), "random_pairs.py"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert float(done.stdout) > 0.5
     assert len(list((tmp_path / "runs").glob("*-random-pairs/model.safetensors"))) == 1

@@ -4,7 +4,6 @@ import json
 import shlex
 import shutil
 import subprocess
-import sys
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import OneCycleLR
 
+import forked
 from manyhands import Advice, RunView, Specification, Task, advise, lab, load_task, write_report
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.paces import Paces
@@ -107,7 +107,7 @@ for inputs, targets in loader:
 run.finish()
 print((model(x).argmax(1) == y).float().mean().item())
 """
-    assert float(subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stdout) > 0.8
+    assert float(subprocess.run([*forked.python(), "-c", script], capture_output=True, check=True).stdout) > 0.8
 
 
 @pytest.mark.slow
@@ -198,6 +198,7 @@ def test_each_client_can_have_a_worker(mine: str) -> None:
         replace(asked, task=task, workers=(8,), slow=("6:4",))
 
 
+@pytest.mark.usefixtures("own_examinations")
 def test_runs_that_share_an_examination_give_the_weights_of_their_commands(mine: str, tmp_path: Path) -> None:
     asked = replace(question(mine), base=Specification(task=mine, epochs=1))
     for seed, setting in enumerate(asked.settings()[:3]):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 from manyhands import __version__
 from manyhands.cli.main import COMMANDS, main
 from manyhands.strategies import STRATEGIES
@@ -106,7 +107,7 @@ def test_ctrl_c_leaves_the_terminal_sane_and_tells_how_to_go_on(argv: list[str],
 @pytest.mark.slow
 def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
     for argv in (TINY, COMPARE):
-        done = subprocess.run([sys.executable, "-m", "manyhands", *argv], cwd=tmp_path, capture_output=True)
+        done = subprocess.run([*forked.python(), "-m", "manyhands", *argv], cwd=tmp_path, capture_output=True)
         assert done.returncode == 0
         assert done.stdout
         text = (done.stdout + done.stderr).decode()

@@ -25,6 +25,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).parents[1]))  # when this file runs as a program
+import forked
+
 ROOT = Path(__file__).parents[2]
 FENCE = re.compile(r"^```(\w+)\n(.*?)^```$", flags=re.MULTILINE | re.DOTALL)
 
@@ -92,7 +95,7 @@ def _run_blocks(found: list[Block], folder: Path, stack: ExitStack) -> Iterator[
 def _start(words: list[str], folder: Path, stack: ExitStack) -> subprocess.Popen[str]:
     """As in a terminal of its own."""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-    process = subprocess.Popen([sys.executable, "-m", *words], cwd=folder, env=_environment(), text=True, **pipes)
+    process = subprocess.Popen([*forked.python(), "-m", *words], cwd=folder, env=_environment(), text=True, **pipes)
     stack.enter_context(process)
     stack.callback(process.kill)
     return process
@@ -130,7 +133,7 @@ def _manyhands(words: list[str], folder: Path) -> str:
 
 
 def _python(words: list[str], folder: Path) -> str:
-    return _output([sys.executable, *words], folder)
+    return _output([*forked.python(), *words], folder)
 
 
 def _environment() -> dict[str, str]:

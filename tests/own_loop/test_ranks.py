@@ -3,7 +3,6 @@
 import os
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch.testing import assert_close
 
+import forked
 from manyhands import RunView, Specification, Task, lab, load_task
 from manyhands.own_loop.checks import obstacle
 from manyhands.runs.folder import RunFolder
@@ -32,7 +32,7 @@ def free_port():
 
 def launch(ranks, *arguments, script=scripts.__file__):
     options = f"--nproc-per-node={ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
-    command = [sys.executable, "-m", "torch.distributed.run", *options, script, *arguments]
+    command = [*forked.python(), "-m", "torch.distributed.run", *options, script, *arguments]
     return subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
 
 
@@ -202,7 +202,7 @@ def test_ranks_with_different_numbers_of_steps_end(tmp_path):
 def test_a_rank_that_is_gone_ends_the_other(name, words, tmp_path):
     """With the variables of srun, which does not end the other as torchrun would."""
     shared = ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "SLURM_STEP_NUM_TASKS": "2"}
-    command = [sys.executable, scripts.__file__, str(tmp_path), name]
+    command = [*forked.python(), scripts.__file__, str(tmp_path), name]
     ranks = [
         subprocess.Popen(command, env=os.environ | shared | {"SLURM_PROCID": rank}, stderr=subprocess.PIPE, text=True)
         for rank in "01"

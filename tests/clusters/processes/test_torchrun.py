@@ -17,6 +17,7 @@ import torch
 from proc import TWO_WORKERS, descendants
 from safetensors.torch import load_file
 
+import forked
 from manyhands import lab
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.runs.folder import RunFolder
@@ -58,7 +59,7 @@ def test_torchrun_on_one_host(tmp_path: Path) -> None:
 def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path: Path) -> None:
     """What each process that torchrun starts does when there are three of them for two workers."""
     given = {"TORCHELASTIC_RUN_ID": "x", "RANK": "0", "WORLD_SIZE": "3", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "3"}
-    command = [sys.executable, *TRAIN, "--out", tmp_path / "run"]
+    command = [*forked.python(), *TRAIN, "--out", tmp_path / "run"]
     done = subprocess.run(command, env=ENVIRONMENT | given, capture_output=True, text=True)
     assert done.returncode == 2
     assert done.stdout == ""

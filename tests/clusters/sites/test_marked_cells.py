@@ -2,7 +2,6 @@
 
 import logging
 import subprocess
-import sys
 import warnings
 from datetime import timedelta
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 from federation import finish, free_port, in_thread, states
 from websockets.protocol import Protocol
 
+import forked
 from manyhands import lab
 from manyhands.clusters.sites.invitations import Keys
 from manyhands.clusters.sites.site_worker import SiteWorker
@@ -30,7 +30,7 @@ def server(tmp_path, monkeypatch):
     address = {"host": "127.0.0.1", "port": free_port()}
     for name in ("north", *FAILURES):
         Keys(Path("server/server-keys")).invite(name, address, timedelta(1), Path(f"{name}.invite"))
-    command = [sys.executable, "-m", "manyhands", *SERVER.split()]
+    command = [*forked.python(), "-m", "manyhands", *SERVER.split()]
     with (
         Path("server/output").open("w") as output,
         subprocess.Popen(command, cwd="server", stdout=output, stderr=output) as process,

@@ -1,0 +1,134 @@
+"""Starts Python programs without the seconds that the import of torch takes.
+
+    subprocess.run([*forked.python(), "-m", "manyhands", "train"], cwd=folder, capture_output=True)
+
+The program runs in a copy of a server that has imported torch, and nothing of manyhands. It has the arguments, folder,
+environment and standard streams that it was given, and ends if the process that you started is killed.
+
+Use ``sys.executable`` instead to test imports, start-up or signals, to look at the process itself, and for variables
+that Python or torch read when they start. Of those, only ``PYTHONPATH`` works here.
+"""
+
+import atexit
+import gc
+import json
+import os
+import runpy
+import signal
+import socket
+import sys
+import threading
+from functools import cache
+from types import ModuleType
+
+STREAMS = (0, 1, 2)
+ENVIRONMENT = dict(os.environ)
+"""of the server: no test has changed it yet"""
+
+
+@cache
+def python() -> tuple[str, ...]:
+    """The words that stand for ``python`` in a command. A file, ``-m MODULE`` or ``-c CODE`` must follow them."""
+    import subprocess
+    import tempfile
+
+    if sys.platform != "linux":  # Windows cannot copy a process, and the libraries of macOS cannot be used in a copy
+        return (sys.executable,)
+    folder = tempfile.TemporaryDirectory()
+    address = os.path.join(folder.name, "socket")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(address)
+        listener.listen()
+        command = [sys.executable, __file__, "serve", str(listener.fileno())]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL}
+        server = subprocess.Popen(command, pass_fds=[listener.fileno()], cwd=folder.name, env=ENVIRONMENT, **pipes)
+    atexit.register(folder.cleanup)
+    atexit.register(server.communicate)  # the server ends when its input is closed
+    return sys.executable, "-I", "-S", __file__, "ask", address
+
+
+def ask(address: str, arguments: list[str]) -> int:
+    """Let the server run a program with the streams of this process. Returns the program's exit status."""
+    request = {"arguments": arguments, "folder": os.getcwd(), "environment": dict(os.environ)}
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(address)
+        socket.send_fds(connection, [b"\n"], STREAMS)
+        connection.sendall(json.dumps(request).encode() + b"\n")
+        return int(connection.makefile().read())
+
+
+def serve(listener: socket.socket) -> None:
+    """Make a copy of this process for each connection. Only those copies return, when their programs have ended."""
+    import select
+
+    import numpy as np
+    import torch._dynamo  # noqa: F401  # optimizers import it, which takes as long as torch itself
+
+    gc.freeze()  # or each program would end with a visit to all these modules
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the copies
+    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+        connection, _ = listener.accept()
+        if os.fork() == 0:
+            listener.close()
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            np.random.seed()
+            _answer(connection)
+            return
+        connection.close()
+    os._exit(0)
+
+
+def _answer(connection: socket.socket) -> None:
+    """Run the program in one more copy, so that this one can report how it ends."""
+    _, streams, _, _ = socket.recv_fds(connection, 1, len(STREAMS))
+    with connection.makefile() as lines:
+        request = json.loads(lines.readline())
+    if program := os.fork():
+        threading.Thread(target=_kill_when_closed, args=(connection, program), daemon=True).start()
+        status = os.waitstatus_to_exitcode(os.waitpid(program, 0)[1])
+        try:
+            connection.sendall(str(status).encode())
+        finally:
+            os._exit(0)
+
+    connection.close()
+    for stream, number in zip(streams, STREAMS, strict=True):
+        os.dup2(stream, number)
+        os.close(stream)
+    sys.stdout = sys.__stdout__ = open(1, "w", encoding=sys.stdout.encoding, closefd=False)  # noqa: SIM115
+    os.chdir(request["folder"])
+    os.environ.clear()
+    os.environ.update(request["environment"])
+    _run(request["arguments"])
+
+
+def _kill_when_closed(connection: socket.socket, program: int) -> None:
+    connection.recv(1)
+    os.kill(program, signal.SIGKILL)
+
+
+def _run(arguments: list[str]) -> None:
+    """Do what ``python`` does with these arguments."""
+    first, *others = arguments
+    folder = {"-c": "", "-m": os.getcwd()}.get(first, os.path.dirname(os.path.abspath(first)))
+    sys.path[:1] = [folder, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    sys.modules["__main__"] = main = ModuleType("__main__")
+    if first == "-m":
+        sys.argv = others
+        runpy.run_module(others[0], run_name="__main__", alter_sys=True)
+    elif first == "-c":
+        sys.argv = [first, *others[1:]]
+        exec(compile(others[0], "<string>", "exec"), vars(main))
+    else:
+        sys.argv = arguments
+        main.__file__ = os.path.abspath(first)
+        with open(first, "rb") as file:
+            code = compile(file.read(), main.__file__, "exec")
+        exec(code, vars(main))
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "serve":
+        serve(socket.socket(fileno=int(sys.argv[2])))
+    else:
+        sys.exit(ask(sys.argv[2], sys.argv[3:]))
