@@ -36,6 +36,8 @@ if sys.platform == "win32":  # tests read and write UTF-8; tests/system checks t
     os.environ["PYTHONUTF8"] = "1"
     io.text_encoding = lambda encoding, stacklevel=2: encoding or "utf-8"
 
+pytest_plugins = ["tiers", "sampling", "examinations"]
+
 SYSTEMS = {"linux": ("Linux", sys.platform == "linux"), "unix": ("Linux or macOS", sys.platform != "win32")}
 """by marker: what a test needs, and whether it is here"""
 
@@ -68,20 +70,13 @@ def survivors_stay() -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """``@pytest.mark.real_data("mnist")`` needs that dataset, ``@pytest.mark.real_data`` all of them.
 
-    ``@pytest.mark.fast_cases("gossip", "fedavg")`` names the ids of the cases that are fast; the others are slow.
-    Tests with a browser are slow.
-
     The tests of the documentation come first. They are the longest: at the end, one process would run them alone.
     """
     items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
     for item in items:
-        if (marker := item.get_closest_marker("fast_cases")) and item.callspec.id not in marker.args:
-            item.add_marker(pytest.mark.slow)
         for name, (needs, here) in SYSTEMS.items():
             if item.get_closest_marker(name) and not here:
                 item.add_marker(pytest.mark.skip(reason=f"needs {needs}"))
-        if "browser" in item.fixturenames:
-            item.add_marker(pytest.mark.slow)
         if marker := item.get_closest_marker("real_data"):
             missing = [name for name in marker.args or CARDS if not _present(name)]
             if missing:
@@ -104,6 +99,15 @@ def power_stays_on() -> Iterator[None]:
         yield
 
 
+# All tests patch with the same functions. A new lambda would keep each of them from sharing examinations.
+def _write_nothing(*_: object) -> None:
+    pass
+
+
+def _no_steps(experiment: object) -> tuple[int, ...]:
+    return ()
+
+
 @pytest.fixture(autouse=True)
 def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulated runs do not write ``operations.json``, which takes longer than many tests, unless a test asks for it.
@@ -111,14 +115,14 @@ def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pyt
     Such a test has the fixture ``operations``.
     """
     if "operations" not in request.fixturenames:
-        monkeypatch.setattr("manyhands.clusters.simulated.simulation.write_operations", lambda *_: None)
+        monkeypatch.setattr("manyhands.clusters.simulated.simulation.write_operations", _write_nothing)
 
 
 @pytest.fixture(autouse=True)
 def early_evaluations_are_left_out(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """They take longer than the training of most tests. A test that wants them has the fixture ``early``."""
     if "early" not in request.fixturenames and not request.node.nodeid.startswith("tests/docs/"):
-        monkeypatch.setattr("manyhands.clusters.simulated.simulation.marked_steps", lambda experiment: ())
+        monkeypatch.setattr("manyhands.clusters.simulated.simulation.marked_steps", _no_steps)
 
 
 @pytest.fixture(scope="session")

@@ -16,6 +16,8 @@ from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.usefixtures("own_examinations")
+
 REPETITIONS = 2
 FILES = ("model.safetensors", "history.jsonl", "ledger.json")
 

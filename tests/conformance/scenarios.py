@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from table import ON_DATA, specify
 from torch import nn
-from toys import repeatable
 
 from manyhands.config.values import Family
 from manyhands.experiment.specification import Specification
@@ -69,7 +68,6 @@ def dense() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.ReLU(), nn.Linear(16, 4))
 
 
-@repeatable
 def example(model: Callable[[], nn.Module], augment: bool) -> Task:
     images = torch.randint(0, 256, (150, 1, 8, 8), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
     targets = images.float().mean((1, 2, 3)).argsort() % 4

@@ -2,12 +2,10 @@
 
 import os
 import time
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import replace
-from functools import wraps
 from itertools import count
 from pathlib import Path
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -89,32 +87,6 @@ class ShallowDropped(Deep):
         super().__init__(0.2, pairs=1)
 
 
-_made = WeakKeyDictionary()
-
-
-def repeatable(make: Callable[..., Task]) -> Callable[..., Task]:
-    """For a function that makes equal tasks from equal arguments. `recipe_of` knows its tasks."""
-
-    @wraps(make)
-    def noting(*arguments, **options):
-        task = make(*arguments, **options)
-        _made[task] = (make, arguments, tuple(options.items())), _writes(task)
-        return task
-
-    return noting
-
-
-def recipe_of(task: Task | None) -> tuple | None:
-    """The `repeatable` function that made a task, its arguments and its options, unless a test has changed a sample."""
-    recipe, writes = _made.get(task, (None, None)) if task else (None, None)
-    return recipe if recipe and _writes(task) == writes else None
-
-
-def _writes(task: Task) -> list[int]:
-    return [tensor._version for part in (task.train, task.test) for tensor in (part.inputs, part.targets)]
-
-
-@repeatable
 def toy(model: type[nn.Module] = Plain, samples: int = 240) -> Task:
     """Three overlapping clouds of points."""
     generator = torch.Generator().manual_seed(7)

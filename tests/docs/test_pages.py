@@ -16,9 +16,6 @@ from manyhands.tasks.partition import PARTITIONS
 
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 RUN = [page for page in PAGES if any(block.language == "output" for block in blocks(page))]
-TUTORIALS = tuple(f"tutorials/{name}" for name in ("student", "researcher", "engineer", "laptops"))
-HOW_TO = ("from-pytorch", "jupyter", "trained-model")
-LONG = (*TUTORIALS, *HOW_TO, "reinforcement-learning", "write-a-task", "write-a-strategy", "studies", "large-models")
 
 
 def name(page: Path) -> str:
@@ -38,10 +35,9 @@ def as_a_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         register.update(content)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(
-    "page",
-    [pytest.param(page, marks=pytest.mark.slow if name(page) in LONG else (), id=name(page)) for page in RUN],
-)
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize("page", RUN, ids=name)
 def test_what_a_page_tells_to_run_prints_what_it_says(page: Path, tmp_path: Path) -> None:
     for one in run(page, tmp_path):
         said = f"{page} says below\n{one.command}\n{one.block.content}\nbut printed was\n{one.text}"

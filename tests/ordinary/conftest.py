@@ -18,6 +18,11 @@ def test_modules_are_sent_whole(request):
 
 
 @pytest.fixture(autouse=True)
+def every_task_is_examined(own_examinations):
+    """What the examination makes of ordinary code is the subject of these tests."""
+
+
+@pytest.fixture(autouse=True)
 def items_are_read_here(monkeypatch):
     """Whether another process reads them depends on how long that takes."""
     monkeypatch.setattr("manyhands.experiment.runtime.SLOW_RUN", float("inf"))

@@ -1,0 +1,136 @@
+"""Tests share the examination of a task, which takes longer than most of their trainings.
+
+An examination is shared only if it must give the same result again: the task has the same code and the same numbers,
+and no test has patched the package in between. Tasks with code of a test are always examined. A test of the examination
+itself asks for the fixture ``own_examinations``.
+"""
+
+import hashlib
+import io
+import operator
+import os
+import pickle
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from types import BuiltinFunctionType, FunctionType
+from typing import Any
+
+import pytest
+import torch
+
+from manyhands.system.paging import is_paging
+from manyhands.tasks.sources import Samples
+from manyhands.tasks.task import Task
+from manyhands.training.inspection.adoption import Adopted
+from manyhands.training.inspection.examination import examine
+
+OUR_CODE = ("manyhands", "toys", "scenarios")
+"""packages and modules whose models remember nothing outside themselves"""
+LIBRARIES = ("torch", "numpy", "builtins", "functools")
+PATCHED_IN_TORCH = (torch, torch.cuda, torch.backends.mps, torch.accelerator, torch.nn.functional)
+MOST_BYTES = 16_000_000
+"""of one tensor in a task that is shared"""
+MOST_TASKS = 32
+
+
+class NotShared(Exception):
+    """The task has a part that might behave differently next time."""
+
+
+class Fingerprinter(pickle.Pickler):
+    """Writes a task with the digests of its tensors, and with the identities of its functions and classes."""
+
+    def persistent_id(self, part: Any) -> Any:
+        if isinstance(part, torch.nn.Module):
+            raise NotShared  # the test may look at this very module afterwards
+        if isinstance(part, torch.Tensor):
+            return str(part.dtype), tuple(part.shape), part.stride(), part.storage_offset(), _digest_of_memory(part)
+        if isinstance(part, type | FunctionType | BuiltinFunctionType):
+            package = (part.__module__ or "").partition(".")[0]
+            if package not in OUR_CODE + LIBRARIES or "<" in part.__qualname__:  # lambdas and inner functions
+                raise NotShared
+            return id(part)
+        return None
+
+
+def _digest_of_memory(tensor: torch.Tensor) -> bytes:
+    is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.layout is torch.strided
+    if not is_plain or tensor.untyped_storage().nbytes() > MOST_BYTES:
+        raise NotShared
+    memory = torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.untyped_storage())
+    return hashlib.sha1(memory.numpy()).digest()
+
+
+def fingerprint(task: Task, adopted: Adopted) -> bytes | None:
+    """Bytes that are equal only for equal tasks; None if the task's examination cannot be shared."""
+    is_in_memory = all(isinstance(part, Samples | None) for part in (task.train, task.validation, task.test))
+    if not is_in_memory or task.acting or adopted.loads or is_paging():
+        return None
+    written = io.BytesIO()
+    try:
+        Fingerprinter(written).dump((task, adopted.task))
+    except (NotShared, pickle.PicklingError, TypeError):
+        return None
+    return written.getvalue()
+
+
+class Definitions:
+    """What the names in our modules, in their classes and in parts of torch stand for at one moment."""
+
+    def __init__(self) -> None:
+        modules = [module for name, module in list(sys.modules.items()) if name.partition(".")[0] in OUR_CODE]
+        modules = [module for module in modules if module is not None]
+        classes = {value for module in modules for value in vars(module).values() if issubclass(type(value), type)}
+        namespaces = map(vars, [*modules, *classes, *PATCHED_IN_TORCH])
+        self._copies = [(namespace, dict(namespace)) for namespace in namespaces]
+
+    def are_unchanged(self) -> bool:
+        return all(all(map(operator.is_, map(now.get, then), then.values())) for now, then in self._copies)
+
+
+@dataclass(frozen=True)
+class Examination:
+    """What `examine` was given, the definitions that it ran with, and what it returned."""
+
+    task: Task
+    adopted: Adopted
+    definitions: Definitions
+    examined: Task
+
+
+class SharedExaminations:
+    """Stands in for `examine`, and remembers its latest results."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[object, ...], Examination] = {}
+
+    def __call__(self, task: Task, adopted: Adopted, **options: Any) -> Task:
+        content = fingerprint(task, adopted)
+        if content is None:
+            return examine(task, adopted, **options)
+        variables = frozenset(item for item in os.environ.items() if item[0] != "PYTEST_CURRENT_TEST")
+        key = content, frozenset(options.items()), variables, torch.get_default_dtype(), torch.get_default_device()
+
+        known = self._known.pop(key, None)
+        # The result holds the samples of the first task, which its test may have changed since.
+        if not (known and known.definitions.are_unchanged() and fingerprint(known.task, known.adopted) == content):
+            examined = examine(task, adopted, **options)
+            known = Examination(task, adopted, Definitions(), examined)
+        self._known[key] = known
+        if len(self._known) > MOST_TASKS:
+            del self._known[next(iter(self._known))]
+        return known.examined
+
+
+@pytest.fixture(scope="session", autouse=True)
+def examinations_are_shared() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("manyhands.preparation.examine", SharedExaminations())
+        yield
+
+
+@pytest.fixture
+def own_examinations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each run of the test examines its task, as it does for a user."""
+    monkeypatch.setattr("manyhands.preparation.examine", examine)

@@ -1,0 +1,71 @@
+"""The helpers that save time in other tests hide no difference."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import forked
+from examinations import SharedExaminations
+from manyhands import Task
+from manyhands.tasks.registry import load_task
+from manyhands.training.inspection import behaviour
+from manyhands.training.inspection.adoption import adopt
+
+PROGRAM = """
+import os, sys
+print(__name__, sys.argv[1:], sys.path[0], os.getcwd(), os.environ["WORD"], input(), "manyhands" in sys.modules)
+print("complaint", file=sys.stderr)
+sys.exit(3)
+"""
+
+
+def test_only_equal_tasks_share_an_examination(monkeypatch: pytest.MonkeyPatch) -> None:
+    shared = SharedExaminations()
+    built_in = load_task("mnist-mini/logistic")
+
+    def task_of(labels: torch.Tensor, model: object = built_in.model) -> Task:
+        samples = torch.zeros(4, 1, 28, 28), labels
+        return Task(model=model, train=samples, test=samples)
+
+    def examined(task: Task, batch_size: int = 2) -> Task:
+        adopted = adopt(task)
+        return shared(adopted.task, adopted, batch_size=batch_size)
+
+    labels = torch.arange(4)
+    first = examined(task_of(labels))
+    assert examined(task_of(torch.arange(4))) is first
+    assert examined(task_of(torch.arange(4).flip(0))) is not first
+    assert examined(task_of(torch.arange(4)), batch_size=3) is not first
+
+    with_own_code = task_of(torch.arange(4), lambda: built_in.model())
+    assert examined(with_own_code) is not examined(with_own_code)
+
+    labels[0] = 1
+    second = examined(task_of(torch.arange(4)))
+    assert second is not first
+    monkeypatch.setattr(behaviour, "STEPS", behaviour.STEPS + 1)
+    assert examined(task_of(torch.arange(4))) is not second
+
+
+@pytest.mark.slow
+@pytest.mark.every_case
+@pytest.mark.parametrize("program", [["mine.py"], ["-m", "mine"], ["-c", PROGRAM]], ids=["file", "module", "code"])
+def test_a_forked_program_ends_as_in_a_new_interpreter(program: list[str], tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(PROGRAM)
+    given = {"cwd": tmp_path, "env": os.environ | {"WORD": "set"}, "input": b"typed\n", "capture_output": True}
+    new = subprocess.run([sys.executable, *program, "--flag"], **given)
+    copy = subprocess.run([*forked.python(), *program, "--flag"], **given)
+    assert (copy.returncode, copy.stdout, copy.stderr) == (3, new.stdout, new.stderr)
+
+
+@pytest.mark.slow
+def test_a_forked_program_ends_when_it_is_killed() -> None:
+    command = [*forked.python(), "-c", "import threading; print(flush=True); threading.Event().wait()"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        process.kill()
+        assert process.stdout.read() == b""
