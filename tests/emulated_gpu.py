@@ -486,6 +486,7 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0) -> Iterator[EmulatedGPU]:
         patch.setattr(torch.accelerator, "synchronize", lambda device=None: gpu.wait("synchronizes"))
         # Optimizers ask the driver of this accelerator for its stream. A CUDA build has one even without a GPU.
         patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: None)
+        patch.setattr(dist, "is_nccl_available", lambda: False)  # in every build; see `own_gpus`
         patch.setattr(torch, "Generator", Generator)
         if kind == "cuda":  # the emulation belongs to this thread; Apple's GPU is never used by another one
             patch.setattr(Executor, "submit", Executor._at_once)

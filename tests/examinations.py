@@ -13,7 +13,7 @@ import pickle
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
-from types import BuiltinFunctionType, FunctionType
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
 import pytest
@@ -76,17 +76,38 @@ def fingerprint(task: Task, adopted: Adopted) -> bytes | None:
 
 
 class Definitions:
-    """What the names in our modules, in their classes and in parts of torch stand for at one moment."""
+    """The functions, classes and constants in our modules, in their classes and in parts of torch, at one moment."""
 
     def __init__(self) -> None:
-        modules = [module for name, module in list(sys.modules.items()) if name.partition(".")[0] in OUR_CODE]
-        modules = [module for module in modules if module is not None]
-        classes = {value for module in modules for value in vars(module).values() if issubclass(type(value), type)}
-        namespaces = map(vars, [*modules, *classes, *PATCHED_IN_TORCH])
-        self._copies = [(namespace, dict(namespace)) for namespace in namespaces]
+        self._modules = _our_modules()
+        values = [value for module in self._modules for value in vars(module).values()]
+        classes = {value for value in values if issubclass(type(value), type)}
+        entries = [
+            (namespace, name, value)
+            for namespace in map(vars, [*self._modules, *classes, *PATCHED_IN_TORCH])
+            for name, value in namespace.items()
+            if _is_definition(name, value)
+        ]
+        self._namespaces, self._names, self._values = zip(*entries, strict=True)
 
     def are_unchanged(self) -> bool:
-        return all(all(map(operator.is_, map(now.get, then), then.values())) for now, then in self._copies)
+        try:
+            return all(map(operator.is_, map(operator.getitem, self._namespaces, self._names), self._values))
+        except KeyError:
+            return False
+
+    def are_complete(self) -> bool:
+        """Whether no more of our modules have been imported since."""
+        return self._modules == _our_modules()
+
+
+def _our_modules() -> list[ModuleType]:
+    return [module for name, module in list(sys.modules.items()) if module and name.startswith(OUR_CODE)]
+
+
+def _is_definition(name: str, value: object) -> bool:
+    """Whether a name is no variable, which the package itself may change during a run."""
+    return name.isupper() or callable(value) or issubclass(type(value), ModuleType | property)
 
 
 @dataclass(frozen=True)
@@ -104,6 +125,7 @@ class SharedExaminations:
 
     def __init__(self) -> None:
         self._known: dict[tuple[object, ...], Examination] = {}
+        self._definitions: Definitions | None = None
 
     def __call__(self, task: Task, adopted: Adopted, **options: Any) -> Task:
         content = fingerprint(task, adopted)
@@ -116,11 +138,17 @@ class SharedExaminations:
         # The result holds the samples of the first task, which its test may have changed since.
         if not (known and known.definitions.are_unchanged() and fingerprint(known.task, known.adopted) == content):
             examined = examine(task, adopted, **options)
-            known = Examination(task, adopted, Definitions(), examined)
+            known = Examination(task, adopted, self._current_definitions(), examined)
         self._known[key] = known
         if len(self._known) > MOST_TASKS:
             del self._known[next(iter(self._known))]
         return known.examined
+
+    def _current_definitions(self) -> Definitions:
+        """To list them takes as long as a small examination, so the last list serves while it is right."""
+        if not (self._definitions and self._definitions.are_unchanged() and self._definitions.are_complete()):
+            self._definitions = Definitions()
+        return self._definitions
 
 
 @pytest.fixture(scope="session", autouse=True)
