@@ -70,9 +70,10 @@ def survivors_stay() -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """``@pytest.mark.real_data("mnist")`` needs that dataset, ``@pytest.mark.real_data`` all of them.
 
-    The tests of the documentation come first. They are the longest: at the end, one process would run them alone.
+    The tests of the README and the documentation come first. They are the longest: at the end, one process would run
+    them alone.
     """
-    items.sort(key=lambda item: not item.nodeid.startswith("tests/docs/"))
+    items.sort(key=lambda item: not item.nodeid.startswith(("tests/test_readme.py", "tests/docs/")))
     for item in items:
         for name, (needs, here) in SYSTEMS.items():
             if item.get_closest_marker(name) and not here:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -337,11 +338,18 @@ def test_a_disk_that_fills_up_leaves_the_last_checkpoint(
 # ---- run folders
 
 
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("finished")
+    with chdir(folder):
+        assert main(["train", *TINY, "--quiet"]) == 0
+    return folder / "out"
+
+
 @pytest.fixture
-def stopped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> RunFolder:
+def stopped(finished: Path) -> RunFolder:
     """A run that could go on."""
-    assert main(["train", *TINY, "--quiet"]) == 0
-    run = RunFolder(Path("out"))
+    run = RunFolder(shutil.copytree(finished, Path("out")))
     run.update_run(status="stopped", error="interrupted")
     return run
 

@@ -2,9 +2,11 @@
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import forked
+from manyhands import RunView
 
 README = Path(__file__).parents[1] / "README.md"
 SCRIPT = """
@@ -26,6 +28,20 @@ def test_the_first_block_has_the_two_commands_that_continuous_integration_runs()
         "pip install -c constraints.txt . ; manyhands compare",
         'pip install -c constraints.txt ".[test]" ; pytest -n 2',
     ]
+
+
+def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: Path) -> None:
+    """With one of its three seeds, to save time. ``.ci/run`` runs the command as it stands."""
+    command = [sys.executable, "-m", "manyhands", "compare", "--seed", "0"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8")
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / done.stdout.splitlines()[-1]).read_text(encoding="utf-8").startswith("<!doctype html>")
+
+    runs = [RunView.read(file.parent) for file in tmp_path.rglob("run.json")]
+    assert len(runs) == 4
+    assert min(run.history[-1]["test_accuracy"] for run in runs) > 0.85
+    for strategy in ("single", "all-reduce", "local-sgd", "fedavg"):
+        assert strategy in done.stdout
 
 
 def test_the_task_and_the_loop_train_a_script(tmp_path: Path) -> None:

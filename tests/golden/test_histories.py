@@ -85,6 +85,7 @@ REVISED: dict[int, dict[str, Result]] = {
 """by revision of behaviour: the results that it has changed"""
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("case", GOLDEN)
 def test_last_row(case: str, tmp_path: Path) -> None:
     run = run_of(case, tmp_path / "run")

@@ -5,9 +5,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 
-import altair
 import pytest
-import vl_convert
 
 from manyhands.report.charts.figure import THEME, Figure
 from manyhands.report.series import Series
@@ -39,6 +37,8 @@ def draw() -> Callable[[Figure], str]:
 
     All have layers. Not to say so would have altair try every other kind of chart first, for most of the tests' time.
     """
+    import altair
+    import vl_convert
 
     def drawn(figure: Figure) -> str:
         spec = figure.chart.spec | {"config": THEME}
