@@ -125,6 +125,7 @@ def test_partitions_refuse(flags: str, message: str, refused: Refused) -> None:
     assert not list(Path().iterdir())
 
 
+@pytest.mark.slow
 def test_groups_in_a_file_must_fit_samples_and_workers(refused: Refused) -> None:
     Path("groups.txt").write_text("a\nb\n")
     flags = ["train", "--task", "mnist-mini/logistic", "--strategy", "fedavg", "--partition", "groups:groups.txt"]
@@ -178,6 +179,7 @@ def test_a_trace_that_does_not_do(content: str, message: str, refused: Refused) 
     assert [path.name for path in Path().iterdir()] == ["trace.json"]
 
 
+@pytest.mark.slow
 def test_clients_that_are_gone_stop_the_training(refused: Refused) -> None:
     """What was done till then is kept."""
     Path("trace.json").write_text('{"0": [[0, 0.001]], "1": [[0, 0.001]]}')
@@ -186,6 +188,7 @@ def test_clients_that_are_gone_stop_the_training(refused: Refused) -> None:
     assert len((Path("out") / "history.jsonl").read_text().splitlines()) == 2
 
 
+@pytest.mark.slow
 def test_a_deadline_that_no_client_can_meet_skips_rounds_and_counts_them(
     refused: Refused, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -177,6 +177,7 @@ def test_train_refuses(flags: str, message: str, refused: Refused) -> None:
     assert nothing_written()
 
 
+@pytest.mark.fast_cases("--seed---seed needs at least one value")
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -225,6 +226,7 @@ def test_other_commands_refuse_before_they_work(command: str, message: str, refu
     assert [path.name for path in Path().iterdir()] == ["leaves.py"]
 
 
+@pytest.mark.slow
 def test_replay_refuses_what_it_cannot_repeat(refused: Refused) -> None:
     simulated = [*TINY[:-1], "simulated", "--quiet"]
     assert main(["train", *simulated]) == 0
@@ -289,6 +291,7 @@ def test_no_data_and_no_network(refused: Refused) -> None:
 # ---- folders that cannot be written
 
 
+@pytest.mark.slow
 def test_out_below_a_file(refused: Refused) -> None:
     Path("file").write_text("")
     for out in ("file", "file/run"):
@@ -310,6 +313,7 @@ def full_after(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
     return lambda files: left.__setitem__(0, files)
 
 
+@pytest.mark.fast_cases("train-0", "train-1")
 @pytest.mark.parametrize("files", [0, 1])
 @pytest.mark.parametrize("command", ["train", "compare"])
 def test_a_disk_that_is_full_from_the_start(
@@ -322,6 +326,7 @@ def test_a_disk_that_is_full_from_the_start(
     assert nothing_written()
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_up_leaves_the_last_checkpoint(
     refused: Refused, full_after: Callable[[int], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -361,6 +366,7 @@ def edit(run: RunFolder, **changes: Any) -> None:
 USES = (["train", "--resume", "out"], ["train", "--from", "out/run.json", "--out", "new"], ["evaluate", "out"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argv", [*USES, ["report", "out"]], ids=" ".join)
 def test_a_run_of_a_newer_format(argv: list[str], stopped: RunFolder, refused: Refused) -> None:
     edit(stopped, format=3)
@@ -370,6 +376,7 @@ def test_a_run_of_a_newer_format(argv: list[str], stopped: RunFolder, refused: R
     assert not Path("new").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", ["", "{", "[]", "{}", '{"format": "1"}', '{"format": 1}', "\x00\xff"])
 @pytest.mark.parametrize("argv", [*USES, ["report", "out"]], ids=" ".join)
 def test_a_damaged_run_json(argv: list[str], content: str, stopped: RunFolder, refused: Refused) -> None:
@@ -378,6 +385,7 @@ def test_a_damaged_run_json(argv: list[str], content: str, stopped: RunFolder, r
     assert not Path("new").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
@@ -408,6 +416,7 @@ def test_a_folder_that_is_no_run(refused: Refused) -> None:
     assert not list(Path("empty").iterdir())
 
 
+@pytest.mark.slow
 def test_a_finished_run_is_left_as_it_is(stopped: RunFolder, capsys: pytest.CaptureFixture[str]) -> None:
     edit(stopped, status="finished")
     before = tree(stopped.path)
@@ -418,23 +427,27 @@ def test_a_finished_run_is_left_as_it_is(stopped: RunFolder, capsys: pytest.Capt
     assert tree(stopped.path) == before
 
 
+@pytest.mark.slow
 def test_a_run_of_another_model(stopped: RunFolder, refused: Refused) -> None:
     edit(stopped, specification=stopped.read_run()["specification"] | {"task": "mnist-mini/mlp"})
     refused(["train", "--resume", "out"], "out cannot continue, because the model changed")
     assert stopped.read_run()["status"] == "stopped"
 
 
+@pytest.mark.slow
 def test_a_run_with_other_options(stopped: RunFolder, refused: Refused) -> None:
     refused(["train", *TINY, "--lr", "0.3"], "out has a run with other options (--lr): choose another --out")
     refused(["train", *TINY, "--strategy", "gossip"], "out has a run with other options (--strategy")
     assert stopped.read_run()["status"] == "stopped"
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_number_of_nodes(stopped: RunFolder, refused: Refused) -> None:
     edit(stopped, specification=stopped.read_run()["specification"] | {"workers": 3})
     refused(["train", "--resume", "out"], "another run, with 2 nodes instead of 3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["state.json", "tensors.safetensors"])
 @pytest.mark.parametrize("content", [None, b"", b"{}", b"[1]", b"\xff\x00" * 50])
 def test_a_damaged_checkpoint(
@@ -460,6 +473,7 @@ def goes_on(run: RunFolder) -> bool:
     return [file.read_bytes() for file in results] == before
 
 
+@pytest.mark.slow
 def test_a_run_that_was_killed_before_its_first_checkpoint(stopped: RunFolder) -> None:
     """It begins anew, and your own files stay."""
     shutil.rmtree(stopped.path / "checkpoints")
@@ -469,6 +483,7 @@ def test_a_run_that_was_killed_before_its_first_checkpoint(stopped: RunFolder) -
     assert (stopped.path / "notes.txt").read_text() == "mine"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "content", "words"),
     [
@@ -491,12 +506,14 @@ def test_a_run_that_cannot_continue_is_left_as_it_is(
     assert tree(stopped.path) == before
 
 
+@pytest.mark.slow
 def test_a_run_without_its_history(stopped: RunFolder, refused: Refused) -> None:
     (stopped.path / "history.jsonl").unlink()
     edit(stopped, status="finished")
     refused(["retime", "out", "--network", "10G"], "history.jsonl has no row")
 
 
+@pytest.mark.slow
 def test_values_of_the_wrong_type(stopped: RunFolder, refused: Refused) -> None:
     edit(stopped, specification=stopped.read_run()["specification"] | {"cluster": None})
     for argv in (*USES[:2], ["report", "out"]):
@@ -506,6 +523,7 @@ def test_values_of_the_wrong_type(stopped: RunFolder, refused: Refused) -> None:
     refused(["report", "study"], "its 'factors' must be a list, not 3")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argv", [*USES, ["report", "out"], ["retime", "out"]], ids=" ".join)
 def test_json_that_is_nested_too_deeply(argv: list[str], stopped: RunFolder, refused: Refused) -> None:
     (stopped.path / "run.json").write_text("[" * 100_000)
@@ -519,6 +537,7 @@ def tree(folder: Path) -> dict[str, bytes]:
 # ---- what goes wrong on the way
 
 
+@pytest.mark.slow
 def test_a_loss_that_is_no_number_stops_the_run_at_its_step(refused: Refused) -> None:
     refused(
         ["train", *TINY, "--lr", "9e18", "--optimizer.weight-decay", "9e18"],
@@ -532,6 +551,7 @@ def test_a_loss_that_is_no_number_stops_the_run_at_its_step(refused: Refused) ->
     assert len(run.read_history()) == 1
 
 
+@pytest.mark.slow
 def test_the_last_good_checkpoint_is_kept(refused: Refused, monkeypatch: pytest.MonkeyPatch) -> None:
     from manyhands.training.learner import Learner
 
@@ -564,6 +584,7 @@ def test_a_port_in_use(refused: Refused) -> None:
     assert nothing_written()
 
 
+@pytest.mark.slow
 def test_workers_unlike_the_world_of_torchrun(refused: Refused, monkeypatch: pytest.MonkeyPatch) -> None:
     world = {"TORCHELASTIC_RUN_ID": "x", "RANK": "0", "WORLD_SIZE": "4", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "4"}
     for name, value in world.items():
@@ -574,6 +595,7 @@ def test_workers_unlike_the_world_of_torchrun(refused: Refused, monkeypatch: pyt
     assert nothing_written()
 
 
+@pytest.mark.slow
 def test_nothing_but_the_line_comes_from_a_real_process() -> None:
     argv = [sys.executable, "-m", "manyhands", "train", *TINY, "--partition", "portions:0.5,0.4"]
     done = subprocess.run(argv, capture_output=True, text=True)

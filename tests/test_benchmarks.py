@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
 NOT_NEEDED = {"blazefl", "flwr", "jax", "optax", "pfl", "playwright", "stable_baselines3"}
 """packages that only benchmarks use"""
@@ -25,7 +27,6 @@ def load(script: Path) -> None:
             exec(compile(ast.Module([statement], []), script, "exec"), {})
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_every_script_can_be_imported() -> None:
     """In another process, because they change the path of imports and the settings of torch."""

@@ -86,6 +86,7 @@ def topics(capsys):
 # ---- what is said
 
 
+@pytest.mark.slow
 def test_a_run_records_it_and_says_it(capsys):
     run = lab.train(specify(validation=0.25, kernels="torch"), task=make_task(BYTES))
     assert RunFolder(run).read_run()["understood"] == {
@@ -112,6 +113,7 @@ def test_a_run_records_it_and_says_it(capsys):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "changes", "divided", "line"),
     [
@@ -215,6 +217,7 @@ def test_a_regression_with_a_sum():
     assert lines["metric"] == "loss, lower is better; the loss of a batch is a sum"
 
 
+@pytest.mark.slow
 def test_workers_that_act_have_no_samples():
     lines = said(acting_task(CartPole(), steps=2000))
     assert list(lines) == ["data", "metric", "optimizer", "device"]
@@ -235,6 +238,7 @@ def test_long_lines_are_wrapped_and_names_stay_text(capsys):
 # ---- who says it
 
 
+@pytest.mark.slow
 def test_quiet_hides_it_but_no_warning(capsys):
     task = make_task(optimizer=adam)
     run = lab.train(specify(optimizer=SGD()), task=task, quiet=True)
@@ -245,6 +249,7 @@ def test_quiet_hides_it_but_no_warning(capsys):
     assert without_briefing(capsys.readouterr().err) == f"{line}\n"
 
 
+@pytest.mark.slow
 def test_an_observer_hides_it(capsys):
     lab.train(specify(), task=make_task(), observer=lambda row: None)
     assert not capsys.readouterr().err
@@ -260,6 +265,7 @@ def stopped(specification):
     return RunFolder(Path("run"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quiet", [False, True])
 def test_a_resumed_run_says_it_again_and_a_finished_one_does_not(quiet, capsys):
     run = stopped(specify())
@@ -269,6 +275,7 @@ def test_a_resumed_run_says_it_again_and_a_finished_one_does_not(quiet, capsys):
     assert not capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_version_gets_the_entry_and_names_the_kernels_that_go_on(capsys):
     run = stopped(specify(kernels="torch"))
     record = run.read_run()
@@ -279,6 +286,7 @@ def test_a_run_of_an_earlier_version_gets_the_entry_and_names_the_kernels_that_g
     assert run.read_run()["understood"] == entry
 
 
+@pytest.mark.slow
 def test_the_command_says_it_on_standard_error(capsys):
     assert main(["train", *TINY]) == 0
     out, err = capsys.readouterr()
@@ -307,6 +315,7 @@ def test_processes_name_what_node_0_has_chosen_and_a_replay_says_it_too(capsys):
 # ---- studies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_a_study_says_it_once(jobs, capsys):
     runs = [specify(workers=workers, epochs=1, lr=0.1) for workers in (1, 3)]
@@ -316,6 +325,7 @@ def test_a_study_says_it_once(jobs, capsys):
     assert dict(lines)["optimizer"] == "sgd, lr 0.1; no scheduler"
 
 
+@pytest.mark.slow
 def test_a_line_that_differs_is_said_once_more_with_a_label(capsys):
     task, told = make_task(), Briefing(workers=False, rates=False)
     for label, options in {"a": {}, "b": {"optimizer": AdamW()}, "c": {"optimizer": AdamW(), "lr": 1}, "d": {}}.items():
@@ -329,6 +339,7 @@ def test_a_line_that_differs_is_said_once_more_with_a_label(capsys):
     ]
 
 
+@pytest.mark.slow
 def test_tuning_does_not_repeat_it(capsys):
     compare([specify(epochs=1)], task=make_task(), tune={"lr": [0.01, 0.1]}, jobs=1)
     lines = briefing(capsys.readouterr().err)

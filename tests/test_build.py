@@ -55,6 +55,7 @@ pathlib.Path(sys.argv[-1]).touch()
 """
 
 
+@pytest.mark.slow
 def test_it_compiles_again_only_after_a_change(build, tmp_path, monkeypatch):
     (tmp_path / "compiler.py").write_text(PRETENDER)
     (tmp_path / "version").write_text("12")

@@ -27,6 +27,7 @@ def specify(period: int, lr: float) -> Specification:
 SWEEP = [specify(period, lr) for period in (1, 4) for lr in (0.1, 0.5)]
 
 
+@pytest.mark.slow
 def test_a_sweep_is_a_frame_and_a_figure_and_grows_in_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "sweep"
     study = compare(SWEEP, out=out, task=make_task())
@@ -51,6 +52,7 @@ def test_a_sweep_is_a_frame_and_a_figure_and_grows_in_place(tmp_path: Path, caps
     assert study.figure("accuracy_by_time", tmp_path / "again.svg").exists()
 
 
+@pytest.mark.slow
 def test_a_cell_of_a_notebook_continues_after_an_interruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from manyhands.experiment.recorder import Recorder
 
@@ -81,6 +83,7 @@ def test_a_cell_of_a_notebook_continues_after_an_interruption(tmp_path: Path, mo
         assert "mine" in (folder / "run.json").read_text()
 
 
+@pytest.mark.slow
 def test_without_pandas_there_is_one_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     study = compare(SWEEP[:1], out=tmp_path / "one", task=make_task(), quiet=True)
     monkeypatch.setitem(sys.modules, "pandas", None)

@@ -16,7 +16,7 @@ from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 
-pytestmark = pytest.mark.usefixtures("own_examinations")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_examinations")]
 
 REPETITIONS = 2
 FILES = ("model.safetensors", "history.jsonl", "ledger.json")
@@ -37,7 +37,6 @@ def digest(specification: Specification, folder: Path) -> str:
     return hashlib.sha256(b"".join((folder / name).read_bytes() for name in FILES)).hexdigest()
 
 
-@pytest.mark.fast_cases("ad-psgd", "all-reduce", "fedavg", "fedbuff", "gossip:compression=int8", "impala", "pipeline")
 @pytest.mark.parametrize(
     "name",
     [

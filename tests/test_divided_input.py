@@ -75,6 +75,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.fast_cases("--task mnist-mini/mlp --micro-batch 4")
 @pytest.mark.parametrize("words", REFUSED)
 def test_one_line_says_why(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

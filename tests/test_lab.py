@@ -59,6 +59,7 @@ def stop_at(completed: int, how: type[BaseException] = KeyboardInterrupt) -> Any
     return observer
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("operations")
 def test_a_task_of_ones_own_is_trained_in_a_few_lines(tmp_path: Path) -> None:
     rows: list[dict[str, Any]] = []
@@ -71,6 +72,7 @@ def test_a_task_of_ones_own_is_trained_in_a_few_lines(tmp_path: Path) -> None:
     assert lab.evaluate(folder, task=make_task()).accuracy == rows[-1]["test_accuracy"]
 
 
+@pytest.mark.slow
 def test_the_run_is_described(tmp_path: Path) -> None:
     specification = specify(strategy=FedAvg(), partition=PARTITIONS.parse("portions:0.5,0.3,0.2"))
     folder = RunFolder(lab.train(specification, task=make_task(), out=tmp_path / "run"))
@@ -91,6 +93,7 @@ def test_the_run_is_described(tmp_path: Path) -> None:
     assert [sum(counts) for counts in partition["counts"]] == [30, 18, 12]
 
 
+@pytest.mark.slow
 def test_without_a_place_each_run_gets_a_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     folders = [lab.train(specify(epochs=1), task=make_task()) for _ in range(2)]
@@ -130,6 +133,7 @@ def test_a_model_that_does_not_fit_its_data_is_refused_too(tmp_path: Path) -> No
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_how_a_run_ended_is_written_down(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt, match=str(tmp_path / "stopped")):
         lab.train(specify(), task=make_task(), out=tmp_path / "stopped", observer=stop_at(2))
@@ -152,6 +156,7 @@ def test_a_training_that_diverges_in_its_last_step_does_not_pass_as_finished(tmp
     assert next(run.read_checkpoints())[0]["completed"] == 0
 
 
+@pytest.mark.slow
 def test_a_failed_run_can_be_resumed_too(tmp_path: Path) -> None:
     whole = lab.train(specify(), task=make_task(), out=tmp_path / "whole")
     with pytest.raises(RunError):
@@ -165,6 +170,7 @@ def test_a_failed_run_can_be_resumed_too(tmp_path: Path) -> None:
     assert len(rows) == 2, "nothing is left to do"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("operations")
 def test_a_run_that_is_killed_after_its_last_checkpoint_has_all_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -186,6 +192,7 @@ def test_a_run_that_is_killed_after_its_last_checkpoint_has_all_results(
     assert (tmp_path / "run" / "operations.json").exists()
 
 
+@pytest.mark.slow
 def test_an_asynchronous_run_that_was_resumed_cannot_be_replayed(tmp_path: Path) -> None:
     """Its workers began again from the newest weights, which its order of messages does not say."""
     specification = specify(strategy=parse_strategy("parameter-server:consistency=async"))
@@ -199,6 +206,7 @@ def test_an_asynchronous_run_that_was_resumed_cannot_be_replayed(tmp_path: Path)
     assert not (tmp_path / "replayed").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chosen", ["cuda:99", "tpu", "cpu:"])
 def test_a_run_from_another_device_can_be_evaluated(chosen: str, tmp_path: Path) -> None:
     run = RunFolder(lab.train(specify(), task=make_task(), out=tmp_path / "run"))
@@ -206,6 +214,7 @@ def test_a_run_from_another_device_can_be_evaluated(chosen: str, tmp_path: Path)
     assert lab.evaluate(run.path, task=make_task()).accuracy == run.read_history()[-1]["test_accuracy"]
 
 
+@pytest.mark.slow
 def test_a_run_with_another_model_cannot_go_on(tmp_path: Path) -> None:
     class Wider(nn.Sequential):
         def __init__(self) -> None:

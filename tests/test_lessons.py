@@ -11,6 +11,8 @@ from pypdf import PdfReader
 
 from jupyter_kernel import Kernel, started
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[1]
 CONVERTER = runpy.run_path(str(ROOT / "docs" / "lessons.py"))
 LESSONS = CONVERTER["LESSONS"]
@@ -50,7 +52,6 @@ def take(lesson: Path, kernel: Kernel) -> str:
     return shown
 
 
-@pytest.mark.slow
 def test_the_course_ends_with_a_pdf_about_the_runs_of_its_lessons(kernel: Kernel) -> None:
     assert "The same, to the last digit" in take(LESSONS[0], kernel)
     assert "single with 1 worker has a test accuracy" in take(LESSONS[1], kernel)
@@ -63,7 +64,6 @@ def test_the_course_ends_with_a_pdf_about_the_runs_of_its_lessons(kernel: Kernel
     assert "One process against two" in PdfReader(report).pages[0].extract_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lesson", LESSONS[4:], ids=lambda lesson: lesson.stem)
 def test_another_lesson_runs_and_draws(lesson: Path, kernel: Kernel) -> None:
     assert "image/svg+xml" in take(lesson, kernel)

@@ -136,6 +136,7 @@ def test_a_mixing_matrix_must_fit_into_memory(monkeypatch: pytest.MonkeyPatch) -
         Topology.spectral_gap(Star(), 60_000)
 
 
+@pytest.mark.slow
 def test_rows_must_fit_into_memory(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(capacity, "memory_gib", lambda: 3.9 * (stored / "history.jsonl").stat().st_size / 2**30)
     with pytest.raises(UserError, match=r"history\.jsonl has .* but the limit is"):

@@ -11,6 +11,8 @@ from manyhands.bench.results import ResultColumn, ResultTable
 from manyhands.cli.main import main
 from manyhands.config.csv_text import csv_text
 
+pytestmark = pytest.mark.slow
+
 CLASSES = ("macro", "weighted", "macro (class)", "=1+1", "+2+3", "-2+3", "@SUM(1)", "[unk]", "[/b]", ":smile:\x1b[2J")
 TASK = f"""
 import torch

@@ -22,6 +22,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 EXTRAS = {name: [*map(Requirement, texts)] for name, texts in PROJECT["optional-dependencies"].items()}
 
 
+@pytest.mark.slow
 def test_nothing_advises_a_name_that_strangers_own_or_can_take() -> None:
     advice = re.compile(r"""\binstall (-\S+ )*["']?manyhands|manyhands(-lab)?\[""")
     folders = ("benchmarks", "docs", "examples", "notebooks", "src", "studies")
@@ -44,6 +45,7 @@ def test_the_package_comes_with_a_numpy_that_pyarrow_can_import() -> None:
     assert any(one.name == "numpy" and "1.26.4" not in one.specifier for one in needed)
 
 
+@pytest.mark.slow
 def test_the_pins_allow_every_python_that_the_readme_names() -> None:
     """As far as they are installed here."""
     assert "Python 3.11 to 3.14" in (ROOT / "README.md").read_text(encoding="utf-8")

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 import forked
 from manyhands import RunView
 
@@ -44,6 +46,7 @@ def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: P
         assert strategy in done.stdout
 
 
+@pytest.mark.slow
 def test_the_task_and_the_loop_train_a_script(tmp_path: Path) -> None:
     (task,), (change,) = blocks("python"), blocks("diff")
     loop = "\n".join(line[1:] for line in change.splitlines() if not line.startswith("-"))

@@ -12,7 +12,7 @@ PAGE = Path(__file__).parents[1] / "docs" / "write-a-strategy.md"
 CODE = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), flags=re.MULTILINE | re.DOTALL)[0]
 
 
-@pytest.mark.fast_cases("Simulated()")
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", ["Simulated()", "Processes(threads=1)"])
 def test_the_example_learns_on_both_clusters(cluster: str, tmp_path: Path) -> None:
     code = CODE.replace("Simulated()", cluster).replace("RunView, Simulated,", "Processes, RunView, Simulated,")

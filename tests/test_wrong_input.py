@@ -4,10 +4,9 @@ import pytest
 
 from wrong_input import command_lines, damaged_files, playground, sample, try_case
 
-pytestmark = pytest.mark.unix
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
 
 
-@pytest.mark.slow
 def test_wrong_input_ends_in_one_line() -> None:
     with playground():
         cases = sample([*command_lines()], 90, seed=0) + sample([*damaged_files()], 40, seed=0)

@@ -187,6 +187,7 @@ def test_a_scheduler_runs_to_its_end_and_its_rates_get_a_factor(mine: str, tmp_p
     assert trials.specification(Trial(setting=asked.settings()[1], lr=0.1, seed=0, target=None)).epochs == 3
 
 
+@pytest.mark.slow
 def test_each_client_can_have_a_worker(mine: str) -> None:
     asked = question(mine)
     clients = {name: asked.task.train.first(40) for name in "abc"}
@@ -198,6 +199,7 @@ def test_each_client_can_have_a_worker(mine: str) -> None:
         replace(asked, task=task, workers=(8,), slow=("6:4",))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("own_examinations")
 def test_runs_that_share_an_examination_give_the_weights_of_their_commands(mine: str, tmp_path: Path) -> None:
     asked = replace(question(mine), base=Specification(task=mine, epochs=1))
@@ -210,6 +212,7 @@ def test_runs_that_share_an_examination_give_the_weights_of_their_commands(mine:
         torch.testing.assert_close(*(RunFolder(one).read_model() for one in folders), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_budget_that_is_too_small_says_so_before_it_trains(mine: str, tmp_path: Path) -> None:
     advice = advise(mine, **SMALL, budget=Budget(20, count().__next__), out=tmp_path)
     assert advice.recommendation is None
@@ -219,6 +222,7 @@ def test_a_budget_that_is_too_small_says_so_before_it_trains(mine: str, tmp_path
     assert not runs_in(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_trial_that_the_budget_has_stopped_goes_on_to_the_same_outcome(mine: str, tmp_path: Path) -> None:
     asked = question(mine)
     trials = Trials(question=asked, device=NOMINAL, folder=tmp_path / "a", budget=Budget(1, count().__next__))
@@ -230,6 +234,7 @@ def test_a_trial_that_the_budget_has_stopped_goes_on_to_the_same_outcome(mine: s
     assert outcome.samples == 704
 
 
+@pytest.mark.slow
 def test_paces_are_those_of_whole_runs_on_each_network(mine: str) -> None:
     asked = question(mine)
     paces = Paces(asked, NOMINAL)
@@ -239,6 +244,7 @@ def test_paces_are_those_of_whole_runs_on_each_network(mine: str) -> None:
         assert predicted == pytest.approx(lab.dry_run(run).seconds, rel=0.02), setting
 
 
+@pytest.mark.slow
 def test_a_simulated_step_takes_as_long_as_the_measured_one(mine: str) -> None:
     asked = replace(question(mine), workers=(1,))
     profile = measure_step(asked.alone, Budget(1), [4]).profile

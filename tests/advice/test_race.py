@@ -95,6 +95,7 @@ def test_the_winner_is_nearly_the_fastest_at_both_ends_of_its_bandwidths(megabit
         assert world.seconds(verdict.winner.setting, bandwidth) <= 1.3 * least
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gain", "workers"), [(1.07, 1), (1.15, 2)])
 def test_a_tie_goes_to_the_simpler_setting(gain: float, workers: int) -> None:
     def need(setting: Setting, seed: int) -> float:
@@ -105,6 +106,7 @@ def test_a_tie_goes_to_the_simpler_setting(gain: float, workers: int) -> None:
     assert verdict.winner.setting.workers == workers
 
 
+@pytest.mark.slow
 def test_luck_in_the_tuning_does_not_win() -> None:
     def need(setting: Setting, seed: int) -> float:
         return 10_000 * setting.workers * (1 if setting.is_single else 0.7 if seed >= 100 else 1.3)

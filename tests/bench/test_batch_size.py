@@ -21,12 +21,14 @@ def test_the_usual_sizes_are_those_that_fit() -> None:
     assert batch_size.prepare(BASE, (), toy(samples=240), None)[1] == [8, 32, 128]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, -1, 241])
 def test_a_batch_that_does_not_fit_is_refused(size: int) -> None:
     with pytest.raises(UserError, match=f"--batch-size {size}: must be between 1 and 240"):
         batch_size.prepare(BASE, (8, size), toy(samples=240), None)
 
 
+@pytest.mark.slow
 def test_quantities_follow_from_the_step_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_size, "REPEAT_SECONDS", 0.001)
     monkeypatch.setattr(batch_size, "PEAK_SECONDS", 0.0)

@@ -32,6 +32,7 @@ def test_other_sizes_are_refused(text: str) -> None:
         read_size(text)
 
 
+@pytest.mark.slow
 @given(st.integers(4, 10**6), st.integers(1, 64), st.integers(2, 10), st.integers(2, 9))
 def test_sizes_can_be_shared_out(smallest: int, times: int, factor: int, processes: int) -> None:
     chosen = sizes(smallest, smallest * times, factor, processes)

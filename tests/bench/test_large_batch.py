@@ -37,6 +37,7 @@ def test_a_total_that_workers_cannot_share(total: int) -> None:
         large_batch.plan_runs(BASE, (total,), RULES, 1.0, (0,))
 
 
+@pytest.mark.slow
 def test_each_combination_has_a_mean_over_seeds(tmp_path: Path) -> None:
     task = toy(samples=96)
     runs = large_batch.plan_runs(BASE, (8, 32), ("none", "linear"), 0.5, (0, 1))

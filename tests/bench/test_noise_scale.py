@@ -20,7 +20,7 @@ from manyhands.tasks.models import build
 from manyhands.tasks.task import Task
 
 
-@pytest.mark.fast_cases("4-16-2000", "8-3-2000")
+@pytest.mark.slow
 @pytest.mark.parametrize(("parts", "batch", "draws"), [(2, 1, 20_000), (4, 16, 2000), (8, 3, 2000)])
 def test_the_estimates_are_unbiased(parts: int, batch: int, draws: int) -> None:
     """Of gradients G + noise with covariance Σ / b; the mean over many draws is |G|² and tr Σ."""
@@ -38,6 +38,7 @@ def test_the_estimates_are_unbiased(parts: int, batch: int, draws: int) -> None:
     assert (error < truth).all()  # so that the test can fail
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(-10, 10), min_size=1, max_size=5), st.integers(2, 6), st.integers(1, 100))
 def test_equal_gradients_have_no_noise(values: list[float], parts: int, batch: int) -> None:
     squared, trace = noise_of([torch.tensor(values)] * parts, batch)
@@ -74,6 +75,7 @@ def reference(scale: float, points: int = 16, noise: float = 0.0, batch_size: in
     )
 
 
+@pytest.mark.slow
 @given(st.floats(1, 1e4), st.floats(1, 1e5))
 def test_more_samples_are_needed_as_pollux_says(scale: float, batch: float) -> None:
     one = reference(scale)
@@ -132,6 +134,7 @@ def test_a_training_ends_at_its_target() -> None:
     assert one.noise_scale > 0
 
 
+@pytest.mark.slow
 def test_it_learns_what_a_run_learns(tmp_path: Path) -> None:
     task = make_task(4.0)
     run = lab.train(specification(strategy=Single(), workers=1, epochs=2), task=task, out=tmp_path / "run")
@@ -143,6 +146,7 @@ def test_it_learns_what_a_run_learns(tmp_path: Path) -> None:
     assert len(one.points) == 16
 
 
+@pytest.mark.slow
 def test_noisier_data_have_a_larger_noise_scale() -> None:
     clear, noisy = (train_reference(specification(epochs=1), 0.99999, make_task(noise)) for noise in (1.0, 6.0))
     assert noisy.noise_scale > 3 * clear.noise_scale

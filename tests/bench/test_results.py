@@ -25,6 +25,7 @@ def make() -> Result:
     return Result(kind="batch-size", title="Test", conditions={"task": "toy"})
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=30))
 def test_spread_is_the_median_between_its_quartiles(values: list[float]) -> None:
     spread = Spread.of(values)

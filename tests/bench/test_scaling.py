@@ -112,6 +112,7 @@ def cost(seconds: float, role: str = "worker", **counts: Any) -> RunCost:
     return RunCost(seconds, 1, [node, {**node, "role": "worker"}])
 
 
+@pytest.mark.slow
 @given(
     single=st.lists(st.floats(1, 10), min_size=3, max_size=3),
     many=st.lists(st.floats(1, 10), min_size=3, max_size=3),
@@ -186,6 +187,7 @@ def measure(plan: ScalingPlan, folder: Path, **task: Any) -> dict[str, ResultTab
     return {table.key: table for table in result.tables}
 
 
+@pytest.mark.slow
 def test_simulated_from_one_end_to_the_other(tmp_path: Path) -> None:
     found = measure(plan_of(Simulated()), tmp_path / "new", model=Normed)
     assert list(found) == list(PARTS)

@@ -35,6 +35,7 @@ def _experiment(workers: int) -> Experiment:
     return lab.prepare(Specification(cluster=cluster, workers=workers, batch_size=16), toy())
 
 
+@pytest.mark.slow
 def test_times_of_two_processes_for_real() -> None:
     with ProcessPool(2, Processes(threads=1)) as pool:
         answers = pool.call(time_overlap, _experiment(2), 2)

@@ -7,6 +7,8 @@ import pytest
 
 from manyhands.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 TINY = ["advise", "--task", "mnist-mini/logistic", "--samples", "2000", "--network", "10G", "--out", "out"]
 
 

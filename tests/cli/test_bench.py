@@ -49,7 +49,7 @@ def test_help_of_each_states_what_it_measures(kind: str, capsys: pytest.CaptureF
     assert max(map(len, lines[start:])) <= 80
 
 
-@pytest.mark.fast_cases("scaling", "batch-size")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "tables", "pictures"),
     [
@@ -87,6 +87,7 @@ def test_each_leaves_tables_pictures_and_a_page(
     assert len(rows) == len(next(t for t in result["tables"] if t["key"] == sorted(tables)[0])["rows"])
 
 
+@pytest.mark.slow
 def test_runs_inside_are_ordinary_ones(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*LARGE, "--out", "new", "--quiet"]) == 0
     captured = capsys.readouterr()
@@ -100,6 +101,7 @@ def test_runs_inside_are_ordinary_ones(capsys: pytest.CaptureFixture[str]) -> No
     assert page.read_text() == before
 
 
+@pytest.mark.slow
 def test_json_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*BATCHES, "--json"]) == 0
     captured = capsys.readouterr()
@@ -148,6 +150,7 @@ def test_bad_input_is_one_line_and_leaves_nothing(
     assert not list(Path().iterdir())
 
 
+@pytest.mark.slow
 def test_a_benchmark_that_fails_shows_what_it_had(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -169,6 +172,7 @@ def test_kinds_are_those_of_the_help() -> None:
     assert tuple(command.KINDS) == KINDS
 
 
+@pytest.mark.slow
 def test_several_batch_sizes_share_one_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = "--task mnist-mini/logistic --cluster simulated --workers 2 --parts strong --samples 256"
     options += " --strategy all-reduce data-parallel --batch-size 32 128"

@@ -38,6 +38,7 @@ def test_one_command_gives_a_pdf_with_title_and_author(capsys: pytest.CaptureFix
     assert "<h1>Lab 1</h1>" in page.read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_table_fits_80_columns_and_the_report_comes_last(capsys: pytest.CaptureFixture[str]) -> None:
     strategies = ["gossip,fedavg:fraction=0.5", "parameter-server:consistency=async"]
     assert main([*TINY, "--strategy", *strategies, "--jobs", "1"]) == 0
@@ -56,6 +57,7 @@ def test_table_fits_80_columns_and_the_report_comes_last(capsys: pytest.CaptureF
     ]
 
 
+@pytest.mark.slow
 def test_json_has_a_row_for_each_series(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*TINY, "--strategy", "local-sgd", "--workers", "2", "4", "--seed", "0", "1", "--json"]) == 0
     captured = capsys.readouterr()
@@ -78,6 +80,7 @@ CROSSED = [*TINY[:-2], "--strategy", "gossip", "local-sgd", "--workers", "2", "-
 CROSSED += ["--partition", "iid", "dirichlet:0.5", "--stragglers", "none", "1:4", "--one-at-a-time", "--target", "0.2"]
 
 
+@pytest.mark.slow
 def test_conditions_have_a_table_of_their_own(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*CROSSED, "--out", "study"]) == 0
     captured = capsys.readouterr()
@@ -89,6 +92,7 @@ def test_conditions_have_a_table_of_their_own(capsys: pytest.CaptureFixture[str]
     assert json.loads(Path("study/study.json").read_text())["factors"][-2:] == ["seed", "stragglers"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early")
 def test_json_tells_the_times_under_each_condition(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*CROSSED, "--json"]) == 0
@@ -109,12 +113,14 @@ def test_json_tells_the_times_under_each_condition(capsys: pytest.CaptureFixture
     assert slow["factor"]["mean"] > 1.5  # the last worker decides
 
 
+@pytest.mark.slow
 def test_quiet_prints_the_report_alone(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*TINY, "--strategy", "gossip", "--out", "study", "--quiet"]) == 0
     captured = capsys.readouterr()
     assert (captured.out, captured.err) == ("study/report.html\n", "")
 
 
+@pytest.mark.slow
 def test_failed_runs_are_reported_and_the_others_go_on(capsys: pytest.CaptureFixture[str]) -> None:
     argv = [
         *TINY,
@@ -137,6 +143,7 @@ def test_failed_runs_are_reported_and_the_others_go_on(capsys: pytest.CaptureFix
     assert len(list(Path("study").glob("*/run.json"))) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "used"),
     [
@@ -182,6 +189,7 @@ def study_file(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_study_in_a_file(study_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", "--from", "shares.py", "--jobs", "1"]) == 0
     captured = capsys.readouterr()
@@ -201,6 +209,7 @@ def test_a_study_in_a_file(study_file: Path, capsys: pytest.CaptureFixture[str])
     assert "Rounds to accuracy" in Path(report).read_text()
 
 
+@pytest.mark.slow
 def test_the_table_groups_the_runs_of_a_file_by_strategy_over_seeds(
     study_file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -219,6 +228,7 @@ def test_the_table_groups_the_runs_of_a_file_by_strategy_over_seeds(
     assert all(0 < line["rounds"]["mean"] <= 3 for line in table["series"])
 
 
+@pytest.mark.slow
 def test_flags_change_a_file(study_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = ["--seed", "7", "--rounds", "2", "--samples", "500", "--evaluate-every", "2", "--out", "study", "--quiet"]
     assert main(["compare", "--from", "shares.py", *flags]) == 0
@@ -228,6 +238,7 @@ def test_flags_change_a_file(study_file: Path, capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().out == "study/report.html\n"
 
 
+@pytest.mark.slow
 def test_a_stopped_study_goes_on(
     study_file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,6 +295,7 @@ def own_mean(tmp_path: Path) -> Iterator[Path]:
     sys.modules.pop("own_mean", None)
 
 
+@pytest.mark.slow
 def test_an_edited_strategy_is_trained_again_and_never_pooled(
     own_mean: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -313,6 +325,7 @@ def test_an_edited_strategy_is_trained_again_and_never_pooled(
     assert json.loads(capsys.readouterr().out)["rows"] == first["rows"], "the first results are still there"
 
 
+@pytest.mark.slow
 def test_rounds_without_a_file(capsys: pytest.CaptureFixture[str]) -> None:
     argv = [*TINY, "--strategy", "fedavg", "--rounds", "2", "--target", "0.99", "--json"]
     assert main(argv) == 0
@@ -345,6 +358,7 @@ def test_bad_studies_give_one_line(
     assert not Path("runs").exists()
 
 
+@pytest.mark.slow
 def test_a_slow_uplink_between_racks_turns_the_order_round(capsys: pytest.CaptureFixture[str]) -> None:
     """Push-sum waits for fewer messages than all-reduce, but sends more of them to the other rack."""
 
@@ -401,6 +415,7 @@ def test_a_study_takes_all_options_of_a_training() -> None:
     assert {part.name for part in fields(Training)} <= {part.name for part in fields(Compare)}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early")
 def test_the_answer_comes_first_and_its_numbers_are_those_of_the_history(capsys: pytest.CaptureFixture[str]) -> None:
     """The first steps are evaluated one by one, so the time to the target is that of one of them."""

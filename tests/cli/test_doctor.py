@@ -16,6 +16,7 @@ def quick_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("manyhands.experiment.precision_choice.PROBE_SECONDS", 0.05)
 
 
+@pytest.mark.slow
 def test_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--json", "--data-dir", str(tmp_path)]) == 0
     findings = json.loads(capsys.readouterr().out)
@@ -33,6 +34,7 @@ def test_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "mnist: run manyhands data fetch mnist, or use --data-dir" in findings["missing"]
 
 
+@pytest.mark.slow
 def test_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--data-dir", str(tmp_path)]) == 0
     lines = capsys.readouterr().out.splitlines()

@@ -9,6 +9,7 @@ import pytest
 from manyhands.cli.main import main
 
 
+@pytest.mark.slow
 def test_the_numbers_of_the_run_come_out_again(finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["evaluate", str(finished), "--json"]) == 0
     again = json.loads(capsys.readouterr().out)
@@ -49,6 +50,7 @@ def test_a_run_without_a_model_is_refused(copy: Path, capsys: pytest.CaptureFixt
     assert f"train the run again with --from {copy}" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_damaged_model_is_refused(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole = (copy / "model.safetensors").read_bytes()
     for data in (whole[:1000], b"", b"\xff" * 100):

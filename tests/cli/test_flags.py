@@ -153,6 +153,7 @@ def test_start_values_give_way_to_flags() -> None:
     assert not parse_specification(["--no-augment"], "prog", "", start).specification.augment
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.floats(allow_nan=False, min_value=1e-300, max_value=1e38), st.integers(1, 10**12))
 def test_numbers_reach_the_specification_as_they_were(lr: float, batch_size: int) -> None:

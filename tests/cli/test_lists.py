@@ -39,6 +39,7 @@ def trained(words: str) -> Specification:
     return parse_specification(f"{BASE} {words}".split(), "train", "").specification
 
 
+@pytest.mark.fast_cases("--lr 0.01 0.1", "--epochs 1 2")
 @pytest.mark.parametrize(
     "words",
     [
@@ -91,6 +92,7 @@ def test_an_option_is_for_the_members_that_have_it() -> None:
     assert [run.optimizer for run in runs] == [SGD(momentum=0.9, nesterov=True), AdamW()]
 
 
+@pytest.mark.slow
 def test_tune_chooses_how_a_method_learns_and_compares_the_rest() -> None:
     def sizes(words: str) -> tuple[int, set[int]]:
         study = plan(f"--lr 0.01 0.1 --strategy.local-epochs 1 2 3 --workers 2 4 {words}")
@@ -123,6 +125,7 @@ def test_a_wrong_list_gives_one_line(words: str, message: str) -> None:
         plan(words)
 
 
+@pytest.mark.slow
 def test_each_run_is_compared_with_one_worker_on_the_same_device(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

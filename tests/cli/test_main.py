@@ -39,6 +39,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"manyhands {__version__}\n"
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_that_takes_long() -> None:
     answer = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True)
     assert answer.returncode == 0, answer.stderr
@@ -58,6 +59,7 @@ def test_long_lists_wrap_between_names(capsys: pytest.CaptureFixture[str]) -> No
     assert set(STRATEGIES) <= set(words)
 
 
+@pytest.mark.slow
 def test_a_terminal_gets_colours_unless_there_is_no_color(tmp_path: Path) -> None:
     argv = ["-m", "manyhands", "data", "--help"]
     assert "\x1b[1m" in in_a_terminal(argv, tmp_path)
@@ -65,6 +67,7 @@ def test_a_terminal_gets_colours_unless_there_is_no_color(tmp_path: Path) -> Non
     assert "\x1b" not in in_a_terminal(argv, tmp_path, TERM="dumb")
 
 
+@pytest.mark.slow
 def test_a_terminal_gets_live_progress(tmp_path: Path) -> None:
     sent = in_a_terminal(["-m", "manyhands", *TINY, "--epochs", "8", "--out", "run"], tmp_path)
     drawn = lines(sent)
@@ -87,7 +90,7 @@ def test_a_study_in_a_terminal_without_colours(tmp_path: Path) -> None:
     assert drawn[-1] == "study/report.html"
 
 
-@pytest.mark.fast_cases("train")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "how"),
     [(TINY, "continue with: manyhands train --resume run"), (COMPARE, "run the same command again to continue")],
@@ -114,6 +117,7 @@ def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
         assert all(character.isprintable() or character in "\n\xa0" for character in text)
 
 
+@pytest.mark.slow
 @pytest.mark.unix
 def test_a_reader_that_leaves_early_is_no_error() -> None:
     command = f"{sys.executable} -m manyhands strategies | head -n 1"

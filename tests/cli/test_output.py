@@ -51,6 +51,7 @@ def filled(command: str, run: Path) -> list[str]:
     return [str(run) if word == "RUN" else word for word in QUICK[command]]
 
 
+@pytest.mark.fast_cases("evaluate", "report")
 @pytest.mark.parametrize("command", QUICK)
 def test_json_stands_alone(command: str, finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*filled(command, finished), "--json"]) == 0
@@ -59,6 +60,7 @@ def test_json_stands_alone(command: str, finished: Path, capsys: pytest.CaptureF
     assert captured.err == ""
 
 
+@pytest.mark.fast_cases("report-page.html", "retime-retimed")
 @pytest.mark.parametrize(
     ("command", "left"),
     [("report", "page.html"), ("retime", "retimed"), ("predict", "predicted"),
@@ -76,6 +78,7 @@ def test_quiet_evaluate_is_a_number(finished: Path, capsys: pytest.CaptureFixtur
     assert told == json.loads((finished / "evaluation.json").read_text())["accuracy"]
 
 
+@pytest.mark.slow
 def test_quiet_doctor_tells_what_is_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "--quiet", "--data-dir", str(tmp_path)]) == 0
     assert all(": " in line for line in capsys.readouterr().out.splitlines())
@@ -83,6 +86,7 @@ def test_quiet_doctor_tells_what_is_missing(tmp_path: Path, capsys: pytest.Captu
     assert capsys.readouterr().out == "mnist-mini\naddition\n"
 
 
+@pytest.mark.fast_cases("evaluate", "data check")
 @pytest.mark.parametrize("command", [name for name in QUICK if name not in ("report", "retime", "data", "data show")])
 def test_tables_with_long_names_fit_80_columns(
     command: str, finished: Path, capsys: pytest.CaptureFixture[str]

@@ -19,6 +19,7 @@ def planned(capsys: pytest.CaptureFixture[str], *words: str) -> Any:
     return json.loads(capsys.readouterr().out)
 
 
+@pytest.mark.slow
 def test_the_answer(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     words = ["--model", "llama-2-7b", "--per-host", "4", "--gpu", "H200", "--tokens", "1e9", "--price", "2"]
     assert main(["plan", *words, "--out", str(tmp_path / "plan")]) == 0
@@ -45,6 +46,7 @@ def test_a_layout_that_is_too_large_is_an_answer(capsys: pytest.CaptureFixture[s
     assert plan["memory"] > 16 * 8e9
 
 
+@pytest.mark.slow
 def test_the_answer_says_what_was_planned(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     layout = "pipeline=2,chunks=2,zero=3"  # a pipeline keeps its weights, so this is ZeRO 1
     words = ["--hosts", "2", "--per-host", "2", "--slow", "1:1.5", "--layout", layout, "--out", str(tmp_path / "plan")]
@@ -65,6 +67,7 @@ def test_nearly_full_memory_gets_a_warning(capsys: pytest.CaptureFixture[str], t
     assert content["advised"] == best
 
 
+@pytest.mark.slow
 def test_a_search_advises_a_plan_with_room(capsys, tmp_path):
     words = "--model llama-3.2-1b --hosts 2 --per-host 4 --network 10Gbit/s --batch 256 --strategy all-reduce"
     assert main(["plan", *words.split(), "--out", str(tmp_path / "plan")]) == 0
@@ -80,6 +83,7 @@ def test_a_search_advises_a_plan_with_room(capsys, tmp_path):
     assert ["fused" in " ".join(plan["remarks"]["accelerate"]) for plan in (fastest, advised)] == [True, False]
 
 
+@pytest.mark.slow
 def test_ddp_is_offered_if_it_is_about_as_fast(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["plan", "--model", "gpt2", "--per-host", "2", "--out", str(tmp_path / "plan")]) == 0
     shown = " ".join(capsys.readouterr().out.split())
@@ -101,6 +105,7 @@ def test_a_model_without_a_task_says_why_it_has_no_command(capsys: pytest.Captur
     assert "plan a task, such as" in plan["why_not_train"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("per_host", "unit"), [("1", "GPU"), ("2", "host")])
 def test_the_first_sentence_says_that_fewer_gpus_are_faster(per_host, unit, capsys, tmp_path):
     words = ["--model", "gpt2", "--per-host", per_host, "--batch", "32", "--strategy", "all-reduce"]
@@ -123,6 +128,7 @@ def task():
 """
 
 
+@pytest.mark.slow
 def test_a_task_keeps_its_own_optimizer(capsys, tmp_path):
     (tmp_path / "mine.py").write_text(OWN)
     words = ["--model", f"{tmp_path / 'mine.py'}:task", "--per-host", "2"]
@@ -144,12 +150,14 @@ def test_there_is_no_command_for_what_train_cannot_run(options, capsys):
     assert plan["accelerate"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("layout", "gloo"), [("pipeline=2", True), ("tensor=2", False)])
 def test_only_pipelines_go_through_gloo(layout, gloo, capsys, tmp_path):
     assert main(["plan", "--per-host", "2", "--layout", layout, "--out", str(tmp_path / "plan")]) == 0
     assert ("Gloo" in capsys.readouterr().out) == gloo
 
 
+@pytest.mark.slow
 def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:
     task = "addition/gpt:layers=2,width=32,heads=2"
     plans = planned(

@@ -45,6 +45,7 @@ def test_all_strategies_in_80_columns_and_pictures(capsys: pytest.CaptureFixture
     }
 
 
+@pytest.mark.slow
 def test_a_divided_model_and_the_length_of_a_training(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["predict", "--task", "addition/gpt:layers=2,width=16,heads=2", "--workers", "4", "--json"]
     assert main([*words, "--mesh", "pipeline=2", "--strategy", "single", "all-reduce", "gossip", "--out", "mesh"]) == 0
@@ -55,6 +56,7 @@ def test_a_divided_model_and_the_length_of_a_training(capsys: pytest.CaptureFixt
     assert "--epochs must be from 1 to 1000" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_json_has_every_quantity_with_its_interval(capsys: pytest.CaptureFixture[str]) -> None:
     profile = write_profile(compute_spread=0.03, link_spread=0.1)
     argv = ["--strategy", "single", "all-reduce", "--workers", "1", "4", "--profile", profile, "--json"]
@@ -75,11 +77,13 @@ def test_json_has_every_quantity_with_its_interval(capsys: pytest.CaptureFixture
     assert "efficiency" in content["formulas"]
 
 
+@pytest.mark.slow
 def test_one_number_of_workers_is_drawn_too() -> None:
     assert main([*TINY, "--strategy", "gossip", "local-sgd", "--workers", "4", "--quiet"]) == 0
     assert Path("out/predicted_epoch_time.pdf").read_bytes().startswith(b"%PDF")
 
 
+@pytest.mark.slow
 def test_no_data_are_needed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setenv("MANYHANDS_DATA", "nowhere")
     argv = ["predict", "--task", "cifar10/resnet18", "--strategy", "all-reduce", "--workers", "1024", "--out", "out"]
@@ -89,6 +93,7 @@ def test_no_data_are_needed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     assert not Path("nowhere").exists()
 
 
+@pytest.mark.slow
 def test_a_profile_of_another_task_warns_or_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     argv = [*TINY, "--strategy", "gossip", "--workers", "2", "--profile", write_profile(task="mnist/cnn")]
     assert main([*argv, "--strict"]) == 2
@@ -109,6 +114,7 @@ class Curious(Strategy):
                 return
 
 
+@pytest.mark.slow
 def test_a_strategy_that_looks_at_values(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(Curious, "name", "curious", raising=False)
     monkeypatch.setitem(STRATEGIES, "curious", Curious)
@@ -144,6 +150,7 @@ def test_bad_input(flags: list[str], words: str, capsys: pytest.CaptureFixture[s
     assert not Path("out").exists()
 
 
+@pytest.mark.slow
 def test_predictions_have_a_page_and_report_makes_it_again(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*TINY, "--strategy", "all-reduce", "gossip", "--workers", "2", "4", "--network", "1G", "wan"]) == 0
     page = Path("out/report.html")

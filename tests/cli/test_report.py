@@ -17,6 +17,7 @@ def test_the_page_lies_where_it_is_told_to(finished: Path, tmp_path: Path, capsy
     assert page.read_text().startswith("<!doctype html>")
 
 
+@pytest.mark.slow
 def test_the_figures_for_coursework_and_all_tables_are_next_to_the_page(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -43,6 +44,7 @@ def test_the_figures_for_coursework_and_all_tables_are_next_to_the_page(
     assert {Path(file).name for file in told["tables"]} == tables
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["--figures", "time_shares"], ["--format", "svg"], ["--width", "8cm"]])
 def test_any_option_of_figures_writes_them(finished: Path, tmp_path: Path, options: list[str]) -> None:
     assert main(["report", str(finished), "--out", str(tmp_path / "page.html"), *options]) == 0

@@ -39,6 +39,7 @@ def test_a_shorter_run_has_no_verdict_and_is_not_saved(tmp_path: Path, capsys: p
     assert "--save is for results with the published settings" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_run_that_fails_gives_no_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,6 +14,7 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_it_prints_both_times_and_the_folder(finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["retime", str(finished), "--network", "wan", "--out", "out"]) == 0
     first, last = capsys.readouterr().out.splitlines()

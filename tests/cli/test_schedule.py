@@ -83,6 +83,7 @@ def test_mistakes_end_in_one_line(words: list[str], message: str, capsys: pytest
     assert not list(Path().glob("a.*"))
 
 
+@pytest.mark.slow
 def test_training_with_one_of_your_own(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["train", "--task", "mnist-mini/mlp", "--strategy", "pipeline", "--workers", "2", "--epochs", "1"]
     words += ["--samples", "64", "--test-samples", "10", "--quiet"]
@@ -101,6 +102,7 @@ def test_training_with_one_of_your_own(capsys: pytest.CaptureFixture[str]) -> No
     assert main(["train", "--from", "one", "--trust", "--quiet", "--out", "again"]) == 0
 
 
+@pytest.mark.slow
 def test_extreme_times_can_be_drawn(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["--forward", "1e-6", "--backward", "1e-6", "--out", "a.svg"]
     assert main(["schedule", "1f1b", *words]) == 0
@@ -108,6 +110,7 @@ def test_extreme_times_can_be_drawn(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.slow
 def test_torch_is_not_imported() -> None:
     code = "import sys; from manyhands.cli.main import main; main(['schedule']); sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True).returncode == 0

@@ -43,6 +43,7 @@ def test_json_tells_defaults_that_can_be_read_back(capsys: pytest.CaptureFixture
         assert parse_strategy(f"{facts['name']}:{text}") == STRATEGIES[facts["name"]]()
 
 
+@pytest.mark.slow
 def test_torch_is_not_imported() -> None:
     code = "import sys; from manyhands.cli.main import main; main(['strategies']); sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True).returncode == 0

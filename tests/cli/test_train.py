@@ -18,6 +18,8 @@ from manyhands.lab import train
 from manyhands.runs.folder import RunFolder
 from manyhands.system.terminal import Bar
 
+pytestmark = pytest.mark.slow
+
 TINY = ["train", "--task", "mnist-mini/logistic", "--batch-size", "100", "--workers", "2"]
 
 

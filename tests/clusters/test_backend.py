@@ -35,6 +35,7 @@ def weights(folder):
     return load_file(folder / "model.safetensors")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedavg", "all-reduce", "scaffold", "gossip", "streaming-diloco:period=2"])
 def test_it_trains_as_the_simulation_does(strategy, own, tmp_path):
     specification = specify(strategy)
@@ -47,6 +48,7 @@ def test_it_trains_as_the_simulation_does(strategy, own, tmp_path):
     assert RunView.read(third).clock == "real"
 
 
+@pytest.mark.slow
 def test_it_resumes(own, tmp_path):
     specification = specify("scaffold", cluster=own, epochs=3)
 
@@ -61,6 +63,7 @@ def test_it_resumes(own, tmp_path):
     torch.testing.assert_close(weights(resumed), weights(whole), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_the_command_line_and_the_report_take_it(own, tmp_path, capsys):
     options = ["--task", "mnist-mini/logistic", "--samples", "64", "--strategy", "fedavg", "--rounds", "1", "--json"]
     assert main(["train", "--cluster", OWN, *options, "--out", str(tmp_path / "run")]) == 0
@@ -88,6 +91,7 @@ def test_it_refuses_what_it_cannot_do_before_it_starts(strategy, options, why, o
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_a_strategy_that_does_not_say_what_it_needs_gets_one_line(own, tmp_path):
     @dataclass(frozen=True, kw_only=True)
     class Polling(Strategy):
@@ -99,6 +103,7 @@ def test_a_strategy_that_does_not_say_what_it_needs_gets_one_line(own, tmp_path)
         train(replace(specify("all-reduce", cluster=own), strategy=Polling()), out=tmp_path / "run")
 
 
+@pytest.mark.fast_cases("ad-psgd", "all-reduce")
 @pytest.mark.parametrize("strategy", [*STRATEGIES, "fedavg:over_selection=0.5,fraction=0.5", "fedavg:deadline=100us"])
 def test_each_strategy_says_which_calls_it_needs(strategy, monkeypatch):
     """A dry run makes the same calls as a run."""

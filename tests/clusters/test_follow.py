@@ -17,6 +17,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.strategies import LocalSGD, ParameterServer, Strategy
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 
 class Asking:
     """Looks at the gauge all the time, as a bar would, in a thread of its own."""

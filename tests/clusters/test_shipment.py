@@ -19,6 +19,7 @@ def sent(value: Any) -> Any:
     return pickle.loads(ForkingPickler.dumps(Shipment.of(value))).open()
 
 
+@pytest.mark.slow
 def test_large_tensors_are_shared_and_small_ones_copied() -> None:
     large, small = torch.zeros(1000, 100), torch.zeros(3)
     rows, closure, copy = sent((list(large), lambda: large, small))

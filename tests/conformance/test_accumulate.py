@@ -11,13 +11,14 @@ from toys import Normed, toy
 from manyhands.optim.optimizers import LARS, SGD
 from manyhands.strategies import STRATEGIES, parse_strategy
 
+pytestmark = pytest.mark.slow
+
 OPTIMIZER = SGD(momentum=0.9, weight_decay=1e-2)
 
 SENT = {"zero": (1 + 3) / 2}
 """how many times as much a strategy sends: here, gradients after each micro-batch, but weights once in a step"""
 
 
-@pytest.mark.fast_cases("all-reduce", "fedavg")
 @pytest.mark.parametrize("name", [name for name in STRATEGIES if not parse_strategy(name).order_matters])
 def test_micro_batches_end_where_whole_batches_do(name: str, tmp_path: Path) -> None:
     parts = train(
@@ -41,7 +42,6 @@ def test_another_batch_size_ends_elsewhere(tmp_path: Path) -> None:
     assert distance(nine.weights, eight.weights) > 1e-3
 
 
-@pytest.mark.slow
 def test_processes_accumulate_as_the_simulation_does(pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     """With batch norm, whose statistics are those of micro-batches in both, and norms of whole layers."""
     options = {"optimizer": LARS(trust=0.1), "batch_size": 3, "accumulate": 3}

@@ -22,6 +22,8 @@ from manyhands.tasks.acting.policy import mlp
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 REFUSED = {
     **dict.fromkeys(["fedper", "fedrep", "moon"], "needs a model with one last layer"),
     "ditto": "train two models",
@@ -70,7 +72,6 @@ def test_a_strategy_that_cannot_learn_from_actions_is_refused(name: str) -> None
         lab.prepare(shared(name), walking())
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_processes_live_through_the_same_as_the_simulation(
     name: str, simulate: Callable[[str], Run], run_processes: Callable[[str], Run]
@@ -83,7 +84,6 @@ def test_processes_live_through_the_same_as_the_simulation(
     assert simulated.history[-1]["environment_steps"] >= 500
 
 
-@pytest.mark.fast_cases("impala")
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_an_asynchronous_run_is_repeated_to_the_same_weights(
     name: str, run_processes: Callable[[str], Run], tmp_path: Path
@@ -93,7 +93,6 @@ def test_an_asynchronous_run_is_repeated_to_the_same_weights(
     assert distance(replayed.weights, real.weights) <= 1e-6
 
 
-@pytest.mark.slow
 def test_a_learner_that_is_tested_meanwhile_learns_the_same(tmp_path: Path) -> None:
     task = acting_task(CartPole(), partial(mlp, (4,), 2, width=256), steps=200)
     strategy, cluster = parse_strategy("impala"), Processes(threads=1)
@@ -105,7 +104,6 @@ def test_a_learner_that_is_tested_meanwhile_learns_the_same(tmp_path: Path) -> N
     assert [row["test_return"] for row in replayed.history] == [row["test_return"] for row in real.history]
 
 
-@pytest.mark.fast_cases("diloco")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run], tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
@@ -114,7 +112,6 @@ def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run
     assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == simulate(name).files()
 
 
-@pytest.mark.fast_cases("fedavg", "ape-x")
 @pytest.mark.parametrize("name", NAMES)
 def test_acting_has_its_own_account_and_a_dry_run_knows_its_time(name: str, simulate: Callable[[str], Run]) -> None:
     run = simulate(name)

@@ -127,7 +127,7 @@ def test_processes_end_with_the_simulated_weights_and_bytes(
     assert_same_accounts(simulated, real)
 
 
-@pytest.mark.fast_cases("all-reduce:compression=bf16")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOSE)
 def test_where_sums_are_rounded_processes_end_near_the_simulated_weights(
     name: str, run_processes: RunProcesses, tmp_path: Path
@@ -142,7 +142,7 @@ def test_where_sums_are_rounded_processes_end_near_the_simulated_weights(
 ASYNCHRONOUS = [variant for variant in VARIANTS if variant not in SYNCHRONOUS]
 
 
-@pytest.mark.fast_cases("parameter-server:consistency=async")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
     name: str, run_processes: RunProcesses, tmp_path: Path
@@ -157,7 +157,7 @@ def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
     assert RunFolder(replayed.folder).read_run()["replay_of"] == str(real.folder)
 
 
-@pytest.mark.fast_cases("fedbuff")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if "decoupled" not in name])  # it trains on meanwhile
 def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPool, tmp_path: Path) -> None:
     specification = specify(name, workers=1, optimizer=SGD(momentum=0.9))
@@ -167,6 +167,7 @@ def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPo
     assert_same_accounts(simulated, real)
 
 
+@pytest.mark.slow
 def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, pool: GetPool, tmp_path: Path) -> None:
     specification, task = shared("all-reduce"), toy(Normed)
     given = {
@@ -239,7 +240,7 @@ def test_parameters_without_a_part_in_the_loss_are_left_alone(tmp_path: Path) ->
     assert distance(simulated.weights, real.weights) <= 1e-6
 
 
-@pytest.mark.fast_cases("data-parallel")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["all-reduce", "data-parallel"])
 def test_models_with_two_inputs(name: str, pool: GetPool, tmp_path: Path) -> None:
     """In data-parallel, the root sends both."""

@@ -26,6 +26,8 @@ from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 
 class Linear(nn.Linear):
     def __init__(self) -> None:
@@ -60,7 +62,6 @@ def changes(run: Run) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.fast_cases("fedopt")
 @pytest.mark.parametrize("name", FEDERATED)
 def test_the_server_goes_on_without_a_client(name: str, tmp_path: Path) -> None:
     specification = replace(crashing(name, "crash:1@round:1,rejoin@round:2"), epochs=None, rounds=3)
@@ -72,7 +73,6 @@ def test_the_server_goes_on_without_a_client(name: str, tmp_path: Path) -> None:
 SYNCHRONOUS = [name for name in NAMES if not parse_strategy(name).order_matters and name not in FEDERATED]
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_processes_go_on_as_the_simulation_does(name: str, pool: GetPool, tmp_path: Path) -> None:
     specification = crashing(name, MIDWAY)
@@ -87,7 +87,6 @@ def test_processes_go_on_as_the_simulation_does(name: str, pool: GetPool, tmp_pa
     assert [row["test_accuracy"] for row in simulated.history] == [row["test_accuracy"] for row in real.history]
 
 
-@pytest.mark.fast_cases("parameter-server:consistency=async")
 @pytest.mark.parametrize("name", [name for name in NAMES if parse_strategy(name).order_matters])
 def test_an_asynchronous_run_is_replayed_with_its_crashes(name: str, pool: GetPool, tmp_path: Path) -> None:
     specification = crashing(name)
@@ -98,7 +97,6 @@ def test_an_asynchronous_run_is_replayed_with_its_crashes(name: str, pool: GetPo
     assert [change["step"] for change in changes(replayed)] == [change["step"] for change in changes(real)]
 
 
-@pytest.mark.slow
 def test_crashes_at_a_time_are_replayed_where_they_happened(pool: GetPool, tmp_path: Path) -> None:
     specification = crashing("all-reduce", "crash:1@time:1ms")
     real = pool(3).train(specification, task_of("all-reduce"), tmp_path / "real")
@@ -170,7 +168,6 @@ def test_fedavg_averages_the_clients_that_are_there(tmp_path: Path) -> None:
     assert [row["figures"]["replies"] for row in run.history[1:]] == [3, 5, 8]
 
 
-@pytest.mark.fast_cases("-scaffold:local_epochs=3")
 @pytest.mark.parametrize("name", ["scaffold:local_epochs=3", "feddyn:local_epochs=3,alpha=0.1"])
 @pytest.mark.parametrize("back", ["", ",rejoin@round:20"])
 def test_corrections_of_a_client_that_is_away_do_not_stay_with_the_server(name: str, back: str, tmp_path: Path) -> None:
@@ -195,7 +192,6 @@ def test_masses_add_up_after_crashes(tmp_path: Path) -> None:
     assert sum(float(tensors[f"{rank}/state/mass"]) for rank in range(5)) == pytest.approx(5)
 
 
-@pytest.mark.slow
 def test_a_second_wait_is_as_long_as_the_first(tmp_path: Path) -> None:
     crashes = ("crash:2@epoch:1,rejoin@epoch:2", "crash:1@epoch:3,rejoin@epoch:4")
     specification = specify("zero", workers=3, epochs=5, faults=tuple(map(FAULTS.parse, crashes)))
@@ -203,7 +199,6 @@ def test_a_second_wait_is_as_long_as_the_first(tmp_path: Path) -> None:
     assert waits[1] == pytest.approx(waits[0], rel=0.01)
 
 
-@pytest.mark.slow
 def test_who_has_a_part_of_the_model_is_waited_for(tmp_path: Path) -> None:
     """The weights are those without the crash; the time is that of the lost steps and of the wait."""
     specification, task = crashing("pipeline", MIDWAY), task_of("pipeline")

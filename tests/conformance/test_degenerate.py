@@ -17,6 +17,8 @@ from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 
+pytestmark = pytest.mark.slow
+
 MOMENTUM = {"optimizer": SGD(momentum=0.9)}
 FULL_BATCH = {"batch_size": 240, "epochs": 20, "partition": PARTITIONS.parse("dirichlet:1")}
 
@@ -73,7 +75,6 @@ def test_every_strategy_states_when_it_is_large_batch_sgd() -> None:
     assert {name for name in NEVER_ONE if not parse_strategy(name).order_matters} == late_in_pairs_or_never
 
 
-@pytest.mark.fast_cases("all-reduce", "gossip", "diloco", "fedavg")
 @pytest.mark.parametrize("name", AS_ONE)
 def test_many_workers_are_one_with_all_their_samples(name: str, tmp_path: Path) -> None:
     variant, options = AS_ONE[name]
@@ -161,7 +162,6 @@ SAME = {
 }
 
 
-@pytest.mark.fast_cases("many servers are one")
 @pytest.mark.parametrize("case", SAME)
 def test_one_strategy_is_another(case: str, tmp_path: Path) -> None:
     one, other = pair(*SAME[case], tmp_path)
@@ -197,7 +197,6 @@ NOT_ALIKE = {
 """what a bug that switches a method off would make equal"""
 
 
-@pytest.mark.fast_cases("all clients take as many steps")
 @pytest.mark.parametrize("case", ALIKE)
 def test_one_federated_method_is_another(case: str, tmp_path: Path) -> None:
     variant, parent, options = ALIKE[case]
@@ -205,7 +204,6 @@ def test_one_federated_method_is_another(case: str, tmp_path: Path) -> None:
     assert distance(other.weights, one.weights) <= 1e-6
 
 
-@pytest.mark.fast_cases("pulled")
 @pytest.mark.parametrize("case", NOT_ALIKE)
 def test_and_else_it_is_not(case: str, tmp_path: Path) -> None:
     variant, parent, options = NOT_ALIKE[case]
@@ -245,7 +243,6 @@ def with_momentum(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], R
     return run
 
 
-@pytest.mark.fast_cases("all-reduce-top-k:1.0")
 @pytest.mark.parametrize("lossless", ["top-k:1.0", f"random-k:{SIZE}", "powersgd:8"])
 @pytest.mark.parametrize(
     "variant",
@@ -258,7 +255,6 @@ def test_lossless_compression_is_none(lossless: str, variant: str, with_momentum
     assert distance(with_momentum(variant).weights, with_momentum(compressed).weights) <= 2e-6
 
 
-@pytest.mark.fast_cases("ring")
 @pytest.mark.parametrize("collective", [name for name in COLLECTIVES if name != "native"])
 def test_every_collective_is_the_native_one(collective: str, tmp_path: Path) -> None:
     one, other = pair(f"all-reduce:collective={collective}", "all-reduce", tmp_path, workers=5)

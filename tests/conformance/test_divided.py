@@ -23,6 +23,8 @@ from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.training.mesh import Mesh
 
+pytestmark = pytest.mark.slow
+
 EVERYWHERE = Mesh(data=2, pipeline=2, tensor=2)
 CASES: dict[str, tuple[str, Mesh]] = {
     "all axes": ("all-reduce", EVERYWHERE),
@@ -46,7 +48,6 @@ SPARING = {"decay_norms_and_biases": False, "clip_norm": 0.5}
 OPTIMIZERS = {"sgd": SGD(momentum=0.9, weight_decay=0.01, **SPARING), "adamw": AdamW(**SPARING)}
 
 
-@pytest.mark.fast_cases("all axes-sgd")
 @pytest.mark.parametrize(
     ("case", "optimizer"),
     [*((case, "sgd") for case in CASES), ("all axes", "adamw"), ("shares of the optimizer", "adamw")],
@@ -70,7 +71,6 @@ class Stateful(nn.Sequential):
         self.extend([nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8), Dropout(0.3), nn.Linear(8, 3)])
 
 
-@pytest.mark.fast_cases("tensor-parallel")
 @pytest.mark.parametrize("variant", ["tensor-parallel", "pipeline:micro_batches=1", "zero:stage=3"])
 def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str, tmp_path: Path) -> None:
     workers = 1 if variant.startswith("zero") else 2
@@ -79,7 +79,6 @@ def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str,
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
-@pytest.mark.slow
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = specify("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), optimizer=CRAFT)
     whole = train(specification, toy(DeepDropped, 120), tmp_path / "whole")
@@ -88,7 +87,6 @@ def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped, 120))).files() == whole.files()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "mesh"),
     [
@@ -124,7 +122,6 @@ def text() -> Task:
     return Task(model=small_gpt, train=samples, test=samples, loss=next_character)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), Mesh(tensor=4), Mesh(data=2, tensor=2)])
 def test_a_language_model_whose_workers_share_heads(mesh: Mesh, tmp_path: Path) -> None:
     options = {"optimizer": SGD(momentum=0.9), "epochs": 2, "lr": 0.1}
@@ -166,7 +163,6 @@ def pipeline(schedule: str) -> DryRun:
     return lab.dry_run(specify(f"pipeline:schedule={schedule},micro_batches={PARTS}", STAGES, **options), task=task)
 
 
-@pytest.mark.fast_cases("1f1b-1.0")
 @pytest.mark.parametrize(
     ("schedule", "bubble"), [("gpipe", 1.0), ("1f1b", 1.0), ("interleaved", 1 / 2), ("zero-bubble", 1 / 3)]
 )
@@ -216,7 +212,6 @@ def changing() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), nn.ReLU(inplace=True), *hidden, nn.Linear(8, 3))
 
 
-@pytest.mark.fast_cases("pipeline-bf16")
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel", "zero:stage=3"])
 def test_activations_in_place_and_bfloat16(strategy: str, precision: str, tmp_path: Path) -> None:
@@ -235,7 +230,6 @@ class PartlyFrozen(nn.Sequential):
         self[2].requires_grad_(False)
 
 
-@pytest.mark.fast_cases("tensor-parallel")
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline:schedule=zero-bubble"])
 def test_frozen_weights_stay_as_they_are(strategy: str, tmp_path: Path) -> None:
     parts = train(specify(strategy, 2, batch_size=8), toy(PartlyFrozen), tmp_path / "parts")
@@ -311,7 +305,6 @@ class Unusual(nn.Sequential):
         self.extend([nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3)])
 
 
-@pytest.mark.fast_cases("tensor-parallel")
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline"])
 def test_blocks_that_change_their_inputs_or_are_only_nearly_dense(strategy: str, tmp_path: Path) -> None:
     parts = train(specify(strategy, 2, batch_size=8), toy(Unusual), tmp_path / "parts")

@@ -25,6 +25,8 @@ from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.training.inspection import models
 from manyhands.training.mesh import Mesh
 
+pytestmark = pytest.mark.slow
+
 SAMPLES = 24
 _random = torch.Generator().manual_seed(0)
 TOKENS = torch.randint(WORDS, (SAMPLES, LENGTH), generator=_random)
@@ -121,7 +123,6 @@ DIVIDED = {
 }
 
 
-@pytest.mark.fast_cases("zero 3", "pipeline")
 @pytest.mark.parametrize("case", DIVIDED)
 def test_a_decoder_trains_as_in_a_plain_loop(case: str, tmp_path: Path) -> None:
     """The loop computes each batch at once, so every token counts the same."""
@@ -132,7 +133,6 @@ def test_a_decoder_trains_as_in_a_plain_loop(case: str, tmp_path: Path) -> None:
     assert torch.equal(run.tensors["head.weight"], run.tensors["words.weight"])
 
 
-@pytest.mark.fast_cases("pipeline-2")
 @pytest.mark.parametrize(("variant", "workers"), [("pipeline", 2), ("zero", 1)])
 def test_the_training_loss_is_that_of_the_whole_batch(variant: str, workers: int, tmp_path: Path) -> None:
     model, specification = built(Decoder), setting(variant, workers, batch_size=12 // workers, accumulate=2, epochs=1)
@@ -147,7 +147,6 @@ def test_zero_draws_the_random_numbers_of_all_reduce(tmp_path: Path) -> None:
     assert distance(whole.weights, divided.weights) <= 1e-5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["zero 3", "pipeline"])
 def test_a_resumed_run_is_uninterrupted(case: str, tmp_path: Path) -> None:
     task = texts(built(lambda: Decoder(0.3)))
@@ -172,7 +171,6 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
 ACCOUNTS = ("bytes_sent", "messages_sent", "memory")
 
 
-@pytest.mark.fast_cases("zero 3")
 @pytest.mark.parametrize("case", ["zero 1", "zero 3", "pipeline", "late gradients"])
 def test_a_dry_run_has_the_times_bytes_and_memory_of_the_run(case: str, tmp_path: Path) -> None:
     task = texts(built(Decoder))
@@ -197,7 +195,6 @@ def test_what_workers_send_and_hold() -> None:
     assert first.memory["weights"] + last.memory["weights"] == whole + tied
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["zero 2", "chunks"])
 def test_processes_agree(case: str, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     task = texts(built(lambda: Decoder(0.3)))
@@ -305,7 +302,6 @@ STATES: dict[str, Callable[[], nn.Module]] = {
 }
 
 
-@pytest.mark.fast_cases("buffers in a list-zero:stage=3")
 @pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:schedule=gpipe,micro_batches=1"])
 @pytest.mark.parametrize("case", STATES)
 def test_the_state_of_a_model_changes_as_in_a_plain_loop(case: str, variant: str, tmp_path: Path) -> None:
@@ -316,7 +312,6 @@ def test_the_state_of_a_model_changes_as_in_a_plain_loop(case: str, variant: str
     assert_trained_like(run, wanted, 1e-2 if "bfloat16" in case else 2e-5)
 
 
-@pytest.mark.fast_cases("pipeline:micro_batches=2")
 @pytest.mark.parametrize("variant", ["zero:stage=1", "zero:stage=2", "pipeline:micro_batches=2", "tensor-parallel"])
 def test_class_weights_count_as_in_the_whole_batch(variant: str, tmp_path: Path) -> None:
     model = built(lambda: nn.Sequential(dense(), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 3)))
@@ -392,7 +387,6 @@ FLOWS: dict[str, Callable[[], nn.Module]] = {
 }
 
 
-@pytest.mark.fast_cases("skips")
 @pytest.mark.parametrize("case", FLOWS)
 def test_zero_takes_any_forward_pass(case: str, tmp_path: Path) -> None:
     model, specification = built(FLOWS[case]), setting("zero:stage=3")
@@ -411,7 +405,6 @@ def penalised(model: nn.Module, rows: Tensor) -> Tensor:
     return of_points(model, rows) + 0.1 * torch.stack([one.square().sum() for one in model.parameters()]).sum()
 
 
-@pytest.mark.fast_cases("zero:stage=3")
 @pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:micro_batches=2"])
 def test_a_step_that_uses_all_weights_after_the_blocks(variant: str, tmp_path: Path) -> None:
     model, specification = built(lambda: Stack(dense(), dense())), setting(variant)
@@ -503,7 +496,6 @@ def transformer(name: str) -> nn.Module:
     return built(lambda: kind(kind.config_class(**sizes, **options)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("case", ["zero 3", "late gradients"])
 @pytest.mark.parametrize("name", ["GPT2LMHeadModel", "LlamaForCausalLM", "BertForMaskedLM", "DistilBertForMaskedLM"])
 def test_transformers_train_as_in_a_plain_loop(name: str, case: str, tmp_path: Path) -> None:
@@ -514,7 +506,6 @@ def test_transformers_train_as_in_a_plain_loop(name: str, case: str, tmp_path: P
     assert_trained_like(run, plain_loop(model, of_texts, specification, copies_in(specification)), 1e-4)
 
 
-@pytest.mark.slow
 def test_a_pipeline_of_a_model_that_is_tried_without_its_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from table import FAST, VARIANTS, Run, craft, specify, task_of, train
+from table import VARIANTS, Run, craft, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
@@ -42,7 +42,7 @@ def assert_every_moment_is_on_the_ledger(run: Run) -> None:
     assert run.ledger["wall_seconds"] == run.ledger["seconds"] == run.history[-1]["seconds"]
 
 
-@pytest.mark.fast_cases(*FAST)
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_it_takes_what_the_run_takes(variant: str, tmp_path: Path) -> None:
     specification, task = uneven(variant), task_of(variant, Normed, 120)

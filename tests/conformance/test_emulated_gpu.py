@@ -22,7 +22,7 @@ ON_MPS = [
 """whatever uses float64, which MPS does not have, and some more"""
 
 
-@pytest.mark.fast_cases("cuda-all-reduce", "cuda-fedavg", "mps-push-sum")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "name"), [*(("cuda", name) for name in SCENARIOS), *(("mps", name) for name in ON_MPS)]
 )
@@ -51,6 +51,7 @@ def test_a_resumed_run_goes_on_on_the_gpu(strategy: str, kind: Kind, tmp_path: P
     assert distance(expected.weights, found.weights) < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 def test_a_run_goes_on_without_its_gpu_and_says_so(tmp_path: Path) -> None:
     specification, task = prepare({"evaluate_every": 1})
@@ -64,6 +65,7 @@ def test_a_run_goes_on_without_its_gpu_and_says_so(tmp_path: Path) -> None:
     assert distance(expected.weights, found.weights) < 1e-5
 
 
+@pytest.mark.slow
 def test_the_record_says_that_a_run_has_given_up_its_graphs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Graph, "replay", lambda graph: None)
     specification, task = specify("all-reduce", 2, epochs=1, kernels="cuda-graph", device="cuda"), toy(samples=64)
@@ -73,7 +75,7 @@ def test_the_record_says_that_a_run_has_given_up_its_graphs(tmp_path: Path, monk
     assert kernels["why"].startswith("training steps are not recorded for the GPU")
 
 
-@pytest.mark.fast_cases("bf16")
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["auto", "bf16"])
 def test_other_precisions_work_on_a_gpu(precision: str, tmp_path: Path) -> None:
     specification, task = prepare({"precision": precision})

@@ -9,6 +9,8 @@ from manyhands import lab
 from manyhands.experiment.cluster import Simulated
 from manyhands.strategies import parse_strategy
 
+pytestmark = pytest.mark.slow
+
 SAMPLES, WORKERS, EPOCHS = 397, 4, 2
 EACH = 100
 """samples of each worker in an epoch: a quarter, rounded up, as with torch's DistributedSampler"""
@@ -21,7 +23,6 @@ WITH_EPOCHS = [
 ]
 
 
-@pytest.mark.fast_cases("all-reduce-3", "parameter-server:consistency=async-1")
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
     [*((variant, 1) for variant in WITH_EPOCHS), *((variant, 3) for variant in WITH_EPOCHS if ":" not in variant)],

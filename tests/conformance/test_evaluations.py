@@ -11,6 +11,8 @@ from toys import Stuck, toy
 
 from manyhands.experiment.cluster import Simulated
 
+pytestmark = pytest.mark.slow
+
 NOBODY_WAITS = [
     "fedasync",
     "fedbuff",
@@ -19,7 +21,6 @@ NOBODY_WAITS = [
 ]
 
 
-@pytest.mark.fast_cases("fedbuff", "parameter-server:consistency=async")
 @pytest.mark.parametrize("variant", [*NOBODY_WAITS, "elastic-averaging"])
 def test_in_the_simulation(variant: str, tmp_path: Path) -> None:
     specification = specify(variant, workers=4, epochs=3, cluster=Simulated(slow=("0:1000",)))
@@ -27,7 +28,6 @@ def test_in_the_simulation(variant: str, tmp_path: Path) -> None:
     assert 0 < seconds[1] < seconds[2] < seconds[3] / 20
 
 
-@pytest.mark.fast_cases("fedbuff")
 @pytest.mark.parametrize("variant", NOBODY_WAITS)
 def test_on_processes(variant: str, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     """Worker 1 starts only after five of the six evaluations. If the others waited for it, these would never come."""

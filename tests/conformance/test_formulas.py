@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from table import FAST, VARIANTS, specify, task_of, train
+from table import VARIANTS, specify, task_of, train
 from toys import Normed
 
 from manyhands import lab
@@ -56,7 +56,7 @@ def stated(experiment: Experiment, nodes: int, role: str) -> float:
     return nodes * formula.total(amounts, symbols(experiment), steps=steps, units=specification.total)
 
 
-@pytest.mark.fast_cases(*FAST)
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", WHOLE)
 def test_what_is_said_is_what_is_sent(variant: str, tmp_path: Path) -> None:
     specification, task = specify(variant, WORKERS, batch_size=BATCH), task_of(variant, Normed, SAMPLES)

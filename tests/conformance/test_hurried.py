@@ -25,6 +25,8 @@ from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
 
+pytestmark = pytest.mark.slow
+
 HARSH = Simulated(
     jitter=0.3, slow=("0:3",), threads=2, bandwidth="10Mbit/s", speeds=LogNormal(0.7), links=LogNormal(0.5)
 )
@@ -55,7 +57,6 @@ def specification(variant: str, **options: Any) -> Specification:
     return specify(variant.format(f"{10 * usual}" if "diurnal" in variant else f"{round(usual * 1e9)}ns"), **common)
 
 
-@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", DEADLINES)
 def test_some_are_late_and_some_are_not(variant: str, tmp_path: Path) -> None:
     """Else the other tests would show nothing."""
@@ -76,7 +77,6 @@ LOSSES = ["deadline={}", "fraction=0.5,over_selection=0.5", "fraction=0.5,cohort
 """options with which some finished replies do not count"""
 
 
-@pytest.mark.fast_cases("scaffold-variate-deadline={}")
 @pytest.mark.parametrize("options", LOSSES)
 @pytest.mark.parametrize(("method", "name"), [("scaffold", "variate"), ("feddyn:alpha=0.1", "memory")])
 def test_clients_and_server_remember_the_same(method: str, name: str, options: str, tmp_path: Path) -> None:
@@ -90,7 +90,6 @@ def test_clients_and_server_remember_the_same(method: str, name: str, options: s
     assert gap(run, name) < 1e-5
 
 
-@pytest.mark.fast_cases("scaffold")
 @pytest.mark.parametrize("variant", ["fedper", "moon", "fedavg:compression=top-k:0.3", "scaffold", "feddyn"])
 def test_a_client_whose_replies_never_count_remembers_nothing(variant: str, tmp_path: Path) -> None:
     """Client 0 takes a single step in a round. The others have replied by then, but it finishes the step."""
@@ -115,7 +114,6 @@ def test_a_client_that_is_stopped_before_its_second_pass_keeps_its_own_model(nam
     assert at_start == [True, False, False]
 
 
-@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_a_dry_run_takes_what_the_run_takes(variant: str, tmp_path: Path) -> None:
     given, task = specification(variant), toy(Normed)
@@ -128,7 +126,6 @@ def test_a_dry_run_takes_what_the_run_takes(variant: str, tmp_path: Path) -> Non
         assert json.loads(json.dumps(result.ledgers[node["rank"]].to_json())).items() <= node.items()
 
 
-@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_resumed_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     """Figures too, what the devices have drawn, and the ledger, in which every node's time adds up."""
@@ -143,7 +140,6 @@ def test_resumed_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     assert resumed.files() == whole.files()
 
 
-@pytest.mark.fast_cases("fedavg:deadline={}")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_threads_and_executor_change_no_time(variant: str, tmp_path: Path) -> None:
     """How clients are computed changes weights by rounding at most, and nothing else."""
@@ -177,7 +173,6 @@ def repeated(real: Run, folder: Path) -> Run:
     return again
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedavg:deadline=1s", "fedper:fraction=0.67,over_selection=0.5"])
 def test_a_slow_process_misses_the_deadline(strategy: str, pool: GetPool, tmp_path: Path) -> None:
     """Its forty batches would take eight seconds. On a busy machine, the others can be late too."""
@@ -200,7 +195,6 @@ def test_processes_of_which_none_is_in_time_skip_the_round(pool: GetPool, tmp_pa
     repeated(real, tmp_path / "again")
 
 
-@pytest.mark.fast_cases("scaffold-variate")
 @pytest.mark.parametrize(("method", "name"), [("scaffold", "variate"), ("feddyn", "memory")])
 def test_processes_remember_the_same(method: str, name: str, pool: GetPool, tmp_path: Path) -> None:
     """The third reply of each round does not count, whether its client has finished or not."""

@@ -8,10 +8,9 @@ from killed import differences, small, train
 from manyhands.runs.folder import RunFolder
 from manyhands.system.forks import why_no_fork
 
-pytestmark = pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["gossip", "fedavg:fraction=0.5"])
 def test_a_run_that_is_killed_again_and_again_ends_with_the_same_bits(variant: str, tmp_path: Path) -> None:
     specification, task = small(variant)

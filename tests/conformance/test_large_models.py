@@ -26,6 +26,8 @@ from manyhands.system import spill
 from manyhands.tasks.task import Task
 from manyhands.training.lora import Lora
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
 
@@ -63,7 +65,6 @@ def content(run: Run) -> dict[str, bytes]:
     return {str(file.relative_to(run.folder)): file.read_bytes() for file in files}
 
 
-@pytest.mark.fast_cases(*FAST)
 @pytest.mark.parametrize("variant", [variant for variant in VARIANTS if ":" not in variant or variant in FAST])
 def test_saving_memory_changes_nothing(variant: str, both: Both) -> None:
     specification = specify(variant, workers=4, cluster=UNEVEN, optimizer=craft(variant), evaluate_early=False)
@@ -170,7 +171,6 @@ SHARED = {
 }
 
 
-@pytest.mark.fast_cases("known layers", "own class", "crash")
 @pytest.mark.parametrize("case", SHARED)
 def test_a_shared_replica_changes_nothing(case: str, both: Both, spared_steps: list[bool]) -> None:
     specification, task, spared = SHARED[case]
@@ -186,7 +186,6 @@ def test_a_worker_whose_model_changes_its_weights_leaves_the_replica(both: Both,
     assert 0 < sum(spared_steps) < 16
 
 
-@pytest.mark.fast_cases("Clamping")
 @pytest.mark.parametrize("model", [Plain, Clamping])
 def test_after_a_checkpoint_only_identical_workers_share(
     model: type[nn.Module], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, spared_steps: list[bool]

@@ -20,6 +20,8 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.tasks.datasets.texts import IGNORED
 from manyhands.training.mesh import Mesh
 
+pytestmark = pytest.mark.slow
+
 BATCH = 16
 """samples in a step of all workers"""
 STEPS = SAMPLES // BATCH
@@ -74,7 +76,6 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.fast_cases("everything-True")
 @pytest.mark.parametrize(("case", "tied"), [*((case, True) for case in LAYOUTS), ("zero 3 and tensor", False)])
 def test_a_llama_trains_as_in_a_plain_loop(case: str, tied: bool, tmp_path: Path) -> None:
     """A dry run knows its time, bytes and memory."""
@@ -92,13 +93,11 @@ def smoothed(outputs: Tensor, targets: Tensor) -> Tensor:
     return losses.mean(1)
 
 
-@pytest.mark.slow
 def test_the_vocabulary_stays_whole_for_another_loss(tmp_path: Path) -> None:
     specification, task = layout("tensor-parallel", tensor=2), replace(llama_task(), loss=smoothed)
     assert error(train(specification, task, tmp_path / "run"), specification, task) <= 1e-4
 
 
-@pytest.mark.slow
 def test_processes_agree(pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     cases = [
         *(LAYOUTS[case] for case in ("chunks", "zero 3 and tensor")),
@@ -113,7 +112,6 @@ def test_processes_agree(pool: Callable[[int], ProcessPool], tmp_path: Path) -> 
         assert accounts(real) == accounts(simulated)
 
 
-@pytest.mark.slow
 def test_a_gpu_refuses_nothing(tmp_path: Path) -> None:
     """The emulation unties weights when it moves them."""
     specification = layout("zero:stage=3,overlap=true", 2, tensor=2, wire="bf16", **ALL)
@@ -124,7 +122,6 @@ def test_a_gpu_refuses_nothing(tmp_path: Path) -> None:
     assert error(run, specification, task) <= 0.03
 
 
-@pytest.mark.slow
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = layout("zero:stage=3,overlap=true", 2, tensor=2, wire="bf16", epochs=2, **ALL)
     task = llama_task(layers=1)
@@ -141,7 +138,6 @@ def ledgers(specification: Specification, task: Task | None = None) -> list[Ledg
     return list(lab.dry_run(specification, task=task or llama_task()).ledgers.values())
 
 
-@pytest.mark.fast_cases("all-reduce-2-1")
 @pytest.mark.parametrize(
     ("strategy", "data", "pipeline"),
     [("all-reduce", 2, 1), ("all-reduce:collective=ring", 4, 1), ("zero:stage=3", 2, 1), ("pipeline", 1, 2)],
@@ -160,7 +156,6 @@ def test_the_wire_halves_the_bytes_and_only_rounds(strategy: str, data: int, pip
 # ---- what workers that split layers send and hold
 
 
-@pytest.mark.fast_cases("bf16-2")
 @pytest.mark.parametrize(("wire", "width"), [("fp32", 4), ("bf16", 2)])
 def test_the_sums_of_megatron(wire: str, width: int) -> None:
     """Four for each layer, one for the embedding, one for the head; the loss needs three numbers for each token.
@@ -200,7 +195,6 @@ def test_a_micro_batch_can_be_smaller_than_the_number_of_workers() -> None:
 # ---- ZeRO that communicates while it computes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bandwidth", ["10Mbit/s", "100Gbit/s"])
 def test_overlap_hides_all_it_can(bandwidth: str) -> None:
     """The step then takes about as long as the slower of the two; the workers hold one more block."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-from table import FAST, ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
+from table import ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab, seeds
@@ -19,6 +19,8 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 from manyhands.updates.compression import Use
+
+pytestmark = pytest.mark.slow
 
 if TYPE_CHECKING:
     from pool import ProcessPool
@@ -204,7 +206,6 @@ def conserved(run: Run) -> list[int]:
     return sent
 
 
-@pytest.mark.fast_cases(*FAST)
 @pytest.mark.parametrize("variant", [v for v in VARIANTS if "compression=" not in v and "collective=" not in v])
 def test_bytes(variant: str, tmp_path: Path) -> None:
     specification, case, run = case_of(variant, tmp_path / "run")
@@ -245,7 +246,6 @@ PAYLOAD: dict[str, Callable[[int], float]] = {
 }
 
 
-@pytest.mark.fast_cases("sign")
 @pytest.mark.parametrize("compression", PAYLOAD)
 def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp_path: Path) -> None:
     _, case, run = case_of(f"peer-gradients:compression={compression}", tmp_path / "run")
@@ -255,7 +255,6 @@ def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp
     assert conserved(run)[:WORKERS] == [case.steps * payload] * WORKERS
 
 
-@pytest.mark.fast_cases("all-reduce", "fedavg")
 @pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if one != "single" and "compression=" not in one])
 def test_fast_workers_wait_for_the_slow_one(variant: str, tmp_path: Path) -> None:
     specification = specify(variant, WORKERS, cluster=Simulated(slow=("1:10",)))
@@ -266,7 +265,6 @@ def test_fast_workers_wait_for_the_slow_one(variant: str, tmp_path: Path) -> Non
     assert parse_strategy(variant).servers == 0 or max(waiting) > 0
 
 
-@pytest.mark.fast_cases("gossip")
 @pytest.mark.parametrize("variant", ["all-reduce", "gossip", "peer-gradients:compression=top-k:9"])
 def test_both_clusters_count_the_same_bytes(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
     """Algorithmic ones and, where messages are the same ones, those predicted on the wire."""

@@ -22,6 +22,8 @@ from manyhands.strategies import FedAvg, FedOpt
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.training.lora import Lora
 
+pytestmark = pytest.mark.slow
+
 TASK = toy(Plain)
 
 
@@ -116,7 +118,6 @@ def test_the_merged_model_does_the_same(base: Path, tmp_path: Path) -> None:
     assert again.history[0]["test_loss"] == pytest.approx(run.history[-1]["test_loss"], rel=1e-6)
 
 
-@pytest.mark.fast_cases("fedavg-True")
 @pytest.mark.parametrize(("strategy", "exact"), [("fedavg", True), ("fedavg", False), ("all-reduce", False)])
 def test_processes_and_resumed_runs_end_with_the_same_weights(
     strategy: str, exact: bool, base: Path, pool: Callable[[int], ProcessPool], tmp_path: Path

@@ -17,6 +17,8 @@ from manyhands.tasks.registry import load_task
 from manyhands.training.fallback import Unsupported
 from manyhands.training.fast.native import library
 
+pytestmark = pytest.mark.slow
+
 GetPool = Callable[[int], ProcessPool]
 
 
@@ -28,7 +30,6 @@ def compiled() -> None:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
 
 
-@pytest.mark.fast_cases("scaffold")
 @pytest.mark.parametrize("name", ["all-reduce", "gossip", "scaffold", "fedprox:mu=0.1"])
 def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, tmp_path: Path) -> None:
     task = load_task("mnist-mini/lenet5").first(120)
@@ -49,7 +50,6 @@ def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, 
         assert json.loads((run.folder / "run.json").read_text())["kernels"] == {"chosen": "native", "why": "asked for"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["diloco:period=5", "fedprox:mu=0.1,fraction=1"])
 def test_a_transformer_gets_the_same_bits_on_more_cores_and_after_an_interruption(
     name: str, pool: GetPool, tmp_path: Path

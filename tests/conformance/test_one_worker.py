@@ -69,7 +69,7 @@ def plainly(variant: str) -> str:
 PLAIN = [plainly(variant) for variant in VARIANTS if "compression=" not in variant and not variant.startswith(NEVER)]
 
 
-@pytest.mark.fast_cases("all-reduce", "gossip", "fedavg", "parameter-server:consistency=async")
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", PLAIN)
 def test_one_worker_is_plain_sgd(variant: str, tmp_path: Path) -> None:
     task = task_of(variant, Normed, samples=80)  # ten whole batches, so that streams and passes draw the same ones
@@ -101,6 +101,7 @@ def whole(run: Run, specification: Specification, task: Task) -> Tensor:
     return flat(learner.state_dict(weights))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [Plain, Normed])
 def test_one_worker_that_takes_all_samples_at_once_is_full_batch_sgd(model: type[nn.Module], tmp_path: Path) -> None:
     """The optimiser is the server's, and goes on from round to round."""

@@ -21,6 +21,8 @@ from manyhands.tasks.acting.environments import CartPole
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 CONDITIONS = [
     ("1Gbit/s", "50us", ()),
     ("5Mbit/s", "50us", ()),
@@ -60,7 +62,6 @@ def test_they_agree_on_workers_that_act(strategy: str, tab: Any) -> None:
     check(acting_task(CartPole(), steps=4 * 8 * 32), specification, tab)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "tensor-parallel"])
 def test_they_agree_on_the_options_of_large_models(strategy: str, tab: Any) -> None:
     specification = specify(strategy, 2, batch_size=1, wire="bf16", recompute="full")

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from table import FAST, VARIANTS, Interrupt, Run, craft, specify, task_of, train
+from table import VARIANTS, Interrupt, Run, craft, specify, task_of, train
 from toys import Dropped, toy
 
 from manyhands import lab
@@ -14,6 +14,8 @@ from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS, Iid
+
+pytestmark = pytest.mark.slow
 
 
 def harsh(variant: str, epochs: int = 4) -> Specification:
@@ -34,7 +36,6 @@ def harsh(variant: str, epochs: int = 4) -> Specification:
 ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evaluates_while_training]
 
 
-@pytest.mark.fast_cases(*FAST)
 @pytest.mark.parametrize("variant", [variant for variant in VARIANTS if variant not in ASYNCHRONOUS])
 def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     """Interrupted before the first epoch or round was saved, before the second, and before the last."""
@@ -55,7 +56,6 @@ def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) 
     assert [row["completed"] for row in resumed.history] == list(range(specification.total + 1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cpus", [0.3, 1.0])
 @pytest.mark.parametrize("variant", ["gossip", "fedavg"])
 def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cpus: float, tmp_path: Path) -> None:
@@ -68,7 +68,6 @@ def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cp
     assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
 
 
-@pytest.mark.fast_cases("parameter-server:consistency=async")
 @pytest.mark.parametrize("variant", ASYNCHRONOUS)
 def test_work_under_way_at_asynchronous_workers_starts_anew(variant: str, tmp_path: Path) -> None:
     """Until the checkpoint, all is the same. From then on, the server uses as many updates as without the stop."""
@@ -85,7 +84,6 @@ def test_work_under_way_at_asynchronous_workers_starts_anew(variant: str, tmp_pa
         assert sum(node["seconds"].values()) == pytest.approx(resumed.ledger["seconds"], rel=1e-9)
 
 
-@pytest.mark.fast_cases("parameter-server:consistency=async")
 @pytest.mark.parametrize(
     "variant", ["fedasync:fraction=0.25", "fedbuff:fraction=0.25,buffer=2", "parameter-server:consistency=async"]
 )
@@ -104,7 +102,6 @@ RESUMED = [
 ]
 
 
-@pytest.mark.fast_cases("scaffold:fraction=0.5")
 @pytest.mark.parametrize("variant", RESUMED)
 def test_resumed_from_an_evaluation_some_epochs_ago(variant: str, tmp_path: Path) -> None:
     """Interrupted when epochs 3 and 4 have not been saved yet: they are done again."""

@@ -12,6 +12,8 @@ from manyhands import lab
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 
+pytestmark = pytest.mark.slow
+
 WITHOUT_OWN_SCHEDULER = ("fednova", "pipeline", "scaffold", "slow-momentum", "tensor-parallel", "zero")
 
 
@@ -50,13 +52,11 @@ def assert_scores_as_reported(run):
         assert run.clients[kept]["loss"] == pytest.approx(losses, abs=2e-5)
 
 
-@pytest.mark.fast_cases("all-reduce", "fedavg", "fedper")
 @pytest.mark.parametrize("name", ON_DATA)
 def test_with_clients_that_are_not_alike(name, tmp_path):
     assert_scores_as_reported(train(specified(name), UNEQUAL, tmp_path / "run"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fedavg", "fedper", "ditto"])
 def test_the_best_weights_on_processes(name, pool, tmp_path):
     assert_scores_as_reported(pool(4).train(specified(name, keep="best"), UNEQUAL, tmp_path / "run"))

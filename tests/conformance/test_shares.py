@@ -32,6 +32,8 @@ from manyhands.training.inspection.examination import examine
 from manyhands.training.lora import Lora
 from manyhands.training.parallel import stage
 
+pytestmark = pytest.mark.slow
+
 Pools = Callable[[int], ProcessPool]
 
 
@@ -47,7 +49,6 @@ TASKS = {"chain": partial(llama_task, layers=4), "traced": decoder_task}
 # ---- frozen weights
 
 
-@pytest.mark.fast_cases("zero:stage=3,overlap=true-chain", "zero:stage=3-traced")
 @pytest.mark.parametrize("model", TASKS)
 @pytest.mark.parametrize("strategy", ["zero:stage=1", "zero", "zero:stage=3", "zero:stage=3,overlap=true", "pipeline"])
 def test_adapters_learn_the_same_in_a_divided_model(strategy: str, model: str, pool: Pools, tmp_path: Path) -> None:
@@ -103,7 +104,6 @@ def test_rounding_the_weights_again_changes_no_bit(
     assert train(specification, task, tmp_path / "again").weights.equal(kept.weights)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", TASKS)
 def test_a_gpu_trains_and_evaluates_without_the_whole_model(model: str, tmp_path: Path) -> None:
     """The emulation has one thread, in which the passes of a traced model cannot pause for ZeRO."""
@@ -121,7 +121,6 @@ def test_a_gpu_trains_and_evaluates_without_the_whole_model(model: str, tmp_path
 # ---- models that are large enough for files
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [partial(llama, kv_heads=2, tied=True), gpt], ids=["llama", "gpt"])
 def test_a_built_in_model_has_the_same_profile_without_weights(make: Callable[..., nn.Module]) -> None:
     task = replace(llama_task(), model=partial(make, CONTEXT, TOKENS, layers=2, width=256))
@@ -132,7 +131,6 @@ def test_a_built_in_model_has_the_same_profile_without_weights(make: Callable[..
     assert [one.flops for one in ours.passes.typical.blocks] == [one.flops for one in plain.passes.typical.blocks]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "zero:stage=3", "tensor-parallel"])
 @pytest.mark.usefixtures("early")
 def test_a_large_run_evaluates_resumes_and_saves_as_a_simulation(strategy: str, pool: Pools, tmp_path: Path) -> None:
@@ -154,7 +152,6 @@ def test_a_large_run_evaluates_resumes_and_saves_as_a_simulation(strategy: str, 
     assert pool(2).train(specification, task, real.folder).weights.equal(weights)
 
 
-@pytest.mark.slow
 @pytest.mark.linux
 def test_zero_trains_resumes_and_saves_under_a_cap_that_all_reduce_exceeds(tmp_path: Path) -> None:
     script, cap = Path(__file__).parents[2] / "benchmarks" / "sharded_memory.py", 700

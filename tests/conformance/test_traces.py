@@ -14,6 +14,8 @@ from toys import Normed, toy
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes import trace
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from pool import ProcessPool
 
@@ -32,7 +34,6 @@ def assert_lanes_are_whole(folder: Path, ledger: dict[str, Any]) -> None:
             assert sum(span.end - span.start for span in own) / 1e9 == pytest.approx(sum(seconds.values()), abs=1e-5)
 
 
-@pytest.mark.fast_cases("all-reduce", "fedavg")
 @pytest.mark.parametrize("variant", ["all-reduce", "ad-psgd", "fedavg", "all-reduce:compression=powersgd:2"])
 def test_a_simulated_trace_is_the_ledger(variant: str, tmp_path: Path) -> None:
     cluster = Simulated(slow=("1:3",), jitter=0.5, bandwidth="100Mbit/s")
@@ -63,7 +64,6 @@ def nodes_agree_with_the_run(ledger: dict[str, Any]) -> bool:
     return True
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("variant", REAL)
 def test_a_real_nodes_time_adds_up_to_the_wall_clock(
     variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]
@@ -89,7 +89,6 @@ def test_a_real_nodes_time_adds_up_to_the_wall_clock(
         assert "loopback" in node["bytes"]["measured_why"]
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("variant", REAL)
 def test_a_real_trace_is_the_ledger(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
     specification = specify(variant, 2)

@@ -10,6 +10,8 @@ from toys import toy
 
 from manyhands import Node, Simulated, Strategy
 
+pytestmark = pytest.mark.slow
+
 FOUND: dict[int, list[torch.Tensor]] = {}
 
 
@@ -28,7 +30,6 @@ class Travelling(Strategy):
             node.step(await node.gradient(batch))
 
 
-@pytest.mark.fast_cases("3-int8")
 @pytest.mark.parametrize("compression", ["none", "int8"])
 @pytest.mark.parametrize("steps", [1, 3])
 def test_all_workers_get_the_same_mean(steps: int, compression: str, tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 
+pytestmark = pytest.mark.slow
+
 GetPool = Callable[[int], ProcessPool]
 CHOSEN = [variant for variant in VARIANTS if ":" not in variant or variant.startswith("parameter-server")]
 """without options that do not matter for the end of a run"""
@@ -49,7 +51,6 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Stopped
     return run
 
 
-@pytest.mark.fast_cases("all-reduce", "fedbuff")
 @pytest.mark.parametrize("variant", CHOSEN)
 def test_the_simulation_stops_there(variant: str, stopped: Callable[[str], Stopped]) -> None:
     run, rows = stopped(variant).run, stopped(variant).rows
@@ -63,7 +64,6 @@ def test_the_simulation_stops_there(variant: str, stopped: Callable[[str], Stopp
     assert RunFolder(run.folder).read_json("evaluation.json")["accuracy"] == rows[-1]["test_accuracy"]
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("variant", [variant for variant in CHOSEN if variant in SYNCHRONOUS])
 def test_processes_stop_at_the_same_row(
     variant: str, pool: GetPool, stopped: Callable[[str], Stopped], tmp_path: Path
@@ -75,7 +75,6 @@ def test_processes_stop_at_the_same_row(
     assert distance(simulated.weights, real.weights) <= 1e-6
 
 
-@pytest.mark.fast_cases("fedbuff")
 @pytest.mark.parametrize("variant", [variant for variant in CHOSEN if variant not in SYNCHRONOUS])
 def test_asynchronous_processes_keep_the_model_that_reached_it(variant: str, pool: GetPool, tmp_path: Path) -> None:
     """Worker 1 is slow, so it is busy when the others are done. A replay has the same rows and weights."""
@@ -89,7 +88,6 @@ def test_asynchronous_processes_keep_the_model_that_reached_it(variant: str, poo
     assert distance(run.weights, replayed.weights) <= 1e-6
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("variant", ["all-reduce", "gossip", "fedavg", "parameter-server"])
 def test_a_resumed_run_stops_there_too(variant: str, stopped: Callable[[str], Stopped], tmp_path: Path) -> None:
     """Also if it was interrupted between its last checkpoint and its end."""

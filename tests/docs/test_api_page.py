@@ -18,6 +18,7 @@ def test_every_public_name_has_a_section() -> None:
     assert not set(manyhands.__all__) - set(sections)
 
 
+@pytest.mark.slow
 def test_a_section_shows_calls_and_defaults() -> None:
     assert "load_model(folder, *, client=None," in entry("manyhands.load_model")
     assert "- `await gradient(batch" in entry("manyhands.Node", "gradient")

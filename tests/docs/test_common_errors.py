@@ -57,6 +57,7 @@ def in_a_new_process(command: str, **variables: str) -> str:
     return subprocess.run(words, env=environment, capture_output=True, text=True).stderr
 
 
+@pytest.mark.fast_cases("The dataset cannot be downloaded", "The GPU is not found")
 @pytest.mark.parametrize("heading", WRONG_COMMANDS)
 def test_a_wrong_command(heading: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(WRONG_COMMANDS[heading].split()) == 2

@@ -42,6 +42,7 @@ def test_the_contents_list_every_page() -> None:
     }
 
 
+@pytest.mark.slow
 def test_every_picture_is_shown_and_small() -> None:
     assert PICTURES
     assert not set(PICTURES).difference(*map(linked, PAGES))

@@ -3,8 +3,11 @@
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 from kubeflow_trainer_api.models import TrainerV1alpha1TrainJob
+
+pytestmark = pytest.mark.slow
 
 PAGE = Path(__file__).parents[2] / "docs" / "many-hosts.md"
 

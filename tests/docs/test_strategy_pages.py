@@ -35,12 +35,13 @@ def test_a_page_has_the_facts_from_the_code(name: str) -> None:
         assert f"<!-- {block} -->\n" in text(name)
 
 
-@pytest.mark.fast_cases(*(page.stem for page in tables.PAGES if page.stem not in MEASURED))
+@pytest.mark.fast_cases("ad-psgd", "all-reduce")
 @pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.stem)
 def test_what_follows_from_the_code_is_up_to_date(page: Path) -> None:
     assert tables.updated(page) == page.read_text(encoding="utf-8"), "run python docs/tables.py"
 
 
+@pytest.mark.fast_cases("ad-psgd", "all-reduce")
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_pictures_come_from_runs_of_the_strategy(name: str) -> None:
     for picture in draw.pictures(PAGES / f"{name}.md"):
@@ -71,6 +72,7 @@ def test_the_index_links_to_all() -> None:
     assert set(re.findall(r"\[`([\w-]+)`\]\(\1\.md\)", text("index"))) == set(STRATEGIES)
 
 
+@pytest.mark.slow
 def test_a_picture_is_drawn(tmp_path: Path) -> None:
     page = tmp_path / "gossip.md"
     page.write_text(

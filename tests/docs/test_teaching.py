@@ -41,6 +41,7 @@ def tables() -> list[tuple[str, str, str]]:
     return cells
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("row", "column", "time"), tables())
 def test_an_epoch_takes_what_the_page_says(row: str, column: str, time: str) -> None:
     specification = Specification(workers=8, batch_size=SAMPLES // 8, epochs=1)

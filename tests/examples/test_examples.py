@@ -12,6 +12,8 @@ from safetensors.torch import load_file
 
 from manyhands.runs.folder import RunFolder
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 Example = Callable[..., tuple[dict[str, Any], RunFolder]]
 
@@ -28,7 +30,6 @@ def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Example:
     return run
 
 
-@pytest.mark.slow
 def test_an_image_folder_with_random_transforms(example: Example) -> None:
     names, run = example("image_folder.py", "--epochs", "1")
     model, tests = names["model"].eval(), names["tests"]
@@ -39,7 +40,6 @@ def test_an_image_folder_with_random_transforms(example: Example) -> None:
     assert run.read_last_row()["test_accuracy"] == pytest.approx(accuracy, abs=0.002)
 
 
-@pytest.mark.slow
 def test_hospitals_with_a_file_each(example: Example) -> None:
     from sklearn.metrics import roc_auc_score
 
@@ -54,7 +54,6 @@ def test_hospitals_with_a_file_each(example: Example) -> None:
     assert list(map(sum, run.read_json("partition.json")["counts"])) == [74, 225, 127]
 
 
-@pytest.mark.slow
 @pytest.mark.real_data("shakespeare")
 def test_federated_lora_on_shakespeare(example: Example) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer

@@ -58,6 +58,7 @@ def test_content(run: Path) -> None:
     assert (content.started, content.ended) == (STARTED, STARTED + 1.5)
 
 
+@pytest.mark.slow
 def test_tensorboard_reads_the_history(run: Path) -> None:
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -78,6 +79,7 @@ def test_tensorboard_reads_the_history(run: Path) -> None:
     assert [event.value for event in read.Scalars("class_accuracy/cat")] == [0.5]
 
 
+@pytest.mark.slow
 def test_tensorboard_shows_the_parameters(run: Path) -> None:
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -132,6 +134,7 @@ def uninstall(package: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, f"manyhands.export.{package}", raising=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["tensorboard", "mlflow"])
 def test_a_missing_package_is_one_clear_line(tool: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     uninstall(tool, monkeypatch)
@@ -139,6 +142,7 @@ def test_a_missing_package_is_one_clear_line(tool: Any, monkeypatch: pytest.Monk
         check_tools([tool])
 
 
+@pytest.mark.slow
 def test_the_command_takes_runs_studies_and_folders(
     run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -160,6 +164,7 @@ def test_the_command_takes_runs_studies_and_folders(
     assert "tensorboard or mlflow, not 'excel'" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_train_and_compare_export_at_their_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -85,6 +85,7 @@ REVISED: dict[int, dict[str, Result]] = {
 """by revision of behaviour: the results that it has changed"""
 
 
+@pytest.mark.slow
 @pytest.mark.every_case
 @pytest.mark.parametrize("case", GOLDEN)
 def test_last_row(case: str, tmp_path: Path) -> None:
@@ -102,6 +103,7 @@ def test_every_strategy_has_a_history() -> None:
     assert all(results.keys() <= GOLDEN.keys() for results in REVISED.values())
 
 
+@pytest.mark.slow
 def test_data_and_models_have_the_digests_that_stored_runs_know_them_by(tmp_path: Path) -> None:
     source = run_of("fedavg resnet", tmp_path / "run").read_run()["source"]
     assert (source["data"], source["model"]) == ("1048185b8f3a68a2", "309a58bfe8ca3f02")

@@ -49,6 +49,7 @@ def falling(optimizer, steps):
     return lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", [falling, partial(falling, steps=40)], ids=["told", "fixed"])
 def test_a_small_client_goes_through_the_whole_schedule(scheduler, tmp_path):
     rates = rates_of("fedavg", [20, 2], scheduler, tmp_path)
@@ -62,6 +63,7 @@ def test_a_batch_can_state_its_position_in_the_schedule():
     assert stated == pytest.approx(first / 4)
 
 
+@pytest.mark.slow
 def test_a_small_client_has_the_cycle_of_its_own_loop(tmp_path):
     def cycle(optimizer, steps):
         return lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=steps, pct_start=0.25)
@@ -76,6 +78,7 @@ def test_a_small_client_has_the_cycle_of_its_own_loop(tmp_path):
     assert rates[2] == rates[0][::20]  # torch cannot make this cycle for four steps
 
 
+@pytest.mark.slow
 def test_a_small_client_does_not_stay_in_a_fixed_warm_up(tmp_path):
     def warming(optimizer, steps):
         return lr_scheduler.LambdaLR(optimizer, lambda step: min(1, step / 20))
@@ -83,7 +86,7 @@ def test_a_small_client_does_not_stay_in_a_fixed_warm_up(tmp_path):
     assert rates_of("fedavg", [20, 4], warming, tmp_path, epochs=3)[1][-4:] == [1] * 4
 
 
-@pytest.mark.fast_cases("ad-psgd")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "way",
     ["ad-psgd", "elastic-averaging", "decoupled-diloco", "fedavg:fraction=0.5", "fedasync"]

@@ -18,6 +18,8 @@ from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import native
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 
+pytestmark = pytest.mark.slow
+
 IMAGES = torch.randn(64, 3, 6, 6, generator=torch.Generator().manual_seed(0))
 
 
@@ -63,7 +65,6 @@ def test_a_run_gives_the_weights_of_the_plain_loop(way, tmp_path):
     assert kernels_of(tmp_path)["chosen"] == "winograd"
 
 
-@pytest.mark.slow
 def test_and_so_on_processes(tmp_path):
     specification = specify("all-reduce", cluster=Processes(), kernels="winograd")
     assert_same(trained(specification, TASK, tmp_path), own_loop(specification, TASK, Net, step))
@@ -126,7 +127,6 @@ class Awkward(nn.Module):
         return self.rest(self.norm(self.conv(images)).flatten(1)[:, : self.features])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_awkward_models_give_the_plain_loop(name, tmp_path):
     task = Task(model=(model := partial(Awkward, MODELS[name][0])), **DATA)

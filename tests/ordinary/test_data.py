@@ -74,6 +74,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [pytest.param(form, marks=[pytest.mark.slow] * (form == "hub")) for form in FORMS])
 def test_every_form_trains_like_tensors(form, tmp_path):
     task = Task(model=mlp, train=FORMS[form](range(48)), test=FORMS[form](range(48, 64)))
@@ -86,6 +87,7 @@ def test_every_form_trains_like_tensors(form, tmp_path):
     assert runs[0].clients == runs[1].clients
 
 
+@pytest.mark.slow
 def test_a_dataset_keeps_the_bits_of_tensors(tmp_path):
     lazy = Task(model=mlp, train=Rows(range(48)), test=Rows(range(48, 64)))
     wanted = trained(specify("fedavg"), Task(model=mlp, **DATA), tmp_path / "tensors")
@@ -93,6 +95,7 @@ def test_a_dataset_keeps_the_bits_of_tensors(tmp_path):
     assert torch.equal(lazy.train.inputs, X[:48])
 
 
+@pytest.mark.slow
 def test_only_the_items_of_batches_are_read(tmp_path):
     data = Rows([row % 48 for row in range(100_000)])
     task = Task(model=mlp, train=data, test=DATA["test"])
@@ -132,6 +135,7 @@ def test_augmentation_is_fresh_in_each_pass_and_at_each_worker():
     assert len(set(noise)) == 72
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS[1:])
 def test_augmentation_is_the_same_with_other_processes_and_after_a_stop(way, tmp_path, monkeypatch):
     state = random.getstate()
@@ -177,6 +181,7 @@ class Reopening(InFile):
         return vars(self) | {"file": None}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "notes"), [(InFile, 1), (Reopening, 0)])
 def test_an_open_file_is_never_shared(kind, notes, tmp_path, monkeypatch):
     monkeypatch.setattr(runtime, "SLOW_BATCH", 0)
@@ -218,6 +223,7 @@ def join(graphs):
     return Graph(pad_sequence([one.nodes for one in graphs], True), torch.stack([one.y for one in graphs]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_loader", [False, True])
 def test_objects_of_different_sizes(in_loader, tmp_path):
     def step(model, rows):
@@ -231,12 +237,14 @@ def test_objects_of_different_sizes(in_loader, tmp_path):
     assert_same(trained(specification, task, tmp_path / "run"), own_loop(specification, task, OfGraphs, step))
 
 
+@pytest.mark.slow
 def test_dicts_can_be_cut_and_sent(tmp_path):
     task = Task(model=mlp, train=FORMS["dict"](range(48)), test=DATA["test"])
     wanted = trained(specify("data-parallel"), Task(model=mlp, **DATA), tmp_path / "tensors")
     assert_same(trained(specify("data-parallel"), task, tmp_path / "run"), wanted, 1e-6)
 
 
+@pytest.mark.slow
 def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, capsys):
     loader = loading.DataLoader(Rows(range(48)), 16, sampler=loading.DistributedSampler(range(48), 1, 0))
     task = Task(model=mlp, train=loader, test=Streamed(range(10**12)))
@@ -251,6 +259,7 @@ def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, 
 SITES = {"south": range(16), "north": range(16, 48)}
 
 
+@pytest.mark.fast_cases("False-list of dicts")
 @pytest.mark.parametrize("form", ["arrays", "table", "dataset", "loader", "list of dicts"])
 @pytest.mark.parametrize("named", [True, False])
 def test_one_dataset_for_each_client(form, named, tmp_path):
@@ -332,6 +341,7 @@ def test_bad_data_take_one_line(data, message, tmp_path):
     assert not (tmp_path / "run" / "model.safetensors").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("operations")
 @pytest.mark.parametrize(
     "record",

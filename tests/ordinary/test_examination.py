@@ -15,6 +15,8 @@ from manyhands.tasks.profile import Feature
 from manyhands.training.precision import FP32
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
 
+pytestmark = pytest.mark.slow
+
 
 class Own(nn.Sequential):
     """The same layers in a class that manyhands does not know."""
@@ -75,7 +77,6 @@ def test_known_and_unknown_layers_have_the_same_profile(name):
     assert known.passes.activation_bytes(32) == own.passes.activation_bytes(32)
 
 
-@pytest.mark.fast_cases(*(f"momentum=None-Own-{one}" for one in THRESHOLDS), "unused-Sequential-models.SMALL")
 @pytest.mark.parametrize("threshold", THRESHOLDS)
 @pytest.mark.parametrize("kind", [nn.Sequential, Own])
 @pytest.mark.parametrize("name", LAYERS)
@@ -168,7 +169,6 @@ def product(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
 product.register_autograd(InNumpy.backward, setup_context=lambda ctx, inputs, output: ctx.save_for_backward(inputs[0]))
 
 
-@pytest.mark.fast_cases("function", "counted")
 @pytest.mark.parametrize("function", [InNumpy.apply, product, F.linear], ids=["function", "operator", "counted"])
 def test_a_run_says_if_operations_cannot_be_counted(function, tmp_path):
     class Native(nn.Linear):

@@ -16,6 +16,8 @@ from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from own_loop import DATA, assert_same, mlp, specify, stop_after, trained
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"precision": "fp16", "epochs": 4, "lr": 0.005, "optimizer": SGD(momentum=0.9, clip_norm=5.0)}
 
 
@@ -106,7 +108,6 @@ def test_the_parts_of_a_model_skip_together(strategy, tmp_path):
     assert found == 2 * wanted > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "zero:stage=3"])
 def test_on_processes(strategy, tmp_path):
     simulated, task = specify(strategy, **OPTIONS), Task(model=mlp, loss=steep, **DATA)

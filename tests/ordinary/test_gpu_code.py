@@ -80,7 +80,7 @@ def task_for(device, name):
     return Task(**{"model": mlp, **DATA, **tasks(device)[name]})
 
 
-@pytest.mark.fast_cases("step-single-auto", "class weights-single-auto", "forward-single-cpu")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "strategy", "device"),
     [

@@ -31,6 +31,7 @@ def on_total_batches(model, task):
     return model.state_dict()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["all-reduce", "zero"])
 def test_a_frozen_part_stays_in_evaluation_mode(way, tmp_path):
     task = Task(model=probe, **DATA)
@@ -53,7 +54,7 @@ def normed():
 SYNCED = Task(model=lambda: nn.SyncBatchNorm.convert_sync_batchnorm(normed()), **DATA)
 
 
-@pytest.mark.fast_cases("simulated")
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"cluster": Processes()}], ids=["simulated", "processes"])
 def test_sync_batch_norm_is_batch_norm_on_the_total_batch(options, tmp_path):
     assert_same(trained(specify("all-reduce", **options), SYNCED, tmp_path), on_total_batches(normed(), SYNCED))

@@ -28,6 +28,7 @@ def one_pass(point, client):
     return [inputs[:, 0].long().tolist() for inputs, _ in point.one_pass(client)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "accumulate", "flag"), [(1, 1, False), (2, 2, False), (3, 1, True)])
 def test_an_epoch_drops_what_torch_drops(workers, accumulate, flag, tmp_path):
     data = rows(57)
@@ -38,6 +39,7 @@ def test_an_epoch_drops_what_torch_drops(workers, accumulate, flag, tmp_path):
     assert not run.record["warnings"]
 
 
+@pytest.mark.slow
 def test_each_client_has_the_batches_of_its_own_loader():
     loaders = [
         DataLoader(rows(20), 8),
@@ -54,7 +56,7 @@ def test_each_client_has_the_batches_of_its_own_loader():
     assert counts == [[3] * 6, pytest.approx([0, 100, 100, 802], rel=0.25), [0, 1, 1, 1]]
 
 
-@pytest.mark.fast_cases("scaffold")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["fedavg", "scaffold", "fednova", "local-sgd"])
 def test_a_client_without_a_full_batch_gets_a_warning(way, tmp_path):
     specification, task = specify(way, drop_last=True), task_of([rows(17), rows(3)])
@@ -84,6 +86,7 @@ def test_a_prediction_draws_as_many_samples():
     assert lab.dry_run(specify("fedavg", drop_last=True), task=task_of(only_odd(60))).samples == 96
 
 
+@pytest.mark.slow
 def test_weighted_draws_go_on_after_a_stop(tmp_path):
     specification, task = specify("all-reduce"), task_of(only_odd(61))
     with pytest.raises(KeyboardInterrupt):
@@ -104,6 +107,7 @@ def test_a_loader_that_cannot_work_is_refused(loader, message):
         lab.prepare(specify(), task_of(loader))
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 def test_num_workers_processes_read_the_same_batches(tmp_path, monkeypatch):
@@ -165,6 +169,7 @@ def test_many_small_clients_with_classes_are_clients():
     assert (len(task.train), len(task.clients)) == (64, 16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "sizes"),
     [

@@ -15,6 +15,8 @@ from manyhands.optim.optimizers import SGD
 from manyhands.training.mesh import Mesh
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, specify, trained
 
+pytestmark = pytest.mark.slow
+
 WORDS = torch.randint(12, (8, 20), generator=torch.Generator().manual_seed(0))
 TAGS = (WORDS % 3).masked_fill(torch.arange(20) >= torch.tensor([0, 0, 0, 0, 0, 1, 4, 20])[:, None], -100)
 
@@ -75,20 +77,17 @@ def check_one_step(name, way, folder, **options):
     assert RunView.read(folder).history[-1]["train_loss"] == pytest.approx(loss, rel=1e-5)
 
 
-@pytest.mark.fast_cases("tokens-all-reduce", "classes-data-parallel", "tokens-zero:stage=2", "sum-fedsgd")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", LOSSES)
 def test_a_global_mean_is_the_step_of_one_worker(name, way, tmp_path):
     check_one_step(name, way, tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["all-reduce", "data-parallel"])
 def test_a_global_mean_on_real_processes(way, tmp_path):
     check_one_step("tokens", way, tmp_path, cluster=Processes(), workers=2, batch_size=4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_prediction_has_the_messages_with_the_weights(way, tmp_path):
     specification = specify(way, **{"workers": 4, "batch_size": 2, "loss_mean": "global"} | WAYS[way])
@@ -96,7 +95,6 @@ def test_a_prediction_has_the_messages_with_the_weights(way, tmp_path):
     assert lab.dry_run(specification, task=task_with("tokens")).rows[-1][1:] == (row["seconds"], row["bytes"])
 
 
-@pytest.mark.fast_cases("fedavg-threads")
 @pytest.mark.parametrize("executor", ["threads", "cohorts", pytest.param("processes", marks=pytest.mark.linux)])
 @pytest.mark.parametrize("way", ["all-reduce", "fedavg"])
 def test_the_training_loss_is_the_mean_over_the_tokens(way, executor, tmp_path):
@@ -105,7 +103,6 @@ def test_the_training_loss_is_the_mean_over_the_tokens(way, executor, tmp_path):
     assert (row["train_loss"], row["samples"]) == pytest.approx((plain_step("tokens")[1], 16), rel=1e-5)
 
 
-@pytest.mark.fast_cases("simulated")
 @pytest.mark.parametrize("cluster", [Simulated(), Processes()], ids=["simulated", "processes"])
 def test_a_batch_in_which_nothing_counts_has_the_gradient_zero(cluster, tmp_path):
     specification = specify("all-reduce", batch_size=1, optimizer=SGD(momentum=0.9), lr=0.01, cluster=cluster)

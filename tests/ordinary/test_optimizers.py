@@ -35,6 +35,7 @@ class Counting(optim.SGD):
         super().step()
 
 
+@pytest.mark.slow
 def test_each_worker_has_its_own_state_in_groups_and_attributes(tmp_path):
     task = Task(model=mlp, optimizer=lambda model: Counting(model.parameters(), 0.1), **DATA)
     specification = specify("all-reduce")
@@ -43,6 +44,7 @@ def test_each_worker_has_its_own_state_in_groups_and_attributes(tmp_path):
     assert_same(trained(specification, task, tmp_path), own_loop(specification, task, mlp, optimizer=task.optimizer))
 
 
+@pytest.mark.slow
 def test_all_optimizers_of_a_list_step(tmp_path):
     task = Task(model=mlp, optimizer=lambda model: [optim.Adam(part.parameters()) for part in model[::2]], **DATA)
     wanted = own_loop(specify("all-reduce"), task, mlp, optimizer=lambda model: optim.Adam(model.parameters()))
@@ -65,7 +67,7 @@ CASES = {
 }
 
 
-@pytest.mark.fast_cases(*(f"{case}-all-reduce" for case in CASES))
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("case", CASES)
 def test_as_in_a_plain_loop_also_after_a_stop(case, way, tmp_path):
@@ -85,7 +87,7 @@ def normed():
     return nn.Sequential(nn.Linear(6, 8), nn.LayerNorm(8), nn.Linear(8, 3))
 
 
-@pytest.mark.fast_cases("all-reduce", "parameter-server", "diloco", "fedopt", "zero")
+@pytest.mark.fast_cases("zero")
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
 def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tmp_path):
     task = Task(model=normed, optimizer=lambda model: optim.SGD(model.parameters(), 0.03, momentum=0.5), **DATA)
@@ -98,6 +100,7 @@ def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tm
     assert_same(trained(specify(name + options), task, tmp_path / "run"), wanted)
 
 
+@pytest.mark.slow
 def test_lr_scales_all_groups_and_clipping_comes_first(tmp_path):
     def doubled(model):
         optimizer = grouped(model)
@@ -113,6 +116,7 @@ def test_lr_scales_all_groups_and_clipping_comes_first(tmp_path):
     assert_same(trained(specification, task, tmp_path / "run"), own_loop(specification, task, mlp, optimizer=doubled))
 
 
+@pytest.mark.slow
 def test_the_objects_of_a_script_and_the_number_of_steps(tmp_path):
     net, told = mlp(), []
 
@@ -126,6 +130,7 @@ def test_the_objects_of_a_script_and_the_number_of_steps(tmp_path):
     assert_same(found, own_loop(specify("all-reduce"), task, mlp, classify, grouped, partial(scheduler, steps=6)))
 
 
+@pytest.mark.slow
 def test_sparse_gradients(tmp_path):
     tokens = torch.arange(64)[:, None] % 20
 
@@ -150,6 +155,7 @@ PLATEAU = Task(model=mlp, optimizer=sgd, scheduler=plateau, validation=(X[48:], 
 """the validation gets worse, and the test better"""
 
 
+@pytest.mark.slow
 def test_a_plateau_is_one_of_the_validation(tmp_path):
     specification = specify(epochs=5, lr=0.5)
     point = StartingPoint(specification, PLATEAU)
@@ -183,6 +189,7 @@ def test_an_optimizer_without_the_adapters_is_refused():
         lab.prepare(specify(lora=Lora(rank=2)), Task(model=(net := mlp()), optimizer=sgd(net), **DATA))
 
 
+@pytest.mark.slow
 def test_a_prediction_has_the_time_of_the_run(tmp_path):
     task = Task(model=mlp, optimizer=grouped, **DATA)
     run = RunView.read(train(specify("all-reduce"), task=task, out=tmp_path / "run"))

@@ -14,6 +14,8 @@ from manyhands import Processes, RunView, Task
 from manyhands.optim.optimizers import SGD, AdamW
 from own_loop import DATA, WAYS, X, Y, assert_same, own_loop, specify, trained
 
+pytestmark = pytest.mark.slow
+
 WIDTH = 6
 
 
@@ -148,7 +150,6 @@ def compare(parts, way, number, folder, **options):
     assert reported == pytest.approx(F.cross_entropy(saved(X[48:]), Y[48:]).item(), rel=1e-5)
 
 
-@pytest.mark.fast_cases("0-single", "1-all-reduce", "2-fedavg")
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("seed", range(16))
 def test_a_random_model(seed, way, tmp_path):
@@ -156,7 +157,6 @@ def test_a_random_model(seed, way, tmp_path):
     compare(chance.sample(PARTS, 4), way, seed % len(OPTIMIZERS), tmp_path / "run")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("way", "parts"), [("all-reduce", PARTS[:8]), ("all-reduce", PARTS[5:]), ("fedavg", PARTS)])
 def test_on_real_processes(way, parts, tmp_path):
     compare(parts, way, 1, tmp_path / "run", cluster=Processes())

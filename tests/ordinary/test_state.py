@@ -32,6 +32,7 @@ class With(nn.Module):
         return self.layers(self.change(self, x))
 
 
+@pytest.mark.slow
 def test_constant_buffers_are_not_sent(tmp_path):
     found = []
     for parts in ([], [Masked]):
@@ -42,6 +43,7 @@ def test_constant_buffers_are_not_sent(tmp_path):
     assert found == [2 * 2 * 2 * 4 * (42 + 21)] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("given", [lambda net: net, lambda net: lambda: net, lambda net: lambda: nn.Sequential(*net)])
 def test_a_model_object_is_copied(given, tmp_path):
     net = mlp()
@@ -51,6 +53,7 @@ def test_a_model_object_is_copied(given, tmp_path):
     assert_same(net.state_dict(), before, 0)
 
 
+@pytest.mark.slow
 def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
     (net := mlp())[0].weight.register_hook(lambda gradient: 0 * gradient)
     task = Shipment.of(Task(model=net, **DATA)).open()
@@ -59,18 +62,21 @@ def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
     assert not torch.equal(found["0.bias"], net[0].bias)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["gossip", "gossip:compression=int8", "push-sum", "local-sgd:period=2", "diloco"])
 def test_a_counter_counts_the_steps_of_a_worker(strategy, tmp_path):
     task = Task(model=partial(of_parts, [Counted]), **DATA)
     assert trained(specify(strategy, workers=4, batch_size=2), task, tmp_path / "run")["1.steps"] == 12
 
 
+@pytest.mark.slow
 def test_another_model_object_is_another_run(tmp_path):
     train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
     with pytest.raises(UserError, match="the model changed"):
         train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_a_prediction_without_weights_knows_which_buffers_are_constant(monkeypatch):
     monkeypatch.setattr("manyhands.training.inspection.models.LARGE", 10)
     task = Task(model=partial(of_parts, [Masked]), **DATA)
@@ -79,17 +85,20 @@ def test_a_prediction_without_weights_knows_which_buffers_are_constant(monkeypat
     ] == [0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_torchscript(tmp_path):
     task = Task(model=lambda: torch.jit.script(mlp()), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
 
 
+@pytest.mark.slow
 def test_lazy_layers(tmp_path):
     task = Task(model=lambda: nn.Sequential(nn.LazyLinear(8), nn.Tanh(), nn.LazyLinear(3)), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [True, False])
 def test_bfloat16(frozen, tmp_path):
     class Mixed(nn.Module):
@@ -105,6 +114,7 @@ def test_bfloat16(frozen, tmp_path):
     assert_same(trained(specify(), task, tmp_path / "run"), wanted, 1e-6 if frozen else 0.006)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS[1:])
 def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
     task = Task(model=partial(of_parts, PARTS), **DATA)
@@ -116,6 +126,7 @@ def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
     assert_same(trained(specification, task, tmp_path / "run"), whole, 0)
 
 
+@pytest.mark.slow
 def test_servers_that_share_the_parameters_skip_unused_ones(tmp_path):
     task, options = Task(model=partial(of_parts, [Branching]), **DATA), {"optimizer": AdamW(weight_decay=1.0)}
     shared = trained(specify("parameter-server:servers=2", **options), task, tmp_path / "servers")
@@ -128,6 +139,7 @@ def _late(self, x):
     return x + self.shift
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [Simulated(), pytest.param(Processes(), marks=pytest.mark.slow)], ids=str)
 def test_a_buffer_that_changes_late_begins_the_run_again_unless_it_is_declared(cluster, tmp_path, capsys):
     build = partial(With, _late, count=torch.tensor(0), shift=torch.zeros(6))
@@ -140,6 +152,7 @@ def test_a_buffer_that_changes_late_begins_the_run_again_unless_it_is_declared(c
     assert [row["completed"] for row in RunView.read(tmp_path / "found").history] == list(range(17))
 
 
+@pytest.mark.slow
 def test_a_late_change_through_data_is_not_lost(tmp_path):
     def change(self, x):
         self.count += self.training
@@ -151,6 +164,7 @@ def test_a_late_change_through_data_is_not_lost(tmp_path):
     assert_same(trained(specify(epochs=8), task, tmp_path), own_loop(specify(epochs=8), task, task.model))
 
 
+@pytest.mark.slow
 def test_and_then_it_can_be_resumed(tmp_path, capsys):
     def stop(row):
         if row["completed"] == 7:
@@ -206,6 +220,7 @@ def test_what_cannot_be_kept_is_refused(model, message, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_a_plain_counter_that_has_no_effect_yet_is_named():
     def counting(self, x):
         self.calls += 1
@@ -215,6 +230,7 @@ def test_a_plain_counter_that_has_no_effect_yet_is_named():
     assert "the model counts in 'calls'" in note
 
 
+@pytest.mark.slow
 def test_a_number_that_differs_between_new_models_is_no_counter():
     def model():
         return torch.compile(mlp(), backend="eager")
@@ -222,6 +238,7 @@ def test_a_number_that_differs_between_new_models_is_no_counter():
     assert not lab.prepare(specify(), Task(model=model, **DATA)).task.notes
 
 
+@pytest.mark.slow
 def test_notes_and_caches_of_a_model_are_no_state():
     def noting(self, x):
         self.mean, self.unsaved = x.mean(0), torch.arange(len(x))

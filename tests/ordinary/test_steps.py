@@ -16,6 +16,8 @@ from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
 from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, specify, trained
 
+pytestmark = pytest.mark.slow
+
 WEIGHTS = torch.tensor([1.0, 2.0, 10.0])
 _generator = torch.Generator().manual_seed(1)
 TOKENS = torch.randint(10, (64, 7), generator=_generator)
@@ -105,9 +107,6 @@ CASES = {
 }
 
 
-@pytest.mark.fast_cases(
-    "class weights-all-reduce", "padded tokens-fedavg", "the model's loss-single", "gradients of inputs-single"
-)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("case", CASES)
 def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, way, tmp_path, monkeypatch):
@@ -122,7 +121,6 @@ def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, wa
     assert RunView.read(tmp_path / "run").history[-1]["test_loss"] == pytest.approx(wanted, rel=1e-5)
 
 
-@pytest.mark.slow
 def test_accumulation_on_real_processes(tmp_path):
     task = Task(model=partial(Named, with_loss), **DICTS)
     found = trained(specify("all-reduce", batch_size=1, accumulate=12, cluster=Processes()), task, tmp_path / "run")
@@ -247,7 +245,6 @@ def test_metrics_of_all_outputs(real, tmp_path):
     assert lab.evaluate(tmp_path / "run", task=task).to_json()["metrics"] == pytest.approx(run.evaluation["metrics"])
 
 
-@pytest.mark.slow
 def test_torchmetrics_agree_with_scikit_learn(tmp_path):
     from torchmetrics.classification import BinaryAUROC, BinaryF1Score
 
@@ -272,7 +269,6 @@ def test_evaluation_takes_batches_that_fit(monkeypatch):
     assert loss == pytest.approx(tag(learner.module, torch.arange(48, 64)).item())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["single", "fedavg"])
 def test_a_lightning_module(way, tmp_path):
     import lightning
@@ -307,7 +303,6 @@ def test_a_lightning_module(way, tmp_path):
     assert note.endswith("does not call on_train_epoch_end of Regression")
 
 
-@pytest.mark.slow
 def test_the_result_of_a_lightning_trainer(tmp_path):
     import lightning
 

@@ -15,6 +15,8 @@ from manyhands.errors import UserError
 from manyhands.tasks.partition import Dirichlet
 from own_loop import DATA, WAYS, X, Y, mlp, specify, trained
 
+pytestmark = pytest.mark.slow
+
 ITEMS = list(zip(X, Y.tolist(), strict=True))
 
 
@@ -80,7 +82,6 @@ def test_a_test_step_needs_no_loss(outputs, targets, metrics, tmp_path):
     assert not RunView.read(tmp_path).acts
 
 
-@pytest.mark.slow
 def test_a_run_without_a_test_loss_has_a_report(tmp_path):
     task = Task(model=mlp, test_step=lambda model, batch: {"outputs": model(batch[0]), "targets": batch[1]}, **DATA)
     result(task, tmp_path, "fedper", validation=0.25, keep="best")

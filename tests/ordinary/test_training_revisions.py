@@ -10,6 +10,8 @@ from manyhands.experiment.revisions import revised
 from manyhands.experiment.source import own_changes, source_of
 from own_loop import DATA, mlp, sgd, specify
 
+pytestmark = pytest.mark.slow
+
 ROWS = TensorDataset(*DATA["train"])
 STEPPED = {"optimizer": sgd, "scheduler": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 1)}
 

@@ -24,6 +24,8 @@ from manyhands.tasks.partition import Dirichlet
 from manyhands.training.lora import Lora
 from own_loop import DATA, X, Y, mlp, specify, stop_after
 
+pytestmark = pytest.mark.slow
+
 WARDS = {"north": (X[:40], Y[:40]), "south": (X[40:], 2 - Y[40:])}
 TASK = Task(model=mlp, train=WARDS, test=WARDS, metrics=LOSS)
 

@@ -103,7 +103,7 @@ def second_order():
     return Task(model=mlp, optimizer=optimizer, update=with_closure, **DATA)
 
 
-@pytest.mark.fast_cases("gan-local-sgd", "sharp-local-sgd", "private-fedavg", "second_order-single")
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["single", "local-sgd", "fedavg"])
 @pytest.mark.parametrize("make", [gan, sharp, private, second_order])
 def test_an_update_is_that_of_a_plain_loop_also_after_a_stop(make, way, tmp_path):
@@ -127,7 +127,7 @@ def normed():
 GRADIENTS = {"all-reduce", "data-parallel", "parameter-server", "peer-gradients", "demo", "fedsgd", "post-local-sgd"}
 
 
-@pytest.mark.fast_cases("all-reduce", "gossip", "fedprox", "moon")
+@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
 def test_every_strategy_takes_the_usual_update_like_its_own_step_or_refuses_it(name, tmp_path):
     task = Task(model=normed, optimizer=momentum, update=usual, **DATA)
@@ -141,6 +141,7 @@ def test_every_strategy_takes_the_usual_update_like_its_own_step_or_refuses_it(n
     assert_same(trained(specification, task, tmp_path / "update"), wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "options"),
     [
@@ -158,6 +159,7 @@ def test_an_update_follows_the_options_of_the_run(fields, options, tmp_path):
     assert_same(trained(specification, replace(task, update=usual), tmp_path / "update"), wanted)
 
 
+@pytest.mark.slow
 def test_an_average_of_the_weights_follows_each_step(tmp_path):
     def update(model, optimizer, batch):
         loss = usual(model[0], optimizer, batch)
@@ -175,6 +177,7 @@ def test_an_average_of_the_weights_follows_each_step(tmp_path):
     assert_same(trained(specify("fedavg"), task, tmp_path), loop_of_updates(specify("fedavg"), task))
 
 
+@pytest.mark.slow
 def test_two_passes_count_twice_on_the_simulated_clock():
     tasks = Task(model=mlp, update=usual, **DATA), sharp()
     one, two = (lab.prepare(specify(), task).task.profile.passes.typical.cost.forward_flops for task in tasks)
@@ -205,6 +208,7 @@ def test_what_an_update_cannot_do_is_refused(fields, options, message):
         lab.prepare(specify(**options), Task(**{"model": mlp, "update": usual, **DATA, **fields}))
 
 
+@pytest.mark.slow
 def test_opacus_without_an_update_is_told_to_use_one():
     with pytest.raises(UserError, match=r"DPOptimizer cannot take a step.*update="):
         lab.prepare(specify(), replace(private(), update=None))
@@ -214,6 +218,7 @@ def federated(strategy, **options):
     return replace(specify("fedavg", **options), strategy=strategy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [EXAMPLES["FedSAM"](rho=0), EXAMPLES["Distilling"](strength=0)])
 def test_a_method_that_changes_nothing_is_fedavg(method, tmp_path):
     task, optimizer = Task(model=lambda: mlp().insert(1, nn.BatchNorm1d(8)), **DATA), SGD(momentum=0.9)
@@ -224,11 +229,13 @@ def test_a_method_that_changes_nothing_is_fedavg(method, tmp_path):
     assert own["seconds"] > baseline["seconds"]
 
 
+@pytest.mark.slow
 def test_fedsam_is_fedavg_with_a_sharpness_aware_optimizer(tmp_path):
     found = trained(federated(EXAMPLES["FedSAM"](rho=0.5)), Task(model=mlp, optimizer=momentum, **DATA), tmp_path)
     assert_same(found, loop_of_updates(specify("fedavg"), sharp()))
 
 
+@pytest.mark.slow
 def test_distillation_is_that_of_a_plain_loop(tmp_path):
     def update(model, optimizer, batch):
         teacher = vars(optimizer).setdefault("teacher", deepcopy(model))
@@ -249,6 +256,7 @@ class Tiring(FedAvg):
         return super().local_loss(model, batch, local) / local.kept["steps"]
 
 
+@pytest.mark.slow
 def test_checkpoints_have_what_a_hook_keeps(tmp_path):
     task, specification = Task(model=mlp, **DATA), federated(Tiring())
     with pytest.raises(KeyboardInterrupt):
@@ -268,6 +276,7 @@ class Looping(FedAvg):
         node.step(await node.gradient(batch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [momentum, sgd])
 def test_an_own_loop_keeps_its_momentum_with_a_warning(optimizer, tmp_path, capsys):
     task = Task(model=mlp, optimizer=optimizer, **DATA)
@@ -275,6 +284,7 @@ def test_an_own_loop_keeps_its_momentum_with_a_warning(optimizer, tmp_path, caps
     assert capsys.readouterr().err.count("define local_step") == (optimizer is momentum)
 
 
+@pytest.mark.slow
 def test_an_own_loop_that_counts_samples_twice_gets_a_warning(tmp_path, capsys):
     class Twice(Looping):
         async def local_step(self, node, batch):
@@ -293,6 +303,7 @@ def test_a_hook_with_other_parameters_is_refused():
         lab.prepare(federated(Short()), Task(model=mlp, **DATA))
 
 
+@pytest.mark.slow
 def test_a_strategy_cannot_bypass_an_update(tmp_path):
     with pytest.raises(RunError, match=r"asks for a gradient, but the task has update="):
         train(federated(Looping()), task=sharp(), out=tmp_path)
@@ -300,6 +311,7 @@ def test_a_strategy_cannot_bypass_an_update(tmp_path):
         lab.prepare(federated(Tiring()), sharp())
 
 
+@pytest.mark.slow
 def test_a_method_can_have_its_own_members_with_the_names_of_hooks(tmp_path, capsys):
     @dataclass(frozen=True, kw_only=True)
     class Own(FedAvg):
@@ -318,6 +330,7 @@ def test_a_method_can_have_its_own_members_with_the_names_of_hooks(tmp_path, cap
     assert "or the run does not call it" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_hook_is_never_skipped_in_silence(tmp_path, capsys):
     class Renamed(FedAvg):
         def local_loss(self, net, batch):
@@ -345,6 +358,7 @@ class Heavy(optim.Optimizer):
             one.data -= 0.05 * speed.mul_(0.9).add_(one.grad)
 
 
+@pytest.mark.slow
 def test_workers_do_not_share_the_lists_of_an_optimizer(tmp_path):
     task, specification = Task(model=mlp, optimizer=lambda net: Heavy(net), update=usual, **DATA), specify("local-sgd")
     assert_same(trained(specification, task, tmp_path), loop_of_updates(specification, task))
@@ -362,6 +376,7 @@ def counting():
     return Task(model=mlp, update=update, **DATA)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [counting, gan, sharp, private])
 def test_an_update_with_state_of_its_own_gets_a_warning(make):
     notes = lab.prepare(specify(), make()).task.notes

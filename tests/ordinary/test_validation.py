@@ -11,6 +11,8 @@ from manyhands.runs import reading
 from manyhands.runs.targets import seconds_to_target
 from own_loop import DATA, WAYS, X, Y, assert_same, mlp, specify, stop_after, trained
 
+pytestmark = pytest.mark.slow
+
 MISLEADING = Task(model=mlp, validation=(X[48:], 2 - Y[48:]), metrics=(LOSS,), **DATA)
 """the validation gets worse, and the test better"""
 

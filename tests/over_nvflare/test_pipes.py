@@ -17,6 +17,8 @@ from manyhands.nvflare.server import Pipes
 from manyhands.nvflare.site import Dialler
 from waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 
 class Engine:
     """That of one participant. ``handlers``: those of all who can be reached, by name."""

@@ -10,6 +10,8 @@ pytest.importorskip("nvflare")
 from manyhands.errors import RunError, UserError
 from manyhands.nvflare.private_output import run_privately
 
+pytestmark = pytest.mark.slow
+
 CELL = "MARKED"
 
 

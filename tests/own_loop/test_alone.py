@@ -47,6 +47,7 @@ def loss_of(model):
     return F.cross_entropy(model(x), y)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["single", "all-reduce", "local-sgd:period=3", "gossip", "peer-gradients"])
 @pytest.mark.parametrize(
     "options", [{}, {"overflow": True}, {"overflow": True, "fused": True}, {"dtype": torch.bfloat16}], ids=str
@@ -55,6 +56,7 @@ def test_one_worker_equals_the_script_alone(strategy, options):
     assert_close(loop(strategy, **options)[0], loop("plain", **options)[0], atol=1e-7, rtol=0)
 
 
+@pytest.mark.slow
 def test_compression_remembers_errors_without_the_scale():
     results = []
     for scaler in (torch.amp.GradScaler("cpu", growth_interval=2), torch.amp.GradScaler("cpu", enabled=False)):
@@ -204,6 +206,7 @@ def test_an_error_in_a_finally_block_does_not_hide_the_first(capsys):
     assert capsys.readouterr().err == "KeyError: 'label'\nmanyhands: error: rank 1 waits in run.finish()\n"
 
 
+@pytest.mark.fast_cases("ad-psgd", "alone")
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if obstacle(kind())])
 def test_other_strategies_are_refused_with_one_that_works(name):
     with pytest.raises(UserError, match=f"^{name} cannot run in your own loop, because") as refusal:
@@ -299,6 +302,7 @@ def test_weights_must_not_be_loaded_after_the_state():
         train(run, optimizer)
 
 
+@pytest.mark.slow
 def test_the_last_checkpoint_leaves_nothing_to_do():
     whole, checkpoints = loop("diloco:period=5")
     assert_close(loop("diloco:period=5", resume=torch.load(io.BytesIO(checkpoints[-1])))[0], whole, atol=0, rtol=0)
@@ -323,6 +327,7 @@ def test_each_step_has_one_row(tmp_path):
     assert "after 6 of its 12 steps" in view.warnings[0]
 
 
+@pytest.mark.slow
 def test_a_new_run_keeps_the_earlier_one(tmp_path):
     for strategy in ("single", "diloco"):
         loop(strategy, out=tmp_path / "run")
@@ -330,6 +335,7 @@ def test_a_new_run_keeps_the_earlier_one(tmp_path):
     assert [(run.strategy, len(run.history)) for run in runs] == [("single", 3), ("diloco", 3)]
 
 
+@pytest.mark.slow
 def test_report_and_live_page_compare_such_runs(tmp_path):
     for strategy in ("single", "diloco"):
         loop(strategy, out=tmp_path / strategy)

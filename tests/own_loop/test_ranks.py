@@ -21,7 +21,7 @@ from manyhands.tasks.sampler import Sampler
 from . import scripts
 from .scripts import BESIDE_DDP, CASES, EPOCHS, STEPS
 
-pytestmark = [pytest.mark.slow, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share their trainings
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()}
 
 

@@ -28,6 +28,7 @@ from manyhands.predict.validate import Case, Measurement, Outcome, StepPredictio
 SECONDS = st.integers(1, 9).map(float)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(SECONDS, SECONDS), min_size=1, max_size=15))
 def test_tau_is_that_of_scipy_or_0_if_it_is_undefined(pairs: list[tuple[float, float]]) -> None:
     predicted, measured = zip(*pairs, strict=True)
@@ -41,6 +42,7 @@ def test_the_noise_is_what_the_other_repeats_get_wrong() -> None:
     assert leave_one_out([3.0, 3.0, 3.0]) == 0
 
 
+@pytest.mark.slow
 def test_a_summary() -> None:
     measured = [[0.9, 1.1], [2.0, 2.0], [3.9, 4.1]]
     summary = Accuracy.of([1.1, 2.0, 3.6], measured)
@@ -89,6 +91,7 @@ def made() -> Result:
     return result
 
 
+@pytest.mark.slow
 def test_tables_go_by_factor_and_controls_stand_apart() -> None:
     groups, configurations, controls = made().tables
     by_group = {row["group"]: row for row in groups.rows}
@@ -118,6 +121,7 @@ def test_a_machine_that_was_not_quiet_is_named() -> None:
     assert result.sentences[-1].startswith("The machine was not quiet: in 1 of 8 runs")
 
 
+@pytest.mark.slow
 def test_what_was_written_by_hand_stays(tmp_path: Path) -> None:
     profile, page = tmp_path / "profile.json", tmp_path / "validity.md"
     write_profile(DeviceProfile.load("nominal"), profile)

@@ -44,6 +44,7 @@ def predictions(*strategies: str, profile: DeviceProfile = NOMINAL, network: str
     return predict(configurations, Predictor(outline_task("mnist-mini/logistic"), profile))
 
 
+@pytest.mark.slow
 def test_goodput_is_throughput_times_efficiency() -> None:
     options = rank(predictions("single", "all-reduce").predicted, reference(1000.0))
     assert len(options) == 3
@@ -62,6 +63,7 @@ def test_goodput_is_throughput_times_efficiency() -> None:
     assert options == sorted(options, key=lambda option: option.seconds.value if option.seconds else 0)
 
 
+@pytest.mark.slow
 def test_large_batches_are_worth_it_where_gradients_are_noisy() -> None:
     found = predictions("all-reduce").predicted
     noisy, clear = rank(found, reference(1e5)), rank(found, reference(1.0))
@@ -69,12 +71,14 @@ def test_large_batches_are_worth_it_where_gradients_are_noisy() -> None:
     assert [option.prediction.configuration.workers for option in clear] == [2, 16]
 
 
+@pytest.mark.slow
 def test_an_unreached_target_leaves_times_unknown() -> None:
     options = rank(predictions("all-reduce").predicted, reference(1e5, reached=False))
     assert [option.seconds for option in options] == [None, None]
     assert options[0].goodput.value > options[1].goodput.value
 
 
+@pytest.mark.slow
 def test_infinite_noise_wastes_nothing() -> None:
     lost = replace(reference(1), points=tuple(GradientNoise(0, -1.0, 1.0) for _ in range(4)))
     (best, _) = rank(predictions("all-reduce").predicted, lost)
@@ -84,6 +88,7 @@ def test_infinite_noise_wastes_nothing() -> None:
     assert content["reference"]["noise_scale"] is None
 
 
+@pytest.mark.slow
 def test_a_profile_s_spread_makes_times_less_sure() -> None:
     spread = replace(NOMINAL, compute_spread=0.2, link_spread=0.2)
     sure, unsure = (rank(predictions("all-reduce", profile=one).predicted, reference(100)) for one in (NOMINAL, spread))
@@ -127,6 +132,7 @@ def test_all_others_are_marked(strategy: str) -> None:
     assert not averages_gradients(parse_strategy(strategy))
 
 
+@pytest.mark.slow
 def test_rounds_are_counted_in_samples() -> None:
     (option, _) = rank(predictions("fedavg:fraction=0.5").predicted, reference(1e5))
     assert option.optimistic

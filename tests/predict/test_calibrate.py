@@ -23,6 +23,7 @@ from measured import measure_cost
 LINK = LinkSpeed(nominal=1.25e8, payload=1.2e8, latency=2e-5)
 
 
+@pytest.mark.slow
 @given(st.floats(0, 1), st.floats(1e-6, 1), st.lists(st.integers(1, 500), min_size=2, max_size=6, unique=True))
 def test_a_line_is_found_again(a: float, b: float, x: list[int]) -> None:
     assert fit_line(x, [a + b * each for each in x]) == pytest.approx((a, b), rel=1e-5, abs=1e-6)
@@ -85,6 +86,7 @@ def profile_of(link: LinkSpeed | None) -> DeviceProfile:
     return calibrate._profile(Runtime(experiment), 0.5, link, steps, talks, [2e-3, 4e-3], overlaps)
 
 
+@pytest.mark.slow
 def test_a_profile_gives_back_the_times_that_it_came_from() -> None:
     profile = profile_of(LINK)
     assert profile.task == "mnist-mini/lenet5"
@@ -114,12 +116,14 @@ def test_a_profile_gives_back_the_times_that_it_came_from() -> None:
     assert profile.measured["steps"][0]["residual"] == pytest.approx(0.0, abs=1e-9)
 
 
+@pytest.mark.slow
 def test_a_disturbed_stream_does_not_make_all_links_slow() -> None:
     """A frame of Ethernet with 1,514 bytes has 1,448 of payload."""
     profile = profile_of(LINK._replace(payload=0.8 * LINK.nominal))
     assert profile.backend.efficiency == pytest.approx(1448 / 1514)
 
 
+@pytest.mark.slow
 def test_without_emulated_hosts_the_link_is_what_messages_find() -> None:
     profile = profile_of(None)
     assert profile.backend.efficiency == 1.0
@@ -127,6 +131,7 @@ def test_without_emulated_hosts_the_link_is_what_messages_find() -> None:
     assert (profile.backend.transfer.byte_seconds, profile.backend.transfer.packet_seconds) == pytest.approx((4e-10, 0))
 
 
+@pytest.mark.slow
 @given(st.floats(1.0, 1.5), st.floats(0, 0.24))
 def test_what_a_share_of_a_core_costs_is_found_again(slowdown: float, lost: float) -> None:
     quota = 0.5 * PERIOD_NS * 1e-9

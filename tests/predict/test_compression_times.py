@@ -5,6 +5,8 @@ import pytest
 from manyhands.predict import compression_times
 from manyhands.updates.compression import COMPRESSIONS, UseKind
 
+pytestmark = pytest.mark.slow
+
 
 def test_every_use_of_every_compression_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compression_times, "SIZES", (100, 1_000_000))

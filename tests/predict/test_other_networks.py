@@ -24,6 +24,7 @@ def specify(strategy: str, seed: int = 0, **cluster: str) -> Specification:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early")
 def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
     strategies = ("all-reduce", "gossip", "elastic-averaging")
@@ -56,6 +57,7 @@ def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
     assert "Not compared: elastic-averaging." in page
 
 
+@pytest.mark.slow
 def test_seeds_that_divide_the_data_differently_have_their_own_times(tmp_path: Path) -> None:
     runs = [replace(specify("fedavg", seed), partition=Dirichlet(0.1)) for seed in (0, 1)]
     same = f"{Simulated().bandwidth},{Simulated().latency}"

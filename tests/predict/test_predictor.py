@@ -23,6 +23,8 @@ from manyhands.tasks.models import build
 from manyhands.tasks.partition import Dirichlet
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 NOMINAL = DeviceProfile.load("nominal")
 NETWORK = parse_network("100Mbit/s,200us")
 
@@ -67,7 +69,6 @@ PERIODIC = [
 ]
 
 
-@pytest.mark.fast_cases(*(f"4-61-{strategy}" for strategy in PERIODIC))
 @pytest.mark.parametrize("strategy", PERIODIC)
 @pytest.mark.parametrize(("workers", "steps"), [(4, 61), (5, 48)])
 def test_a_few_steps_stand_for_an_epoch_exactly(strategy: str, workers: int, steps: int) -> None:
@@ -129,7 +130,6 @@ def test_with_slow_workers_and_uplinks_too(strategy: str, cluster: Simulated) ->
     assert prediction.epoch_seconds.value == pytest.approx(whole.seconds, rel=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "cluster", "tolerance"),
     [

@@ -19,6 +19,8 @@ from manyhands.runs.reading import RunView
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 
+pytestmark = pytest.mark.slow
+
 SLOW = parse_network("10Mbit/s,2ms")
 
 

@@ -10,10 +10,11 @@ from manyhands.experiment.cluster import Processes
 from manyhands.predict.calibrate import quick_task, write_profile
 from manyhands.predict.validate import Design, ProfiledTask
 
+pytestmark = pytest.mark.slow
+
 NETWORK = {"bandwidth": "1Gbit/s", "latency": "20us"}
 
 
-@pytest.mark.slow
 def test_every_factor_is_crossed_and_slow_cells_take_fewer_steps(tmp_path: Path) -> None:
     path = tmp_path / "profile.json"
     write_profile(replace(DeviceProfile.load("nominal"), network=NETWORK), path)

@@ -8,6 +8,8 @@ from test_references import Case, clouds, specify
 
 from manyhands import Simulated, train
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("topology", ["ring", "complete", "star", "directed-ring"])
 def test_exchanges_of_ad_psgd_are_atomic(topology: str, tmp_path: Path) -> None:

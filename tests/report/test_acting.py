@@ -48,6 +48,7 @@ def acting(fake: ModuleType, folder: Path, strategy: str = "fedavg", steps: int 
     return folder
 
 
+@pytest.mark.slow
 def test_returns_are_drawn_by_environment_steps_first(
     fake: ModuleType, tmp_path: Path, rows_of: Callable[[Path], list[Row]], draw: Callable[..., str]
 ) -> None:

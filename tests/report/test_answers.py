@@ -141,6 +141,7 @@ def test_tasks_are_answered_apart(fake: ModuleType, tmp_path: Path, rows_of: Row
     assert {one.task: labels(one.rows) for one in found} == {"mnist/mlp": ["gossip"], "cifar10/cnn": ["fedavg"]}
 
 
+@pytest.mark.slow
 def test_under_several_conditions_the_undisturbed_one_is_ranked(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf
 ) -> None:

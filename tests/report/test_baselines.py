@@ -33,6 +33,7 @@ def test_it_has_the_users_batch_size_and_the_threads_of_one_worker(
         assert "--cluster.threads 1" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "other_clock"),
     [

@@ -186,6 +186,7 @@ def validation(folder: Path, **first: Any) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_each_prediction_is_drawn_against_its_measurement_and_with_its_error(
     tmp_path: Path, draw: Callable[[Figure], str]
 ) -> None:

@@ -28,6 +28,7 @@ def by_key(rows: list[Row]) -> dict[str, Figure]:
     return {figure.key: figure for figure in all_figures(rows)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key",
     [
@@ -44,6 +45,7 @@ def test_a_chart_is_valid_and_can_be_drawn(rows: list[Row], key: str, draw: Draw
     assert draw(by_key(rows)[key])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, 2])
 def test_charts_of_conditions_are_valid_and_can_be_drawn(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, seeds: int, draw: Draw
@@ -58,6 +60,7 @@ def test_charts_of_conditions_are_valid_and_can_be_drawn(
         assert draw(figure)
 
 
+@pytest.mark.slow
 def test_every_chart_has_words_and_numbers(rows: list[Row]) -> None:
     figures = all_figures(rows)
     assert len({figure.key for figure in figures}) == len(figures)
@@ -69,6 +72,7 @@ def test_every_chart_has_words_and_numbers(rows: list[Row]) -> None:
         assert all(len(row) == len(figure.chart.header) for row in figure.chart.rows)
 
 
+@pytest.mark.slow
 def test_time_shares_are_the_ledgers(rows: list[Row]) -> None:
     figure = by_key(rows)["time_shares"]
     shares = {row[0]: [float(cell.split("\u00a0")[0]) for cell in row[1:]] for row in figure.chart.rows}
@@ -78,6 +82,7 @@ def test_time_shares_are_the_ledgers(rows: list[Row]) -> None:
     assert {bar["part"] for bar in bars} == {"compute", "exposed communication", "waiting"}
 
 
+@pytest.mark.slow
 def test_gains_are_bars_for_one_number_of_workers_each(rows: list[Row]) -> None:
     figures = by_key(rows)
     for key, ideal in {"throughput": (2, 8, 8, 8, 8), "efficiency": (1, 1, 1, 1, 1)}.items():
@@ -100,6 +105,7 @@ def test_throughput_is_lines_for_several_numbers_of_workers(fake: ModuleType, tm
         assert ideal["y"] == ([2, 4, 8] if key == "throughput" else [1, 1, 1])
 
 
+@pytest.mark.slow
 def test_a_partition_is_drawn_once_for_all_that_share_it(rows: list[Row]) -> None:
     figures = [figure for figure in all_figures(rows) if figure.key.endswith("partition")]
     assert [figure.title.replace("\u00a0", " ") for figure in figures] == [
@@ -110,6 +116,7 @@ def test_a_partition_is_drawn_once_for_all_that_share_it(rows: list[Row]) -> Non
     assert len(figures[1].chart.rows) == 8
 
 
+@pytest.mark.slow
 def test_a_large_partition_is_cut(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     fake.write_run(tmp_path / "a", "gossip", workers=500, classes=tuple(map(str, range(100))))
     figure = by_key(rows_of(tmp_path))["partition"]
@@ -135,6 +142,7 @@ def test_tasks_have_sections_of_their_own(fake: ModuleType, tmp_path: Path, rows
     assert len(set(keys)) == len(keys)
 
 
+@pytest.mark.slow
 def test_each_condition_has_charts_of_its_own(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     rows = rows_of(fake.conditions(tmp_path))
     sections = study_figures(rows)

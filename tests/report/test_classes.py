@@ -16,6 +16,7 @@ RowsOf = Callable[[Path], list[Row]]
 Draw = Callable[[Figure], str]
 
 
+@pytest.mark.slow
 def test_each_class_of_each_series_has_its_mean_over_the_seeds(series: list[Series], draw: Draw) -> None:
     (figure,) = class_figures(series)
     assert len(figure.chart.rows) == 7
@@ -31,6 +32,7 @@ def test_each_class_of_each_series_has_its_mean_over_the_seeds(series: list[Seri
     assert draw(figure).startswith("<svg")
 
 
+@pytest.mark.slow
 def test_of_very_many_classes_the_least_accurate_are_drawn(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     for name in ("gossip", "fedavg"):
         fake.write_run(tmp_path / name, name, classes=tuple(f"class {place}" for place in range(100)))
@@ -47,6 +49,7 @@ def test_series_with_other_classes_are_not_in_the_picture(fake: ModuleType, tmp_
     assert [row[0] for row in figure.chart.rows] == ["gossip"]
 
 
+@pytest.mark.slow
 def test_one_panel_shows_the_classes_that_all_series_confuse(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, draw: Draw
 ) -> None:

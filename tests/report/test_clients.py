@@ -44,6 +44,7 @@ def federated(fake: ModuleType, tmp_path: Path) -> Path:
 # ---- one run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clients", [1, 8, 100, 101, 700])
 def test_a_run_shows_its_clients(fake: ModuleType, tmp_path: Path, clients: int, draw: Draw) -> None:
     figures = of_run(fake.with_clients(fake.write_run(tmp_path / "a", "fedavg"), clients))
@@ -71,6 +72,7 @@ def test_few_clients_have_lines_and_the_worst_are_marked(fake: ModuleType, tmp_p
     assert accuracy.chart.rows[3][:3] == ["3", "130", "13"]
 
 
+@pytest.mark.slow
 def test_many_clients_are_bands_of_quantiles(fake: ModuleType, tmp_path: Path) -> None:
     folder = fake.with_clients(fake.write_run(tmp_path / "a", "fedavg"), 400)
     figure = of_run(folder)["run_clients_accuracy"]
@@ -82,6 +84,7 @@ def test_many_clients_are_bands_of_quantiles(fake: ModuleType, tmp_path: Path) -
     assert len(figure.chart.rows) == 11
 
 
+@pytest.mark.slow
 def test_long_runs_of_many_clients_stay_small(fake: ModuleType, tmp_path: Path) -> None:
     folder = fake.with_clients(fake.write_run(tmp_path / "a", "fedavg", epochs=300), 100)
     lines = of_run(folder)["run_clients_accuracy"].chart.spec["datasets"]["lines"]
@@ -92,6 +95,7 @@ def test_long_runs_of_many_clients_stay_small(fake: ModuleType, tmp_path: Path) 
     assert f"{len(dots.chart.rows)} of 3,000 clients." in dots.caption
 
 
+@pytest.mark.slow
 def test_a_client_without_test_samples_is_left_out(fake: ModuleType, tmp_path: Path, draw: Draw) -> None:
     figures = of_run(fake.with_clients(fake.write_run(tmp_path / "a", "fedavg"), 5, gap=2))
     for figure in figures.values():
@@ -125,6 +129,7 @@ def test_the_worst_tenth_is_shown_with_what_chance_gives(fake: ModuleType, tmp_p
     assert told["Worst 10 % by chance"].replace("\u00a0", " ") == f"{100 * expected:.2f} %"
 
 
+@pytest.mark.slow
 def test_clients_with_few_test_samples_have_no_worst_tenth(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, draw: Draw
 ) -> None:
@@ -141,6 +146,7 @@ def test_clients_with_few_test_samples_have_no_worst_tenth(
     assert "tenth" not in " ".join(sentences(rows))
 
 
+@pytest.mark.slow
 def test_runs_without_clients_show_none(fake: ModuleType, tmp_path: Path, rows: list[Row]) -> None:
     assert of_run(fake.write_run(tmp_path / "a", "fedavg")) == {}
     assert not any(heading.startswith("Clients") for heading in study_figures(rows))
@@ -165,6 +171,7 @@ def test_clients_of_equal_size_have_no_picture_of_size(fake: ModuleType, tmp_pat
 # ---- several series
 
 
+@pytest.mark.slow
 def test_series_are_compared_at_their_clients(federated: Path, rows_of: RowsOf, draw: Draw) -> None:
     rows = rows_of(federated)
     sections = study_figures(rows)
@@ -186,6 +193,7 @@ def test_series_are_compared_at_their_clients(federated: Path, rows_of: RowsOf, 
     assert table["fedprox"][-2:] == ["–", "–"]
 
 
+@pytest.mark.slow
 def test_curves_by_round_are_those_of_the_history(federated: Path, rows_of: RowsOf) -> None:
     series = [row.series for row in rows_of(federated)]
     _, worst, gain = client_figures(series)
@@ -196,6 +204,7 @@ def test_curves_by_round_are_those_of_the_history(federated: Path, rows_of: Rows
     assert {row[0] for row in gain.chart.rows} == {"fedavg"}
 
 
+@pytest.mark.slow
 def test_a_loss_by_local_steps_is_drawn_below_nothing(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, draw: Draw
 ) -> None:
@@ -212,6 +221,7 @@ def test_a_loss_by_local_steps_is_drawn_below_nothing(
     assert "are 20.00\u00a0percentage points less accurate on their own samples" in " ".join(sentences(rows))
 
 
+@pytest.mark.slow
 def test_the_summary_names_the_fairest_strategy(
     federated: Path, fake: ModuleType, tmp_path_factory: pytest.TempPathFactory, rows_of: RowsOf
 ) -> None:
@@ -245,6 +255,7 @@ def test_one_run_of_a_series_without_clients_leaves_the_series_out(
     assert known["fedavg"] is not None
 
 
+@pytest.mark.slow
 def test_the_page_has_a_section_of_the_clients(federated: Path, tmp_path: Path) -> None:
     html = write_report([federated], tmp_path / "report.html").read_text(encoding="utf-8")
     assert "<h3>Clients</h3>" in html
@@ -276,6 +287,7 @@ def test_sizes_are_drawn_where_they_differ(fake: ModuleType, tmp_path: Path, row
     assert "sizes" not in of_study(rows_of(tmp_path))
 
 
+@pytest.mark.slow
 def test_many_sizes_are_a_curve(fake: ModuleType, tmp_path: Path, rows_of: RowsOf, draw: Draw) -> None:
     fake.write_run(tmp_path / "a", "gossip", workers=500)
     figure = of_study(rows_of(tmp_path))["sizes"]
@@ -320,6 +332,7 @@ def test_invalid_sample_images_are_reported_as_damage(fake: ModuleType, tmp_path
     assert run.problems == ("partition.json is damaged and ignored",)
 
 
+@pytest.mark.slow
 def test_all_figures_of_a_federated_report_have_keys_of_their_own(federated: Path, rows_of: RowsOf) -> None:
     rows = rows_of(federated)
     keys = [figure.key for figures in study_figures(rows).values() for figure in figures]

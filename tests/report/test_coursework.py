@@ -22,6 +22,7 @@ def titles(figure: Figure) -> list[str]:
     return [one.title for one in (figure, *figure.more)][1:]
 
 
+@pytest.mark.slow
 def test_each_has_its_charts_and_can_be_drawn(rows: list[Row], draw: Callable[[Figure], str]) -> None:
     figures = by_key(rows)
     assert set(figures) == set(COURSEWORK)
@@ -35,6 +36,7 @@ def test_each_has_its_charts_and_can_be_drawn(rows: list[Row], draw: Callable[[F
             draw(one)
 
 
+@pytest.mark.slow
 def test_confusions_are_added_up_over_the_seeds(rows: list[Row]) -> None:
     figure = by_key(rows)["confusion_matrix"]
     label = figure.chart.spec["title"]
@@ -45,6 +47,7 @@ def test_confusions_are_added_up_over_the_seeds(rows: list[Row]) -> None:
     assert "added up over the seeds" in figure.caption
 
 
+@pytest.mark.slow
 def test_of_many_strategies_they_show_one_worker_and_the_most_accurate(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf
 ) -> None:

@@ -137,6 +137,7 @@ def test_the_first_chart_shows_the_data_on_which_runs_stop(fake: ModuleType, tmp
     assert "the target on validation data" in one_figure(given, "accuracy_by_time").caption
 
 
+@pytest.mark.slow
 def test_dense_early_evaluations_do_not_displace_the_later_ones(fake: ModuleType, tmp_path: Path) -> None:
     folder = logging_run(fake, tmp_path / "run")
     early = [{"completed": step / 999, "epoch": step / 999, "test_accuracy": 0.2} for step in range(1, 999)]
@@ -165,6 +166,7 @@ def test_bands(fake: ModuleType, tmp_path: Path, bands: Bands, words: str) -> No
     assert set(line_of(replace(contents, bands="none"), "accuracy_by_epoch")["low"]) == {None}
 
 
+@pytest.mark.slow
 def test_a_narrow_figure_has_its_names_above_the_chart(study: Path) -> None:
     figure = one_figure(Contents.read([study]), "accuracy_by_epoch")
     narrow, wide = (paper._for_paper(figure, width, low=True)["datasets"]["names"] for width in (326, 693))

@@ -34,6 +34,7 @@ def test_cells_are_text_in_every_format() -> None:
     assert "1 $\\pm$~2 \\%" in latex
 
 
+@pytest.mark.slow
 def test_a_few_files_have_a_row_for_each_run_evaluation_and_node(fake: ModuleType, study: Path) -> None:
     texts = texts_of(Contents.read([study]))
     assert texts.keys() == {
@@ -54,6 +55,7 @@ def test_a_few_files_have_a_row_for_each_run_evaluation_and_node(fake: ModuleTyp
     assert "Compared with local-sgd" in texts["tables.md"]
 
 
+@pytest.mark.slow
 def test_every_table_of_the_page_can_be_written_three_times(fake: ModuleType, study: Path, tmp_path: Path) -> None:
     files = write_texts(texts_of(Contents.read([study]), every=True), tmp_path / "tables")
     names = {file.name for file in files}
@@ -69,6 +71,7 @@ def test_every_table_of_the_page_can_be_written_three_times(fake: ModuleType, st
     assert gossip["workers"] == "8"
 
 
+@pytest.mark.slow
 def test_the_summary_has_each_final_evaluation_and_the_winners(fake: ModuleType, study: Path, tmp_path: Path) -> None:
     write_texts(texts_of(Contents.read([study])), tmp_path)
     summary = json.loads((tmp_path / "test_summary.json").read_text(encoding="utf-8"))
@@ -125,6 +128,7 @@ def test_a_pipe_or_a_link_is_written_to_and_not_replaced(tmp_path: Path) -> None
     assert (tmp_path / "page.html").read_bytes() == b"page"
 
 
+@pytest.mark.slow
 def test_files_of_an_earlier_export_get_the_new_numbers(study: Path, tmp_path: Path) -> None:
     contents = Contents.read([study])
     for name in ("accuracy_by_epoch.csv", "mine.csv"):

@@ -79,6 +79,7 @@ STRANGE = (
 )
 
 
+@pytest.mark.fast_cases("half_written", "of_no_numbers")
 @pytest.mark.parametrize("strange", STRANGE)
 def test_page_tables_and_figures_are_made(
     fake: ModuleType, tmp_path: Path, strange: Callable[[ModuleType, Path], None]

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 from types import ModuleType
 
+import pytest
 from pypdf import PdfReader
 
 from manyhands import write_report
@@ -25,6 +26,7 @@ def write_bench(fake: ModuleType, folder: Path, title: str) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_a_folder_with_a_study_and_benchmarks_becomes_one_page_and_one_pdf(fake: ModuleType, tmp_path: Path) -> None:
     fake.write_study(tmp_path / "study", [fake.write_run(tmp_path / "study" / "run", "gossip", epochs=2)])
     for name in ("laptop", "server"):
@@ -53,6 +55,7 @@ def test_a_study_stays_one_beside_a_benchmark(fake: ModuleType, study: Path, tmp
     assert Contents.read([study, write_bench(fake, tmp_path / "bench", "Laptop")]).study is not None
 
 
+@pytest.mark.slow
 def test_a_benchmark_alone_becomes_a_pdf(fake: ModuleType, tmp_path: Path) -> None:
     file = write_report([write_bench(fake, tmp_path / "bench", "Laptop")], tmp_path / "a.pdf", author="Ada")
     pdf = PdfReader(file)

@@ -19,6 +19,7 @@ from manyhands.report.tables import Row
 RowsOf = Callable[[Path], list[Row]]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     positions=st.lists(st.floats(0, 240), max_size=14).map(sorted),
@@ -132,6 +133,7 @@ def test_numbers_that_are_none_leave_gaps(fake: ModuleType, tmp_path: Path, rows
     assert figures["loss_by_epoch"].chart.rows[-2][-1] == "–"
 
 
+@pytest.mark.slow
 def test_many_points_are_thinned(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     fake.write_run(tmp_path / "a", "gossip", epochs=5000)
     (series,) = [row.series for row in rows_of(tmp_path)]
@@ -140,6 +142,7 @@ def test_many_points_are_thinned(fake: ModuleType, tmp_path: Path, rows_of: Rows
     assert line["x"][-1] == 5000
 
 
+@pytest.mark.slow
 def test_only_strategies_whose_nodes_differ_have_a_consensus_distance(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, series: list[Series]
 ) -> None:

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
 from manyhands.config.json_files import read_json
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.figure import Figure
@@ -33,6 +35,7 @@ def test_the_mesh_is_in_the_name(fake: ModuleType, tmp_path: Path, rows_of: Rows
     assert [row.series.label for row in rows_of(tmp_path)] == ["all-reduce", "all-reduce · mesh 2×2×2"]
 
 
+@pytest.mark.slow
 def test_what_the_workers_of_a_mesh_hold_and_send(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, draw: Callable[[Figure], str]
 ) -> None:

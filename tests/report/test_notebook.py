@@ -26,6 +26,7 @@ def texts(picture: Picture) -> list[str]:
     return [one.text for one in ElementTree.fromstring(picture.svg).findall(".//{*}text")]
 
 
+@pytest.mark.slow
 def test_a_study_displays_the_answer_of_its_report_and_loads_nothing(read: Study) -> None:
     shown, (answers,) = read._repr_html_(), read.contents.answers
     assert escape(answers.sentence) in shown
@@ -51,6 +52,7 @@ def test_a_run_that_failed_at_once_says_why(read: Study) -> None:
     assert "has no results. It has failed: &lt;no memory&gt;" in failed._repr_html_()
 
 
+@pytest.mark.slow
 def test_labels_and_limits_are_in_the_drawing(read: Study, tmp_path: Path) -> None:
     look = {
         "labels": {"gossip": "<G> (ours)"},
@@ -72,6 +74,7 @@ def test_labels_and_limits_are_in_the_drawing(read: Study, tmp_path: Path) -> No
     assert "0%" in texts(read.figure("accuracy_by_epoch")), "the study has kept the limits"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["accuracy_by_epoch", "training_curves"])
 def test_only_a_target_that_was_given_has_a_line(read: Study, name: str) -> None:
     assert read.contents.rows[0].target, "the report chooses one"
@@ -103,6 +106,7 @@ def test_a_wrong_option_of_a_figure(read: Study, name: str, look: dict[str, Any]
         read.figure(name, **look)
 
 
+@pytest.mark.slow
 def test_a_long_label_is_written_whole(read: Study) -> None:
     label = "Gossip with sharpness-aware local steps (ours)"
     assert label in str(texts(read.figure("accuracy_by_epoch", labels={"gossip": label})))
@@ -117,6 +121,7 @@ def test_every_kind_of_figure_takes_limits_or_says_why_not(read: Study) -> None:
                 assert "[0.25, 0.75]" in str(with_axis(figure, channel, (0.25, 0.75), "title").chart.spec)
 
 
+@pytest.mark.slow
 def test_a_study_says_why_a_run_has_failed(read: Study) -> None:
     first, *others = read.runs
     failed = replace(first, record=first.record | {"status": "failed", "error": "NameError: <modell>"})
@@ -124,6 +129,7 @@ def test_a_study_says_why_a_run_has_failed(read: Study) -> None:
     assert f"{first.strategy} has failed: NameError: &lt;modell&gt;" in shown
 
 
+@pytest.mark.slow
 def test_the_speedup_per_epoch_has_that_name(read: Study) -> None:
     assert [one.key for one in figures_of(read.contents, ["speedup_per_epoch"])] == ["speedup_per_epoch"]
     assert texts(read.figure("speedup_per_epoch")) == texts(read.figure("throughput"))

@@ -62,6 +62,7 @@ def test_images_and_broken_tables_get_a_warning(tmp_path: Path, capsys: pytest.C
     assert "line 3 stays plain text" in warned
 
 
+@pytest.mark.slow
 def test_typst_code_stays_text_in_every_place(fake: ModuleType, tmp_path: Path) -> None:
     code = '"]#panic($x$)@a<b>//'
     places = ["# X", "X", "- X", "0. X", "> " * 11 + "X", "- " * 5 + "X", "`X`", "```typ\nX\n```", "|X|\n|-|\n|X|\n||"]

@@ -101,6 +101,7 @@ def test_every_chart_has_its_place_its_description_and_its_table(page: Page) -> 
     assert len([one for one in page.tags("details") if one.get("class") == "data"]) == len(plots)
 
 
+@pytest.mark.slow
 def test_lists_of_a_specification_are_written_plainly(fake: ModuleType, tmp_path: Path) -> None:
     fake.write_run(tmp_path / "a", "gossip", slow=("0:4", "3:2"))
     page = written([tmp_path], tmp_path / "report.html")
@@ -146,6 +147,7 @@ def test_json_in_a_script_reads_back_and_cannot_end_it(content: str) -> None:
     assert not set(text) & set("<>&\u2028")
 
 
+@pytest.mark.slow
 def test_damaged_and_unfinished_runs_break_nothing_else(fake: ModuleType, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     fake.write_run(runs / "whole", "gossip")
@@ -193,6 +195,7 @@ def test_a_page_that_cannot_be_written_is_an_error_and_changes_nothing(fake: Mod
     assert sorted(item.name for item in tmp_path.iterdir()) == ["a", "file", "report.html"]
 
 
+@pytest.mark.slow
 def test_a_large_study_stays_small(fake: ModuleType, tmp_path: Path) -> None:
     runs = [
         fake.write_run(tmp_path / f"{strategy}-{workers}-{seed}", strategy, workers=workers, seed=seed, epochs=100)

@@ -37,6 +37,7 @@ def test_a_name_stands_for_the_first_seed_if_a_figure_shows_one_run(files: list[
     assert key.endswith("_seed_0_staleness")
 
 
+@pytest.mark.slow
 def test_all_is_everything_once(study: Path, files: list[list[Figure]]) -> None:
     everything = keys(files, "all")
     assert len(everything) == len(set(everything))
@@ -50,6 +51,7 @@ def test_every_figure_of_the_report_has_a_name(fake: ModuleType, files: list[lis
     assert not unnamed, "add them to NAMES"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "points"), [("3.3in", 237.6), ("7in", 504), ("8cm", 226.77), ("240pt", 240)])
 def test_a_figure_is_as_wide_as_it_will_be_printed(files: list[list[Figure]], width: str, points: float) -> None:
     for figure in choose(files, ["accuracy_by_epoch", "speedup", "time_shares"]):
@@ -57,6 +59,7 @@ def test_a_figure_is_as_wide_as_it_will_be_printed(files: list[list[Figure]], wi
         assert float(re.findall(r'width="([\d.]+)pt"', svg)[0]) == pytest.approx(points, rel=0.01)
 
 
+@pytest.mark.slow
 def test_charts_of_one_figure_stand_below_each_other_or_in_pairs(files: list[list[Figure]]) -> None:
     (figure,) = choose(files, ["training_curves"])
 
@@ -79,6 +82,7 @@ def test_what_is_no_width_is_an_error(width: str) -> None:
         read_width(width)
 
 
+@pytest.mark.slow
 def test_texts_have_eight_points_and_both_axes_a_title(files: list[list[Figure]]) -> None:
     (figure,) = choose(files, ["accuracy_by_epoch"])
     svg = draw(figure, read_width("3.3in"))
@@ -114,6 +118,7 @@ def test_all_names_have_room_in_a_narrow_figure(fake: ModuleType, tmp_path: Path
     assert ">exposed communication<" in svg
 
 
+@pytest.mark.slow
 def test_each_format_is_a_file(files: list[list[Figure]], tmp_path: Path) -> None:
     written = write_charts(choose(files, ["speedup"]), tmp_path / "new", ["pdf", "svg", "png"])
     assert [file.name for file in written] == ["speedup.pdf", "speedup.svg", "speedup.png"]
@@ -124,6 +129,7 @@ def test_each_format_is_a_file(files: list[list[Figure]], tmp_path: Path) -> Non
         write_charts(choose(files, ["speedup"]), tmp_path / "file")
 
 
+@pytest.mark.slow
 def test_one_figure_from_python(study: Path, tmp_path: Path) -> None:
     assert manyhands.write_figure is write_figure
     file = write_figure(study, "accuracy_by_epoch", tmp_path / "figure.pdf", width="7in")

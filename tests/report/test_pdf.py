@@ -12,6 +12,8 @@ from manyhands.report.contents import Contents
 from manyhands.report.paper import choose
 from manyhands.report.pdf import usual_figures, write_pdf
 
+pytestmark = pytest.mark.slow
+
 
 def words(file: Path) -> str:
     """The text of all pages, with single spaces."""

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
 from manyhands.report.charts import run_figures
 from manyhands.report.charts.figure import RED, Figure
 from manyhands.report.charts.per_worker import MOST_LINES
@@ -14,6 +16,7 @@ def of_run(folder: Path) -> list[Figure]:
     return [figure for figure in run_figures(RunView.read(folder), "run") if figure.key == "run_workers_loss"]
 
 
+@pytest.mark.slow
 def test_every_worker_has_a_line_with_its_name(fake: ModuleType, tmp_path: Path, draw: Callable[[Figure], str]) -> None:
     (figure,) = of_run(fake.with_worker_losses(fake.write_run(tmp_path / "a", "gossip")))
     lines = figure.chart.spec["datasets"]["lines"]

@@ -20,6 +20,8 @@ from manyhands.report.play import NOT_RECORDED, playable
 from manyhands.report.tables import Row
 from manyhands.strategies import parse_strategy
 
+pytestmark = pytest.mark.slow
+
 EPOCHS = 2
 SPECIFICATION = Specification(task="mnist-mini/logistic", samples=256, workers=4, epochs=EPOCHS)
 STRATEGIES = ("all-reduce", "gossip", "local-sgd", "ad-psgd")

@@ -157,6 +157,7 @@ def test_the_page_has_both_tables(fake: ModuleType, tmp_path: Path) -> None:
     assert "compression" in html
 
 
+@pytest.mark.slow
 def test_each_strategy_is_described_once_with_a_link_to_its_paper(fake: ModuleType, tmp_path: Path) -> None:
     for seed in range(2):
         fake.with_method(fake.write_run(tmp_path / f"a{seed}", "all-reduce", seed=seed))
@@ -187,6 +188,7 @@ def test_runs_of_earlier_versions_have_no_description(fake: ModuleType, tmp_path
     assert methods([RunView.read(run)]) == []
 
 
+@pytest.mark.slow
 def test_local_steps_are_shown_only_if_they_count(fake: ModuleType, tmp_path: Path) -> None:
     for steps in (0, 5):
         run = fake.write_run(tmp_path / str(steps), "fedavg", options={"local_steps": steps})

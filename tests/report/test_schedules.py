@@ -49,6 +49,7 @@ def test_a_timeline_that_is_too_wide_ends_in_an_ellipsis() -> None:
     assert "… is where the terminal ends: --out draws all of it." in lines
 
 
+@pytest.mark.slow
 def test_the_picture_has_all_schedules_on_one_axis(draw: Callable[[Figure], str]) -> None:
     figure = figure_of(drawn(GPipe(), Interleaved()))
     moves = figure.chart.spec["datasets"]["spans"]

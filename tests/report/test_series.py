@@ -148,6 +148,7 @@ def test_unfinished_runs_are_in_no_mean(fake: ModuleType, tmp_path: Path, rows_o
     assert row.status == ""
 
 
+@pytest.mark.slow
 def test_a_strategy_keeps_its_colour(series: list[Series]) -> None:
     everything = {one.strategy: one.colour for one in series}
     assert everything["single"] == INK
@@ -156,6 +157,7 @@ def test_a_strategy_keeps_its_colour(series: list[Series]) -> None:
         assert strategy_colours([one.strategy]) == {one.strategy: everything[one.strategy]}
 
 
+@pytest.mark.slow
 def test_kindred_strategies_share_a_colour_and_differ_in_the_dash(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf
 ) -> None:

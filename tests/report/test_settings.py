@@ -21,6 +21,7 @@ from manyhands.training.loss import CrossEntropy
 SMALL = Specification(task="mnist-mini/logistic", workers=2, epochs=1, samples=96, test_samples=20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "told"),
     [

@@ -13,6 +13,7 @@ from manyhands.report.speed import speed_table
 from manyhands.strategies import parse_strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "rate", "told"), [("all-reduce", "0.3", "scaled to 0.3"), ("local-sgd:period=2", "0.1", "period 2")]
 )

@@ -3,6 +3,8 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
+import pytest
+
 from manyhands.report.summary import sentences
 from manyhands.report.tables import Row
 
@@ -25,6 +27,7 @@ def test_the_summary_states_the_privacy_guarantee(fake: ModuleType, tmp_path: Pa
     assert sentence in said(rows_of(tmp_path / "private"))
 
 
+@pytest.mark.slow
 def test_the_summary_names_the_strategies_that_conditions_slow_down(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf
 ) -> None:
@@ -38,6 +41,7 @@ def test_the_summary_names_the_strategies_that_conditions_slow_down(
     assert "fedavg did not reach it." in text
 
 
+@pytest.mark.slow
 def test_the_same_slowdown_for_all_has_no_least_and_no_most(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     text = said(rows_of(fake.conditions(tmp_path, strategies=("single", "all-reduce", "local-sgd"))))
     assert "Under iid, slow 0:4, all strategies took 4.00× as long as under iid." in text

@@ -17,6 +17,7 @@ def lines_of(contents: Contents, key: str) -> dict[str, dict[str, Any]]:
     return {line["series"]: line for line in figure.chart.spec["datasets"]["lines"]}
 
 
+@pytest.mark.slow
 def test_a_sweep_over_workers_shows_each_number(fake: ModuleType, tmp_path: Path) -> None:
     fake.write_run(tmp_path / "single", "single")
     for workers in (8, 2, 4):
@@ -67,12 +68,14 @@ def test_baselines_that_match_different_strategies_are_no_sweep(fake: ModuleType
     assert not Contents.read([tmp_path]).sweeps
 
 
+@pytest.mark.slow
 def test_a_comparison_of_strategies_is_no_sweep(study: Path) -> None:
     contents = Contents.read([study])
     assert contents.sweeps == []
     assert {"train_loss_by_epoch", "time_shares"} <= {one.key for one in usual_figures(contents)}
 
 
+@pytest.mark.slow
 def test_a_sweep_over_workers_has_one_table(fake: ModuleType, tmp_path: Path) -> None:
     fake.write_run(tmp_path / "single", "single")
     for workers in (2, 4):

@@ -40,6 +40,7 @@ def cells(table: Times, strategy: str) -> list[str]:
     return ["" if cell is None else cell.text.replace("\u00a0", " ") for cell in line.cells]
 
 
+@pytest.mark.slow
 def test_conditions_are_those_that_a_strategy_was_put_under(crossed: list[Row], rows: list[Row]) -> None:
     assert conditions(of(crossed)) == CONDITIONS
     assert conditions(of(rows)) == ()  # skewed or not, each strategy was put under one
@@ -51,6 +52,7 @@ def test_conditions_are_those_that_a_strategy_was_put_under(crossed: list[Row], 
     assert by_condition(rows) == {"": rows}
 
 
+@pytest.mark.slow
 def test_times_are_by_strategy_and_condition(crossed: list[Row]) -> None:
     (table,) = times_tables([replace(row, target=0.9) for row in crossed])
     assert (table.clock, table.conditions, table.reference) == ("simulated", CONDITIONS, "iid")
@@ -112,6 +114,7 @@ def test_what_was_not_reached_says_why(fake: ModuleType, tmp_path: Path, rows_of
     assert table.to_json()["times"][0]["seconds"] is None
 
 
+@pytest.mark.slow
 def test_the_common_target_is_reached_by_half(rows: list[Row], crossed: list[Row]) -> None:
     simulated = [row for row in rows if row.series.clock == "simulated"]
     assert common_target(of(simulated)) == 0.95
@@ -184,6 +187,7 @@ def test_tasks_and_clocks_have_tables_of_their_own(fake: ModuleType, tmp_path: P
     ]
 
 
+@pytest.mark.slow
 def test_the_page_has_the_table(fake: ModuleType, tmp_path: Path) -> None:
     page = write_report([fake.conditions(tmp_path)], tmp_path / "report.html", 0.9).read_text(encoding="utf-8")
     text = page.replace("\u00a0", " ")
@@ -194,6 +198,7 @@ def test_the_page_has_the_table(fake: ModuleType, tmp_path: Path) -> None:
     assert 'id="time_to_accuracy"' in text
 
 
+@pytest.mark.slow
 def test_the_terminal_table_fits_80_columns(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     (table,) = times_tables(rows_of(fake.conditions(tmp_path, seeds=1), 0.9))
     output = StringIO()
@@ -256,6 +261,7 @@ def test_only_runs_that_count_rounds_and_only_with_a_target(fake: ModuleType, tm
     assert rounds_tables(rows_of(tmp_path / "federated")) == []
 
 
+@pytest.mark.slow
 def test_the_table_fits_a_terminal_and_stands_on_the_page(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     for batch in (10, 600):
         federated(fake, tmp_path / str(batch), 3, batch_size=batch)
@@ -269,6 +275,7 @@ def test_the_table_fits_a_terminal_and_stands_on_the_page(fake: ModuleType, tmp_
     assert "Rounds to 80\u00a0%, mnist-mini/lenet5, simulated time" in page
 
 
+@pytest.mark.slow
 def test_a_study_brings_its_target(fake: ModuleType, tmp_path: Path) -> None:
     runs = [federated(fake, tmp_path / "study" / str(seed), 3, seed=seed) for seed in (0, 1)]
     folder = fake.write_study(tmp_path / "study", runs)

@@ -141,6 +141,7 @@ def piped(steps: int) -> Trace:
     return kept
 
 
+@pytest.mark.slow
 def test_a_step_of_a_pipeline_shows_what_happens_to_each_micro_batch(
     fake: ModuleType, tmp_path: Path, draw: Callable[[Figure], str]
 ) -> None:
@@ -159,6 +160,7 @@ def test_a_step_of_a_pipeline_shows_what_happens_to_each_micro_batch(
     assert ">12</text>" in draw(figure)
 
 
+@pytest.mark.slow
 def test_it_can_be_drawn(fake: ModuleType, tmp_path: Path, draw: Callable[[Figure], str]) -> None:
     figure = figure_of(fake.write_run(tmp_path / "run", workers=3), [node(9, offset=rank * MS) for rank in range(3)])
     svg = draw(figure)

@@ -27,6 +27,7 @@ def drawn(draw: Callable[[Figure], str]) -> Drawn:
     return figures
 
 
+@pytest.mark.slow
 def test_both_ways_are_one_line_and_servers_stand_in_the_middle(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, drawn: Drawn
 ) -> None:
@@ -55,6 +56,7 @@ def test_one_way_edges_have_an_arrow_towards_the_receiver(
     assert "Arrows" in figure.caption
 
 
+@pytest.mark.slow
 def test_many_nodes_are_a_map(fake: ModuleType, tmp_path: Path, rows_of: RowsOf, drawn: Drawn) -> None:
     fake.with_traffic(fake.write_run(tmp_path / "a", "gossip", workers=1000), fake.ring(1000, 7))
     (figure,) = drawn(rows_of(tmp_path))
@@ -73,6 +75,7 @@ def test_where_nothing_was_sent_nothing_is_drawn(
     assert drawn(rows_of(tmp_path)) == []
 
 
+@pytest.mark.slow
 def test_strategies_are_drawn_once_whatever_they_were_put_under(
     fake: ModuleType, tmp_path: Path, rows_of: RowsOf, drawn: Drawn
 ) -> None:

@@ -16,7 +16,7 @@ from manyhands.errors import RunError
 from manyhands.studies.jobs import _Helper, side_by_side
 from manyhands.system.forks import why_no_fork
 
-pytestmark = pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 
 MANY_CORES = """
 import os, sys
@@ -29,7 +29,6 @@ sys.exit(main(["compare", "--strategy", "single", "fedavg", "--samples", "512", 
 """
 
 
-@pytest.mark.slow
 def test_a_run_can_have_several_cores(tmp_path: Path) -> None:
     """Copies of a process that has used several threads cannot use them again."""
     subprocess.run([sys.executable, "-c", MANY_CORES], cwd=tmp_path, check=True)

@@ -26,6 +26,7 @@ def load(name: str) -> StudyPlan:
     return load_study(STUDIES / f"{name}.py")
 
 
+@pytest.mark.slow
 def test_every_file_is_a_study_or_what_studies_share() -> None:
     repeated = {one.path.stem for one in reproductions().values()}
     assert {path.stem for path in STUDIES.glob("*.py")} == {*NIID_BENCH, *repeated, "niid", *OTHERS}
@@ -89,6 +90,7 @@ def test_scaffold_tunes_every_cell_on_validation_images() -> None:
     assert [one.lr for one in study.tuning.stages[0](study.specifications[0])] == [0.03, 0.1, 0.3, 1.0]
 
 
+@pytest.mark.slow
 def test_only_published_rounds_to_a_test_accuracy_stop_on_the_test_set() -> None:
     names = [*OTHERS, *(one.path.stem for one in reproductions().values() if one.study)]
     stopping = {name for name in names for one in load(name).specifications if one.until and not one.validation}

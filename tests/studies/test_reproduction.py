@@ -79,7 +79,7 @@ def test_the_last_results_are_those_of_published_numbers() -> None:
         assert last.command.startswith(f"manyhands reproduce {name}")
 
 
-@pytest.mark.fast_cases("powersgd-bytes")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, one in KNOWN.items() if not one.study])
 def test_what_needs_no_training_still_gives_the_last_result(name: str) -> None:
     saved = {label: value.mean for label, value in last_results()[name].numbers.items()}

@@ -11,6 +11,8 @@ import yaml
 
 from manyhands.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 ARGUMENTS = ["compare", "--strategy", "gossip", "local-sgd:period=4", "--seed", "0", "1", "--epochs", "3"]
 
 

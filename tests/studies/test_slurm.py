@@ -11,7 +11,7 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 CONFIGURATION = """
 ClusterName=test
@@ -61,7 +61,6 @@ while [ -n "$(squeue --noheader)" ]; do sleep 0.2; done
 ALONE = ["unshare", "--mount", "--net", "--pid", "--uts", "--fork", "--mount-proc", "--kill-child"]
 
 
-@pytest.mark.slow
 @pytest.mark.namespaces
 def test_slurm_shares_a_study_out(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

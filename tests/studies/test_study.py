@@ -106,6 +106,7 @@ def test_a_grid_has_every_combination_once() -> None:
     assert factors(runs) == ["strategy", "workers", "batch_size", "partition", "seed"]
 
 
+@pytest.mark.slow
 def test_the_teaching_set_is_a_choice_and_all_is_all() -> None:
     default, every = default_strategies(), all_strategies()
     assert 6 <= len(default) == len(set(default)) <= 9
@@ -119,6 +120,7 @@ def test_the_teaching_set_is_a_choice_and_all_is_all() -> None:
     }
 
 
+@pytest.mark.slow
 def test_all_leaves_out_what_does_not_work_with_the_model() -> None:
     left_out = set(all_strategies()) - set(resolve_strategies(["all"], "mnist-mini/logistic"))
     acting = {name for name, strategy in STRATEGIES.items() if strategy.algorithm}
@@ -173,6 +175,7 @@ def test_a_straggler_must_be_a_worker() -> None:
         grid.specifications()
 
 
+@pytest.mark.slow
 @given(factors=st.dictionaries(st.integers(0, 99), st.integers(1, 99), min_size=1, max_size=5))
 def test_stragglers_read_back(factors: dict[int, int]) -> None:
     text = "+".join(f"{rank}:{factor}" for rank, factor in factors.items())
@@ -270,6 +273,7 @@ PLANNED = [
 ]
 
 
+@pytest.mark.slow
 def test_a_study_keeps_its_runs_together(tmp_path: Path) -> None:
     base = Specification(epochs=1, workers=2, cluster=Simulated(threads=1))
     runs = Grid(base=base, strategies=(Gossip(), LocalSGD()), workers=(2,)).specifications()
@@ -291,6 +295,7 @@ def test_what_cannot_be_done_is_found_before_the_first_run(tmp_path: Path) -> No
     assert not (tmp_path / "study").exists()
 
 
+@pytest.mark.slow
 def test_a_failed_run_does_not_stop_the_others_and_is_tried_again(tmp_path: Path) -> None:
     runs = [
         Specification(workers=2, epochs=5, lr=9e18, optimizer=SGD(weight_decay=9e18), batch_size=5),
@@ -304,6 +309,7 @@ def test_a_failed_run_does_not_stop_the_others_and_is_tried_again(tmp_path: Path
     assert shown.told == [f"1 of 2 runs are already in {out}", "all-reduce lr 9e+18: again, because it failed"]
 
 
+@pytest.mark.slow
 def test_only_what_is_missing_is_computed_and_the_report_has_what_the_command_names(tmp_path: Path) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
     before = {run.path.name: (run.path / "run.json").stat().st_mtime_ns for run in runs_of(out)}
@@ -322,11 +328,13 @@ def test_only_what_is_missing_is_computed_and_the_report_has_what_the_command_na
     assert {run.path.name: (run.path / "run.json").stat().st_mtime_ns for run in runs_of(out)} == before
 
 
+@pytest.mark.slow
 def test_two_ways_to_write_a_run_are_one_run(tmp_path: Path) -> None:
     out = carry_out([PLANNED[0], replace(PLANNED[0], lr=0.05)], tmp_path / "study")
     assert len(runs_of(out)) == 1
 
 
+@pytest.mark.slow
 def test_other_data_or_another_model_repeat_the_runs_and_say_so(tmp_path: Path) -> None:
     out, own = carry_out(PLANNED[:1], tmp_path / "study"), task()
     for changed, why in (
@@ -362,6 +370,7 @@ def interrupted(after: int, rows: int) -> Shown:
     return Stopping()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [1, 2])
 def test_an_interrupted_study_continues_as_if_it_had_never_stopped(rows: int, tmp_path: Path) -> None:
     whole = carry_out(PLANNED, tmp_path / "whole")
@@ -379,6 +388,7 @@ def test_an_interrupted_study_continues_as_if_it_had_never_stopped(rows: int, tm
         assert (ours.path / "model.safetensors").read_bytes() == (theirs.path / "model.safetensors").read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["{", None, "checkpoint"])
 def test_a_damaged_run_is_trained_again_and_kept(damage: str | None, tmp_path: Path) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
@@ -401,6 +411,7 @@ def test_a_damaged_run_is_trained_again_and_kept(damage: str | None, tmp_path: P
     assert not damage or any("damaged: the study leaves that folder as it is" in line for line in shown.told)
 
 
+@pytest.mark.slow
 def test_a_finished_run_without_its_history_is_trained_again(tmp_path: Path) -> None:
     out, shown = carry_out(PLANNED[:1], tmp_path / "study"), Shown()
     (run,) = runs_of(out)
@@ -427,6 +438,7 @@ def test_a_study_that_cannot_begin_leaves_what_another_has_begun(
     assert theirs.exists()
 
 
+@pytest.mark.slow
 def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
     run = runs_of(out)[0]
@@ -440,6 +452,7 @@ def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path) -> None:
     assert shown.told[1] == "all-reduce: again, because an earlier version of manyhands did not record its code"
 
 
+@pytest.mark.slow
 def test_what_another_command_computes_is_left_to_it(tmp_path: Path) -> None:
     whole = carry_out(PLANNED, tmp_path / "whole")
     out, shown = carry_out(PLANNED[:1], tmp_path / "study"), Shown()
@@ -489,6 +502,7 @@ def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tm
             assert (tmp_path / "study" / name / file).read_bytes() == (tmp_path / "alone" / name / file).read_bytes()
 
 
+@pytest.mark.slow
 def test_other_folders_are_left_alone(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(UserError, match="is not empty, and not the folder of a study"):
@@ -496,6 +510,7 @@ def test_other_folders_are_left_alone(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
 
 
+@pytest.mark.slow
 def test_labels_distinguish_data_with_and_without_augmentation(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     loaded: list[bool] = []
 
@@ -509,6 +524,7 @@ def test_labels_distinguish_data_with_and_without_augmentation(monkeypatch: pyte
     assert loaded == [False, True]
 
 
+@pytest.mark.slow
 def test_runs_side_by_side_are_the_same_as_one_after_another(tmp_path: Path) -> None:
     failing = Specification(workers=2, epochs=5, lr=9e18, optimizer=SGD(weight_decay=9e18), batch_size=5)
     planned, folders, shown = [*PLANNED, failing], [tmp_path / "one", tmp_path / "two"], Shown()

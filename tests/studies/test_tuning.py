@@ -45,6 +45,7 @@ def compare(folder: Path, text: str = STUDY) -> int:
     return main(["compare", "--from", str(folder / "tuned.py"), "--out", str(folder / "out"), "--jobs", "1", "--quiet"])
 
 
+@pytest.mark.slow
 def test_trials_on_a_validation_task_do_not_say_test(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one_trial = STUDY.replace("(coarse, fine)", "(lambda run: [run],)").replace("(0, 100)", "(0,)")
     (tmp_path / "tuned.py").write_text(one_trial)
@@ -53,6 +54,7 @@ def test_trials_on_a_validation_task_do_not_say_test(tmp_path: Path, capsys: pyt
     assert [line.partition(": ")[2].split()[0] for line in lines] == ["validation"] * 2 + ["test"] * 2
 
 
+@pytest.mark.slow
 def test_the_best_trial_on_other_data_with_another_seed_is_compared(tmp_path: Path) -> None:
     assert compare(tmp_path) == 0
     study, trials = Contents.read([tmp_path / "out"]), Contents.read([tmp_path / "out" / "tuning"]).runs
@@ -70,6 +72,7 @@ def test_the_best_trial_on_other_data_with_another_seed_is_compared(tmp_path: Pa
     assert models == {file: file.stat().st_mtime_ns for file in tmp_path.rglob("model.safetensors")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "until"), [("epochs=9, until=0.5)", 0.5), ("epochs=9)\nTARGET = 0.5", None)])
 def test_with_a_target_the_fastest_trial_wins(setting: str, until: float | None, tmp_path: Path) -> None:
     text = STUDY.replace("epochs=1)", setting).replace("1e38, 0.005, 1e-6", "0.005, 1e-6")
@@ -81,6 +84,7 @@ def test_with_a_target_the_fastest_trial_wins(setting: str, until: float | None,
     assert {run.specification["until"] for run in Contents.read([tmp_path / "out"]).runs} == {until}
 
 
+@pytest.mark.fast_cases("TUNING = -TUNING = 1, -TUNING must be")
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
@@ -99,6 +103,7 @@ def test_mistakes_take_one_line(
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
@@ -143,6 +148,7 @@ def test_a_wrong_search_gives_one_line(lists: dict[str, list[float]], words: str
         search(lists, [Specification(strategy=one, lr=0.1) for one in (FedAvg(), FedProx())])
 
 
+@pytest.mark.slow
 def test_the_seeds_run_with_what_is_best_on_validation_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = Specification(task="mnist-mini/logistic", strategy=LocalSGD(), workers=2, samples=400, epochs=1)
     study = compare_runs([run], seeds=(0, 1), tune={"lr": [1e-5, 0.1]}, out=tmp_path, jobs=1)

@@ -22,6 +22,7 @@ def test_other_errors_keep_their_message() -> None:
         raise portable(Unknown("strange")) or AssertionError
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_a_copy_on_one_core_records_the_cores_of_the_machine() -> None:
     with pool_of_copies(1, stand_apart, own_cores()[:1]) as pool:

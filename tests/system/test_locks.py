@@ -85,6 +85,7 @@ def test_of_commands_that_begin_at_once_exactly_one_gets_the_folder(
             assert not os.listdir(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reach", ["all", pytest.param("nobody", marks=on_linux)])
 def test_on_its_host_the_folder_of_a_killed_command_is_free_at_once(
     reach: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -101,6 +102,7 @@ def test_on_its_host_the_folder_of_a_killed_command_is_free_at_once(
         assert list(tmp_path.iterdir()) == [claim]
 
 
+@pytest.mark.slow
 def test_another_host_has_the_folder_while_it_renews_its_claim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "LEASE", 1000)
     with owner(tmp_path, "node7", "nobody") as other:

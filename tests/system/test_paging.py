@@ -64,6 +64,7 @@ def test_zeros_are_zeros_where_another_tensor_was() -> None:
     assert not scratch.zeros([spill.LEAST], torch.float32).any()
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_used_tensors_leave_the_memory() -> None:
     before = used_memory()
@@ -73,6 +74,7 @@ def test_used_tensors_leave_the_memory() -> None:
     assert used_memory() - before < sum(tensor.nbytes for tensor in tensors) / 2
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 def test_a_mapped_checkpoint_leaves_the_memory_unless_it_was_changed(tmp_path: Path) -> None:
     save_file({str(number): torch.ones(2**10, 2**10) for number in range(16)}, tmp_path / "weights")

@@ -50,16 +50,19 @@ def default_encodings(code: str) -> list[int]:
     return lines
 
 
+@pytest.mark.slow
 def test_only_one_part_knows_the_system() -> None:
     found = [(name, one[0]) for name, code in sources(PACKAGE, "system/", LINUX) for one in OF_A_SYSTEM.finditer(code)]
     assert not found
 
 
+@pytest.mark.slow
 def test_every_system_can_import_the_package_and_the_tests() -> None:
     everything = [*sources(PACKAGE), *sources(ROOT / "tests", "system/pretend/")]
     assert not [name for name, code in everything if NOT_EVERYWHERE.search(code)]
 
 
+@pytest.mark.slow
 def test_text_has_an_encoding() -> None:
     assert not [(name, line) for name, code in sources(PACKAGE, LINUX) for line in default_encodings(code)]
 

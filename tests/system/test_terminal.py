@@ -35,6 +35,7 @@ terminal.console().print("a table", style="bold")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [80, 60, 132])
 def test_bars_fit_and_move(columns: int, tmp_path: Path) -> None:
     sent = in_a_terminal(["-c", BARS], tmp_path, columns=columns)
@@ -48,6 +49,7 @@ def test_bars_fit_and_move(columns: int, tmp_path: Path) -> None:
     assert sent.rindex(SHOW) > sent.rindex(HIDE)
 
 
+@pytest.mark.slow
 def test_no_color_takes_away_styles_and_a_dumb_terminal_all(tmp_path: Path) -> None:
     assert STYLE.search(in_a_terminal(["-c", BARS], tmp_path))
     plain = in_a_terminal(["-c", BARS], tmp_path, NO_COLOR="1")
@@ -56,12 +58,14 @@ def test_no_color_takes_away_styles_and_a_dumb_terminal_all(tmp_path: Path) -> N
     assert in_a_terminal(["-c", BARS], tmp_path, TERM="dumb") == "1/3 done\r\na table\r\n"
 
 
+@pytest.mark.slow
 def test_silence_and_other_places_than_a_terminal(tmp_path: Path) -> None:
     assert lines(in_a_terminal(["-c", BARS, "silent"], tmp_path)) == ["a table"]
     done = subprocess.run([sys.executable, "-c", BARS], capture_output=True, text=True, check=True)
     assert (done.stdout, done.stderr) == ("a table\n", "1/3 done\n")
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_a_terminal_as_it_was(tmp_path: Path) -> None:
     sent = in_a_terminal(
         ["-c", BARS], tmp_path, interrupt=lambda sent: "epochs" in sent, status=-2

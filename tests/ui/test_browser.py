@@ -18,7 +18,7 @@ from manyhands.system.network import LOOPBACK
 from manyhands.ui.server import Application, Server, bind
 from waiting import PATIENCE, until
 
-pytestmark = pytest.mark.xdist_group("browser")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
 TOKEN = "a-token-of-tests"
 
 
@@ -264,7 +264,6 @@ def test_errors_of_the_command_are_shown_next_to_their_field_too(page: Any, runn
     assert "unknown task 'mnist-mini/lenet6'" in error.inner_text()
 
 
-@pytest.mark.slow
 def test_a_run_is_started_seen_to_finish_and_another_one_stopped(page: Any, running: Running) -> None:
     page.goto(f"{running.base}/new")
     page.get_by_label("Workers").fill("2")
@@ -334,7 +333,6 @@ def test_a_lost_connection_comes_back(page: Any, running: Running) -> None:
     page.wait_for_selector("#lost", state="hidden")
 
 
-@pytest.mark.slow
 def test_the_states_of_sites_are_live_and_only_text(page: Any, running: Running, fake: ModuleType) -> None:
     image = "<img src=x onerror=alert(3)>"
     folder = fake.at_sites(fake.write_run(running.root / "real", "fedavg", workers=3, status="running"), why=image)

@@ -166,6 +166,7 @@ def filled(draw: st.DrawFn) -> dict[str, str]:
     return chosen
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(filled())
 def test_the_command_makes_the_same_specification(texts: dict[str, str]) -> None:
@@ -175,6 +176,7 @@ def test_the_command_makes_the_same_specification(texts: dict[str, str]) -> None
     assert parsed.specification == reading.value
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(filled())
 def test_a_specification_fills_in_a_form_that_means_it(texts: dict[str, str]) -> None:

@@ -66,6 +66,7 @@ def test_why_it_failed_is_kept(launcher: Launcher, reading: Reading, pretend: Ca
     assert job.state == "ended"
 
 
+@pytest.mark.slow
 def test_a_bug_is_reported_by_its_last_line(
     launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
 ) -> None:
@@ -135,6 +136,7 @@ def test_a_study_of_another_terminal_is_continued_there(launcher: Launcher, tmp_
         launcher.resume(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.unix
 def test_processes_that_ignore_signals_are_killed_at_the_end(
     launcher: Launcher, reading: Reading, pretend: Callable[[str], None], monkeypatch: pytest.MonkeyPatch

@@ -16,6 +16,7 @@ def stranger(application: Application) -> TestClient:
     return TestClient(application.guarded(TOKEN, PORT), base_url=HERE)
 
 
+@pytest.mark.fast_cases("-/", "-/compare")
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("token", ["", "wrong", TOKEN[:-1], f"{TOKEN}x", "é"])
 def test_without_the_token_requests_are_refused(stranger: TestClient, place: str, token: str) -> None:
@@ -96,6 +97,7 @@ def test_pages_load_nothing_from_elsewhere(client: TestClient) -> None:
     assert "http" not in client.get("/").text.replace("http://www.w3.org/2000/svg", "")
 
 
+@pytest.mark.slow
 def test_a_report_runs_its_scripts_but_reaches_nobody(client: TestClient) -> None:
     answer = client.get("/report?id=done")
     assert answer.status_code == 200
@@ -104,6 +106,7 @@ def test_a_report_runs_its_scripts_but_reaches_nobody(client: TestClient) -> Non
     assert "connect-src" not in policy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("id_", ["../outside", "/etc", "link", "leaky", "six/../../outside"])
 def test_a_path_outside_is_refused(client: TestClient, id_: str) -> None:
     for path in ("run", "whole", "compare"):

@@ -49,6 +49,7 @@ def test_a_run_under_way_misses_nothing_that_comes_at_the_end(client: TestClient
     assert [name for name, _, _ in content["tiles"]][:3] == ["Test accuracy", "Test loss", "Time"]
 
 
+@pytest.mark.slow
 def test_what_nodes_spent_is_known_from_the_checkpoint(client: TestClient, root: Path) -> None:
     checkpoint = root / "going" / "checkpoints" / "000005"
     checkpoint.mkdir(parents=True)
@@ -63,6 +64,7 @@ def test_what_nodes_spent_is_known_from_the_checkpoint(client: TestClient, root:
     assert client.get("/api/run", params={"id": "going"}).json()["nodes"] == []
 
 
+@pytest.mark.slow
 def test_a_damaged_run_has_a_page(client: TestClient) -> None:
     content = client.get("/api/run", params={"id": "damaged"}).json()
     (problem,) = content["problems"]
@@ -70,6 +72,7 @@ def test_a_damaged_run_has_a_page(client: TestClient) -> None:
     assert client.get("/api/whole", params={"id": "damaged"}).json() == {"figures": []}
 
 
+@pytest.mark.slow
 def test_damaged_files_of_a_run_are_named(client: TestClient, root: Path) -> None:
     (root / "done" / "partition.json").write_text("{")
     with (root / "done" / "history.jsonl").open("a") as file:
@@ -82,6 +85,7 @@ def test_damaged_files_of_a_run_are_named(client: TestClient, root: Path) -> Non
     assert content["figures"]
 
 
+@pytest.mark.slow
 def test_runs_are_compared_whatever_is_among_them(client: TestClient) -> None:
     ids = ["done", "going", "damaged", "six/single-0"]
     content = client.get("/api/compare", params={"id": ids}).json()
@@ -96,6 +100,7 @@ def test_runs_are_compared_whatever_is_among_them(client: TestClient) -> None:
     assert "task" not in differ
 
 
+@pytest.mark.slow
 def test_a_study_is_compared_by_its_name(client: TestClient) -> None:
     content = client.get("/api/compare", params={"id": "six", "scale": "time"}).json()
     assert content["study"]["title"] == "Six ways to share the training"
@@ -114,6 +119,7 @@ def test_nothing_ticked_is_nothing_to_compare(client: TestClient) -> None:
     assert client.get("/api/compare").json()["rows"] == []
 
 
+@pytest.mark.slow
 def test_reports_of_runs_and_of_a_study(client: TestClient) -> None:
     assert "Six ways to share the training" in client.get("/report", params={"id": "six"}).text
     both = client.get("/report", params={"id": ["done", "damaged"]}).text
@@ -123,6 +129,7 @@ def test_reports_of_runs_and_of_a_study(client: TestClient) -> None:
     assert client.get("/report").status_code == 404
 
 
+@pytest.mark.slow
 def test_names_are_escaped(client: TestClient) -> None:
     wicked = "deep/er/<script>alert(1)<"
     assert "<script>alert" not in client.get("/report", params={"id": wicked}).text
@@ -162,6 +169,7 @@ def test_what_is_sent_must_be_an_object(client: TestClient, content: bytes) -> N
     assert answer.json()["error"].startswith("the request is damaged: it must hold one JSON object")
 
 
+@pytest.mark.slow
 def test_a_run_is_filled_in_again(client: TestClient) -> None:
     like = client.get("/api/form", params={"like": "done"}).json()["like"]
     assert like["--strategy"] == "gossip"
@@ -204,6 +212,7 @@ def test_without_leave_nothing_can_be_started_or_stopped(root: Path, path: str) 
         assert reader.post("/api/check", json={"form": "train", "given": {}}, headers=headers).status_code == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -242,6 +251,7 @@ def test_runs_that_act_are_drawn_by_environment_steps_first(client: TestClient, 
     assert "Test loss" not in str(content["tiles"])
 
 
+@pytest.mark.slow
 def test_a_study_has_the_colours_and_the_sentence_of_its_report(
     client: TestClient, root: Path, fake: ModuleType
 ) -> None:

@@ -87,6 +87,7 @@ class TestKernel:
 
     pytestmark = on_linux
 
+    @pytest.mark.slow
     def test_what_runs_in_a_group_ends_with_it(self) -> None:
         groups = ControlGroups(2, 0.5, sorted(os.sched_getaffinity(0)))
         inside, outside = sleeper(), sleeper()
@@ -122,6 +123,7 @@ class TestKernel:
         groups.close()
         assert not any(group.exists() for group in groups.groups)
 
+    @pytest.mark.slow
     def test_groups_go_at_the_next_start_if_owner_and_cleanup_process_were_killed(self) -> None:
         program = (
             "import os; from manyhands.clusters.emulated_hosts.cgroups import ControlGroups; "

@@ -160,6 +160,7 @@ class TestHosts:
         assert all(len(each["cores"]) == 1 for each in seen)
         assert [each["local"] for each in seen] == [(0, 2), (0, 1), (1, 2)]
 
+    @pytest.mark.slow
     def test_all_that_processes_say_to_each_other_passes_the_links(self, pool: ProcessPool) -> None:
         """Two workers send each half of a vector of N numbers and receive the other, then again: 4 N bytes, and
         headers of 66 for each 1448; acknowledgements come on top, one for two segments at the most."""
@@ -185,6 +186,7 @@ class TestHosts:
         ]
         assert sorted(cores) == pool.hosts.cores[:2]
 
+    @pytest.mark.slow
     def test_a_rate_is_a_limit_and_can_be_changed(self, pool: ProcessPool) -> None:
         assert pool.hosts
         measured = {}
@@ -196,6 +198,7 @@ class TestHosts:
             assert 0 < measured[rate] <= rate
         assert measured[20 * MBIT] < measured[400 * MBIT]
 
+    @pytest.mark.slow
     def test_a_run_has_the_network_and_the_quotas_of_its_specification(self, pool: ProcessPool, tmp_path: Path) -> None:
         cluster = options(2, cpus=0.4, network="100Mbit/s", slow=("1:2",))
         specification = Specification(
@@ -219,6 +222,7 @@ class TestHosts:
             ("host1", "2000 10000\n"),
         } <= shown
 
+    @pytest.mark.slow
     def test_bytes_on_hosts_are_measured(self, tmp_path: Path) -> None:
         specification = Specification(
             task="mnist-mini/lenet5", strategy=AllReduce(), workers=2, epochs=1, cluster=options(2, network="300Mbit/s")
@@ -229,6 +233,7 @@ class TestHosts:
                 wire, measured = (node["bytes"][kind][direction] for kind in ("wire", "measured"))
                 assert abs(measured - wire) <= 0.05 * wire
 
+    @pytest.mark.slow
     def test_several_may_be_at_once(self) -> None:
         before = groups_of(os.getpid())
         with Hosts(2, 1e8) as one, Hosts(3, 1e7) as other:
@@ -238,6 +243,7 @@ class TestHosts:
             assert groups_of(os.getpid()) - before
         assert groups_of(os.getpid()) <= before
 
+    @pytest.mark.slow
     def test_a_delay_is_kept_or_refused(self) -> None:
         """Kernels without netem cannot delay."""
         before = groups_of(os.getpid())
@@ -257,6 +263,7 @@ class TestRemoval:
     pytestmark = emulated
     FLAGS = (*TWO_WORKERS, "--hosts", "2", "--network", "300Mbit/s", "--epochs", "100000", "--quiet")
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
     def test_after_an_exception(self, error: type[BaseException]) -> None:
         before, groups = set(namespaces().values()), groups_of(os.getpid())

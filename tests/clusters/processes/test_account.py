@@ -128,6 +128,7 @@ def test_clocks_of_several_machines_are_not_compared(hands: Hands, monkeypatch: 
     assert spans(account) == [("compute", 0, 60), ("exposed", 60, 90)]
 
 
+@pytest.mark.slow
 @given(
     starts=st.lists(st.integers(0, 100), min_size=1, max_size=6).map(sorted),
     lengths=st.lists(st.integers(0, 80), min_size=6, max_size=6),

@@ -19,6 +19,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = Processes(threads=1)
 
 
@@ -39,7 +41,6 @@ def weights(run: Path) -> Tensor:
     return torch.cat([tensor.flatten().double() for tensor in load_file(run / "model.safetensors").values()])
 
 
-@pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize(
     "strategy",
     ["all-reduce", "all-reduce:collective=ring", "fedavg:secure=true", "gossip", "parameter-server", "push-sum"],

@@ -105,7 +105,7 @@ def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: fl
     assert run.read_run()["status"] == "stopped"
 
 
-@pytest.mark.fast_cases("SIGINT")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGKILL"])
 def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(name: str, tmp_path: Path) -> None:
     number, folder = signal.Signals[name], tmp_path / "run"

@@ -146,6 +146,7 @@ def test_asynchronous_runs_go_on_after_a_node_was_killed(name: str, samples: int
     assert RunView.read(run.path).status == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.unix
 def test_a_node_that_is_killed_again_and_again_ends_the_run_and_is_named(tmp_path: Path) -> None:
     """Before another checkpoint was written, so that it would never end."""
@@ -238,6 +239,7 @@ def test_gloo_can_have_several_interfaces() -> None:
         Processes(interface=f"{name},none7").check(2)
 
 
+@pytest.mark.slow
 def test_a_training_that_diverges_stops_says_where_and_keeps_the_checkpoint_of_before(tmp_path: Path) -> None:
     """After the first round the weights are huge, but finite."""
     specification = specify(FedAvg(local_steps=2), task="mnist-mini/mlp", lr=1e3, rounds=3)
@@ -275,6 +277,7 @@ def check_world(specification: Specification, world: int) -> None:
     TorchrunBackend(ProcessRank(0, world, 0, world)).check(lab.prepare(specification))
 
 
+@pytest.mark.slow
 def test_torchrun_must_start_a_process_for_each_node() -> None:
     check_world(specify(workers=3), 3)
     check_world(specify(FedAvg(), workers=3), 4)

@@ -36,6 +36,7 @@ def specify(workers: int, **options: Any) -> Specification:
     return Specification(cluster=cluster, workers=workers, **(defaults | options))
 
 
+@pytest.mark.slow
 def test_results_come_by_rank_from_processes_that_stay(pool: ProcessPool) -> None:
     first, second = pool.call(jobs.whoami, "hello"), pool.call(jobs.whoami, "again")
     assert [answer[:3] for answer in first] == [("hello", rank, 3) for rank in range(3)]
@@ -48,6 +49,7 @@ def test_any_number_of_them_form_a_process_group(pool: ProcessPool, nodes: int) 
     assert pool.call(jobs.total, 1000, nodes=nodes) == [sum(range(nodes))] * nodes
 
 
+@pytest.mark.slow
 def test_they_start_in_the_environment_of_now(pool: ProcessPool, monkeypatch: pytest.MonkeyPatch) -> None:
     """And not in that of the process of which they are copies, which is as old as the first pool."""
     pool.call(jobs.total, 1, nodes=1)
@@ -61,6 +63,7 @@ def test_their_garbage_collector_skips_imported_modules(pool: ProcessPool) -> No
     assert pool.call(jobs.collector_visits_torch) == [False] * 3
 
 
+@pytest.mark.slow
 def test_a_pool_trains_what_new_processes_train(pool: ProcessPool, tmp_path: Path) -> None:
     (before,) = pool.call(jobs.whoami, "", nodes=1)
     rows: list[dict[str, Any]] = []
@@ -74,6 +77,7 @@ def test_a_pool_trains_what_new_processes_train(pool: ProcessPool, tmp_path: Pat
     assert pool.call(jobs.whoami, "", nodes=1) == [before]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="looks at /proc")
 def test_runs_leave_no_threads_or_files_behind(pool: ProcessPool, tmp_path: Path) -> None:
     """The idle threads of Gloo's groups would slow all later measurements."""
@@ -85,6 +89,7 @@ def test_runs_leave_no_threads_or_files_behind(pool: ProcessPool, tmp_path: Path
             assert files_now < files + 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "error", "text"),
     [
@@ -107,6 +112,7 @@ def test_a_failed_node_is_named_and_the_processes_start_again(
     assert {answer[3] for answer in pool.call(jobs.whoami, "")}.isdisjoint(pids)
 
 
+@pytest.mark.slow
 def test_what_does_not_fit_a_pool_is_refused(pool: ProcessPool, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="4 nodes need 4 processes, but the pool has 3"):
         pool.call(jobs.whoami, "", nodes=4)

@@ -25,7 +25,7 @@ from manyhands.strategies import LocalSGD
 from manyhands.system import network
 from waiting import until
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
 TRAIN = [
@@ -47,7 +47,6 @@ def assert_trained(folder: Path, scratch: Path) -> None:
         torch.testing.assert_close(tensor, simulated[name], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_torchrun_on_one_host(tmp_path: Path) -> None:
     command = [*TORCHRUN, "--standalone", "--nproc-per-node", "2", *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
@@ -87,7 +86,6 @@ def launched(*flags: str | Path, program: Sequence[str] = TRAIN[:2]) -> Iterator
         yield processes
 
 
-@pytest.mark.slow
 def test_the_processes_of_a_plain_launcher_share_one_run(tmp_path: Path) -> None:
     with launched("--epochs", "1", "--out", tmp_path / "run") as processes:
         outputs, complaints = zip(*(process.communicate() for process in processes), strict=True)
@@ -109,7 +107,6 @@ sys.exit(main())
 """manyhands, whose timeout counts only when a file exists"""
 
 
-@pytest.mark.slow
 def test_a_process_that_falls_silent_is_named_by_its_peer(tmp_path: Path) -> None:
     """Its connections stay open, as if its host had lost power."""
     run, lost = RunFolder(tmp_path / "run"), "node 1 at 127.0.0.1 is lost: no sign of life for 1 s (--cluster.timeout)"
@@ -138,7 +135,6 @@ sys.exit(main())
 """
 
 
-@pytest.mark.slow
 def test_a_second_sigterm_does_not_end_the_grace_under_a_launcher(tmp_path: Path) -> None:
     """Slurm can signal all processes, and torchrun passes its own signal on."""
     command = [sys.executable, "-c", TOLD_TWICE, *TRAIN[2:], "--grace", "300", "--out", tmp_path / "run"]
@@ -205,7 +201,6 @@ class Agents:
 
 
 @pytest.mark.namespaces
-@pytest.mark.slow
 def test_torchrun_on_two_hosts(hosts: tuple[str, str], tmp_path: Path) -> None:
     with Agents(hosts, tmp_path, [*TRAIN, "--epochs", "1"]) as agents:
         statuses, outputs, complaints = agents.end()
@@ -215,7 +210,6 @@ def test_torchrun_on_two_hosts(hosts: tuple[str, str], tmp_path: Path) -> None:
     assert_trained(tmp_path / "0", tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.namespaces
 def test_a_node_that_dies_on_another_host_is_named(hosts: tuple[str, str], tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "0")
@@ -231,7 +225,6 @@ def test_a_node_that_dies_on_another_host_is_named(hosts: tuple[str, str], tmp_p
     assert next(run.read_checkpoints())[0]["completed"] >= 1
 
 
-@pytest.mark.slow
 @pytest.mark.namespaces
 def test_calibrate_measures_the_link_between_two_hosts(hosts: tuple[str, str], tmp_path: Path) -> None:
     """A busy machine can make a link slower, but never faster. ``benchmarks/links.py`` shows how close it is."""
@@ -265,7 +258,6 @@ sys.exit(main())
 """
 
 
-@pytest.mark.slow
 def test_torchrun_restarts_a_run_whose_node_was_killed(tmp_path: Path) -> None:
     """The run goes on from its checkpoint; once it is finished, the same command has nothing to do."""
     (tmp_path / "killed_once.py").write_text(KILLED_ONCE)

@@ -138,6 +138,7 @@ def test_the_copy_of_a_message_is_freed_when_its_receiver_has_answered(wire: Wir
         assert len(wire._under_way[1]) == 1
 
 
+@pytest.mark.slow
 def test_messages_keep_their_order(wire: Wire) -> None:
     sizes = [2**20, 1, 2**16, SMALL // 4 - 2, SMALL // 4, 0, 3]
     for number, size in enumerate(sizes):
@@ -148,6 +149,7 @@ def test_messages_keep_their_order(wire: Wire) -> None:
         assert torch.equal(content, torch.full((size,), number))
 
 
+@pytest.mark.slow
 def test_messages_that_were_asked_for_keep_their_order(wire: Wire) -> None:
     """Large and small ones in turn, of which two are always on their way."""
 
@@ -200,6 +202,7 @@ def test_libuv_receives_exactly_as_much_as_was_sent(wire: Wire, sizes: list[int]
     assert lengths(irecv, recv) == lengths(isend) != []
 
 
+@pytest.mark.slow
 @pytest.mark.linux  # libuv does not notice it; the launcher does
 def test_a_peer_that_goes_away_is_named(wires: dict[bool, Wire]) -> None:
     """The last test of this file: it closes the other end."""
@@ -210,6 +213,7 @@ def test_a_peer_that_goes_away_is_named(wires: dict[bool, Wire]) -> None:
     assert "\n" not in str(loss.value)
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True)
 @given(
     kind=st.sampled_from(Kind),

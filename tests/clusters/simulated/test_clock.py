@@ -76,6 +76,7 @@ def test_cancelled_events_do_not_pile_up() -> None:
     assert clock.now == 10**9
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.data())
 def test_the_queue_is_a_sorted_list_without_the_cancelled(data: st.DataObject) -> None:

@@ -31,7 +31,7 @@ def run(collective: Collective, workers: int, numbers: int, mode: Any, folder: P
     return ledger, torch.stack([mean for _, mean in sorted(Meeting.seen, key=lambda pair: pair[0])])
 
 
-@pytest.mark.fast_cases(*(f"{collective}-{workers}" for collective in OWN for workers in (1, 2, 5)))
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 6, 7, 8])
 @pytest.mark.parametrize("collective", OWN, ids=str)
 def test_a_collective_as_a_whole_is_the_same_as_in_messages(
@@ -46,6 +46,7 @@ def test_a_collective_as_a_whole_is_the_same_as_in_messages(
         assert whole["seconds"] == single["seconds"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 3, 7])
 @pytest.mark.parametrize("numbers", [35, 840])
 def test_half_a_ring_as_a_whole_is_the_same_as_in_messages(workers: int, numbers: int, tmp_path: Path) -> None:
@@ -69,6 +70,7 @@ def test_half_a_ring_as_a_whole_is_the_same_as_in_messages(workers: int, numbers
     assert whole["seconds"] == single["seconds"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collective", OWN, ids=str)
 def test_where_one_comes_late_the_two_differ_a_little(collective: Collective, tmp_path: Path) -> None:
     """A whole begins when the last worker has come. Messages go as soon as they can: the sums of the others are formed
@@ -90,6 +92,7 @@ def test_where_one_comes_late_the_two_differ_a_little(collective: Collective, tm
     assert seconds("messages") == pytest.approx(seconds("rounds"), rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_backend_s_own_is_always_a_whole(tmp_path: Path) -> None:
     """It costs what a ring does."""
     (whole, mean), (single, other), (ring, _) = (
@@ -102,6 +105,7 @@ def test_the_backend_s_own_is_always_a_whole(tmp_path: Path) -> None:
     assert whole["seconds"] == ring["seconds"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collective", [Native(), *OWN], ids=str)
 def test_numbers_of_two_bytes_cost_half(collective: Collective, tmp_path: Path) -> None:
     class Half(Scripted):
@@ -115,6 +119,7 @@ def test_numbers_of_two_bytes_cost_half(collective: Collective, tmp_path: Path) 
     assert all(mean.dtype == torch.bfloat16 and mean.eq(1).all() for mean in Half.seen)
 
 
+@pytest.mark.slow
 def test_all_workers_wait_for_the_last_one(tmp_path: Path) -> None:
     class Late(Scripted):
         async def worker(self, node: Node) -> None:

@@ -39,6 +39,7 @@ class OneMessage(Scripted):
         await node.receive(0)
 
 
+@pytest.mark.slow
 def test_a_message_costs_its_sender_its_receiver_and_a_delay(tmp_path: Path) -> None:
     options = cluster(tmp_path, send_seconds=SEND, receive_seconds=RECEIVE, latency_seconds=LATENCY)
     ledger = simulate(OneMessage(), tmp_path / "run", cluster=options)
@@ -49,11 +50,13 @@ def test_a_message_costs_its_sender_its_receiver_and_a_delay(tmp_path: Path) -> 
     assert receiver["exposed_communication"] == pytest.approx(ledger["seconds"] - SEND)
 
 
+@pytest.mark.slow
 def test_headers_take_their_part_of_the_wire(tmp_path: Path) -> None:
     ledger = simulate(OneMessage(), tmp_path / "run", cluster=cluster(tmp_path, efficiency=0.5))
     assert ledger["seconds"] == pytest.approx(NETWORK + 2e-3)
 
 
+@pytest.mark.slow
 def test_a_transfer_stands_still_while_a_quota_is_used_up(tmp_path: Path) -> None:
     """Of a tenth of a core, half a core is needed: 2 ms at a time, in periods of 10 ms."""
     options = replace(cluster(tmp_path, network="1us", rendezvous=True, transfer_share=0.5), cpus=0.1)
@@ -116,6 +119,7 @@ def test_polls_fetch_what_is_offered(tmp_path: Path) -> None:
     assert ledger["nodes"][2]["bytes_received"] == 2 * SIZE
 
 
+@pytest.mark.slow
 def test_the_backend_s_collective_has_a_delay_of_its_own(tmp_path: Path) -> None:
     """All-reduce of four workers is six steps."""
     plain, slower = (
@@ -126,6 +130,7 @@ def test_the_backend_s_collective_has_a_delay_of_its_own(tmp_path: Path) -> None
     assert slower["seconds"] - plain["seconds"] == pytest.approx(steps * 6 * LATENCY)
 
 
+@pytest.mark.slow
 def test_all_workers_stand_still_while_one_has_used_up_its_quota(tmp_path: Path) -> None:
     """The processors' work of six steps of 1 ms comes first, then the wire, with half of each core."""
     options = cluster(tmp_path, network="1us", collective_processor_seconds=1e-3, collective_share=0.5)
@@ -135,6 +140,7 @@ def test_all_workers_stand_still_while_one_has_used_up_its_quota(tmp_path: Path)
     assert held["seconds"] > 2 * 50e-3  # each step's 6 ms of work fill six periods of a tenth of a core
 
 
+@pytest.mark.slow
 def test_the_backward_pass_is_slower_only_while_gradients_travel(tmp_path: Path) -> None:
     """A small model has one bucket, which is ready at the end: nothing travels behind its backward pass."""
     plain, slower = (
@@ -172,6 +178,7 @@ WEIGHTS = 4 * 61_706
 """bytes"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cpus", [0.3, 1.0])
 def test_hidden_communication_takes_its_processor_time_from_computing(cpus: float) -> None:
     """Gossip's exchange takes 2 ms, well within the gradient. Each worker sends and receives its weights once."""
@@ -179,10 +186,12 @@ def test_hidden_communication_takes_its_processor_time_from_computing(cpus: floa
     assert (costly - free) * cpus == pytest.approx(2 * WEIGHTS * 4e-9, rel=0.05)
 
 
+@pytest.mark.slow
 def test_without_quotas_threads_have_cores_of_their_own() -> None:
     assert steady_step("gossip", 0.0, transfer=TRANSFER) == steady_step("gossip", 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "gossip:order=adapt-then-combine"])
 def test_on_a_fast_link_the_processor_sets_the_pace(strategy: str) -> None:
     slow = TransferCosts(byte_seconds=4e-8)
@@ -191,6 +200,7 @@ def test_on_a_fast_link_the_processor_sets_the_pace(strategy: str) -> None:
     assert (costly - free) * 0.5 == pytest.approx(2 * WEIGHTS * 4e-8, rel=0.05)
 
 
+@pytest.mark.slow
 def test_a_transfer_begins_when_the_computing_thread_has_had_its_slice() -> None:
     """The wire needs 40 ms, longer than the gradient. First the receiver's thread waits, then the sender's."""
     at_once = steady_step("gossip", 1.0, "50Mbit/s")

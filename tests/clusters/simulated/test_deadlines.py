@@ -44,6 +44,7 @@ def figures(history: list[dict[str, Any]]) -> dict[str, float]:
     return {name: number for name, number in history[-1]["figures"].items() if number}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "end", "samples", "expected"),
     [
@@ -75,6 +76,7 @@ def weights(folder: Path) -> torch.Tensor:
     return torch.cat([tensors[name].flatten() for name in sorted(tensors)])
 
 
+@pytest.mark.slow
 def test_only_clients_that_reply_in_time_count(tmp_path: Path) -> None:
     """As if the other had never been asked; and nothing of a round that is over gets into the next."""
 
@@ -88,6 +90,7 @@ def test_only_clients_that_reply_in_time_count(tmp_path: Path) -> None:
     assert torch.equal(weights(tmp_path / "two"), weights(tmp_path / "one"))
 
 
+@pytest.mark.slow
 def test_a_round_that_nobody_is_in_time_for_changes_nothing(tmp_path: Path) -> None:
     history = run("fedavg:deadline=2ms", tmp_path / "run", rounds=3)
     assert times(history) == [0.0, 0.004, 0.008, 0.012]
@@ -95,6 +98,7 @@ def test_a_round_that_nobody_is_in_time_for_changes_nothing(tmp_path: Path) -> N
     assert figures(history) == {"late": 6, "skipped": 3}
 
 
+@pytest.mark.slow
 def test_replies_are_combined_in_the_order_of_ranks_whoever_comes_first(tmp_path: Path) -> None:
     """Bit for bit: with client 0 the slow one too, and as a round without a deadline has it."""
     run("fedavg:deadline=1s", tmp_path / "turned", rounds=2, slow=("0:3",))
@@ -104,6 +108,7 @@ def test_replies_are_combined_in_the_order_of_ranks_whoever_comes_first(tmp_path
     assert torch.equal(weights(tmp_path / "turned"), weights(tmp_path / "plain"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deadline", ["", "1s"])
 def test_the_server_does_not_wait_for_clients_that_drop_out(deadline: str, tmp_path: Path) -> None:
     """Its empty reply is there 1 ms after it has got the weights at 3 ms."""
@@ -118,6 +123,7 @@ def test_the_server_does_not_wait_for_clients_that_drop_out(deadline: str, tmp_p
     assert figures(history) == {"replies": 1, "dropped": 3, "skipped": 1}
 
 
+@pytest.mark.slow
 def test_what_is_halted_is_the_same_however_often_it_is_looked_at(tmp_path: Path) -> None:
     """Rounds end quietly, so that an evaluation finds nothing under way, and changes nothing."""
     often = run("fedavg:deadline=20ms", tmp_path / "often", rounds=4)
@@ -139,6 +145,7 @@ def replayed(order: dict[int, list[int]], folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder / "history.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_a_record_says_who_was_late_and_how_far_each_had_come(tmp_path: Path) -> None:
     """Server: the clock, client 0, nobody more in time; clients: the batches that each has done."""
     history = replayed({2: [7_000_000, 0, -1], 0: [4], 1: [2]}, tmp_path / "run")
@@ -174,6 +181,7 @@ def cohorts(monkeypatch: pytest.MonkeyPatch) -> list[list[int]]:
     return seen
 
 
+@pytest.mark.slow
 def test_only_those_who_are_available_are_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A round with one client takes 8 ms: client 0 for the first two of them, both for the third, then client 1.
 
@@ -205,6 +213,7 @@ def test_clients_drop_out_when_their_availability_ends(until: float, end: float,
     assert figures(history) == ({"replies": 1} if until > end else {"dropped": 1, "skipped": 1})
 
 
+@pytest.mark.slow
 def test_where_nobody_is_available_somebody_is_waited_for(tmp_path: Path) -> None:
     """The client leaves during the second round. The third begins when the trace does so again."""
     file = write(tmp_path / "trace.json", {"0": [[100, 100.01]], "1": [[100, 100.01]]})
@@ -214,6 +223,7 @@ def test_where_nobody_is_available_somebody_is_waited_for(tmp_path: Path) -> Non
     assert ledger["nodes"][2]["seconds"]["waiting"] > 1099.9
 
 
+@pytest.mark.slow
 def test_a_trace_that_ends_before_the_training_stops_it(tmp_path: Path) -> None:
     file = write(tmp_path / "trace.json", {"0": [[0, 0.001]], "1": []})
     with pytest.raises(
@@ -222,6 +232,7 @@ def test_a_trace_that_ends_before_the_training_stops_it(tmp_path: Path) -> None:
         run(f"fedavg:fraction=0.5,cohort=available:{file}", tmp_path / "run", rounds=2, slow=())
 
 
+@pytest.mark.slow
 def test_of_fewer_than_a_round_wants_all_are_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write(tmp_path / "trace.json", {"0": [[0, 1]], "1": [[0.008, 1]]})
     seen = cohorts(monkeypatch)
@@ -230,6 +241,7 @@ def test_of_fewer_than_a_round_wants_all_are_taken(tmp_path: Path, monkeypatch: 
     assert figures(history) == {"replies": 3}
 
 
+@pytest.mark.slow
 def test_a_day_that_each_client_begins_at_its_own_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of eight clients, on average; who is chosen is so at that time, and with another seed others are."""
     cohort = COHORTS.parse("diurnal:0.1,0.5")

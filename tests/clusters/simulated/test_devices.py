@@ -47,6 +47,7 @@ def test_another_seed_gives_other_jitter() -> None:
     assert first.jitter(0, 0) != second.jitter(0, 0)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=50)
 @given(before=st.lists(ranks, max_size=30), after=st.lists(ranks, max_size=30), ahead=st.integers(0, 600))
 def test_resumed_from_its_draws_it_goes_on_as_if_uninterrupted(before: list[int], after: list[int], ahead: int) -> None:

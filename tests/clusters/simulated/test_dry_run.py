@@ -51,6 +51,7 @@ class Everything(Scripted):
                 self.seen.append(await node.poll())
 
 
+@pytest.mark.slow
 def test_a_strategy_sees_shapes_and_types_as_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     result = dry_run(Everything())
@@ -89,6 +90,7 @@ def test_a_dry_run_notices_a_deadlock() -> None:
         dry_run(Waiting())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "pipeline", "tensor-parallel", "zero:stage=1"])
 @pytest.mark.linux
 def test_a_dry_run_needs_no_memory_for_the_weights(strategy: str) -> None:
@@ -106,6 +108,7 @@ def test_a_dry_run_needs_no_memory_for_the_weights(strategy: str) -> None:
     assert sum(held) == pytest.approx({"all-reduce": 2, "zero:stage=1": 3}.get(strategy, 1) * whole, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "mesh"),
     [
@@ -183,6 +186,7 @@ def test_uneven_workers_are_all_simulated(uneven: dict[str, Any], monkeypatch: p
     assert dry == lab.dry_run(specification, task=make_task(48))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "fedavg"])
 def test_the_matrix_products_of_muon_take_time(strategy: str) -> None:
     length = {"rounds": 1} if strategy == "fedavg" else {"epochs": 1}

@@ -81,6 +81,7 @@ def test_a_budget_beyond_the_machine_is_not_believed(tmp_path: Path, monkeypatch
         plan_memory(runtime("64GB"), tmp_path, threads=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [AllReduce(), Gossip()], ids=str)
 def test_the_gradients_of_a_small_model_do_not_pile_up_if_memory_is_short(
     strategy: Strategy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -119,6 +120,7 @@ def test_what_an_earlier_run_has_left_is_freed(on_disk: bool, tmp_path: Path, mo
         gc.enable()
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_fit_is_refused_and_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UserError, match=r"^the simulation needs at least 50\d kB of memory, but --memory is 300kB: "):
         lab.train(specify("300kB"), task=TASK, out=tmp_path / "run")
@@ -131,6 +133,7 @@ def test_a_run_that_cannot_fit_is_refused_and_leaves_nothing(tmp_path: Path, mon
         Simulated(memory="much")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("free", "spills"), [(10**9, False), (4 * 10**6, True)])
 def test_by_default_state_goes_to_disk_if_little_memory_is_free(
     free: int, spills: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -148,7 +151,7 @@ def by_resuming(folder: Path) -> None:
     lab.resume(folder, task=TASK, memory="1GB")
 
 
-@pytest.mark.fast_cases("by_repeating")
+@pytest.mark.slow
 @pytest.mark.parametrize("go_on", [by_repeating, by_resuming])
 def test_after_a_full_disk_the_run_goes_on_with_more_memory(
     go_on: Callable[[Path], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -99,6 +99,7 @@ def test_impossible_spreads(text: str) -> None:
 # ---- times
 
 
+@pytest.mark.slow
 def test_a_slow_client_takes_longer_and_its_server_does_not(tmp_path: Path) -> None:
     """Each averages two vectors of 1,000 numbers (24,000 bytes) and computes a gradient."""
 
@@ -141,6 +142,7 @@ class Ends(Scripted):
         await node.send(0, torch.zeros(10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("factors", "end"), [([1, 1], 0.004), ([4, 1], 0.010), ([1, 4], 0.010), ([0.5, 0.25], 0.003)])
 def test_the_narrower_end_decides(factors: list[float], end: float, tmp_path: Path) -> None:
     Ends.seen.clear()
@@ -149,6 +151,7 @@ def test_the_narrower_end_decides(factors: list[float], end: float, tmp_path: Pa
     assert Ends.seen == [end]
 
 
+@pytest.mark.slow
 def test_servers_have_the_nominal_link(tmp_path: Path) -> None:
     """To clients with links four times as fast, the weights go at the server's own rate: 2 ms for two of them."""
     links = HETEROGENEITIES.parse(f"file:{write(tmp_path / 'factors.json', [0.25, 0.25, 0.25])}")
@@ -159,6 +162,7 @@ def test_servers_have_the_nominal_link(tmp_path: Path) -> None:
 OWN = [kind() for name, kind in COLLECTIVES.items() if name != "native"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 3, 4, 6])
 @pytest.mark.parametrize("collective", OWN, ids=str)
 def test_a_collective_as_a_whole_takes_what_its_messages_take_over_uneven_links(
@@ -181,6 +185,7 @@ def test_a_collective_as_a_whole_takes_what_its_messages_take_over_uneven_links(
     assert all(mean.allclose(torch.full_like(mean, (workers - 1) / 2)) for mean in Meeting.seen)
 
 
+@pytest.mark.slow
 def test_a_slow_link_delays_the_all_reduce_of_all_workers(tmp_path: Path) -> None:
     """The backend's own, overlapped with the gradient or not: a ring, whose parts go over all links."""
     links = HETEROGENEITIES.parse(f"file:{write(tmp_path / 'factors.json', [1, 1, 5, 1])}")
@@ -193,6 +198,7 @@ def test_a_slow_link_delays_the_all_reduce_of_all_workers(tmp_path: Path) -> Non
     assert uneven["seconds"] == pytest.approx(steps * (0.001 + hops * (0.001 + 5 * part)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FedAvg(), AllReduce()], ids=str)
 def test_a_dry_run_takes_what_the_run_takes(strategy: Any, tmp_path: Path) -> None:
     cluster = Simulated(speeds=LogNormal(0.5), links=LogNormal(0.5), bandwidth="10Mbit/s")

@@ -21,6 +21,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
 

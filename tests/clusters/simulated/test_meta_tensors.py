@@ -38,6 +38,7 @@ def shapes(value: Any) -> Any:
     return [shapes(each) for each in value]
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.sampled_from([*OPERATIONS]), st.integers(2, 5), st.integers(3, 6))
 def test_every_operation_gives_the_shapes_that_torch_gives(name: str, rows: int, columns: int) -> None:

@@ -80,6 +80,7 @@ def rates_of(routes: Sequence[Sequence[int]], capacities: Sequence[float]) -> li
     return [rates[flow] for flow in range(len(routes))]
 
 
+@pytest.mark.slow
 @same_100
 @given(routings())
 def test_rates_are_those_of_rising_water(routing: Routing) -> None:
@@ -88,6 +89,7 @@ def test_rates_are_those_of_rising_water(routing: Routing) -> None:
     assert rates_of(routes, capacities) == pytest.approx([float(rate) for rate in exact.values()], rel=1e-9)
 
 
+@pytest.mark.slow
 @same_100
 @given(routings())
 def test_no_link_is_overfull_and_every_flow_has_a_bottleneck(routing: Routing) -> None:
@@ -105,6 +107,7 @@ def test_no_link_is_overfull_and_every_flow_has_a_bottleneck(routing: Routing) -
         )
 
 
+@pytest.mark.slow
 @same_100
 @given(traffic())
 def test_flows_are_delivered_when_exact_arithmetic_says(case: Traffic) -> None:
@@ -131,6 +134,7 @@ def crowds(draw: st.DrawFn) -> tuple[Network, list[Transfer]]:
     )
 
 
+@pytest.mark.slow
 def test_a_crowd_at_one_host_is_delivered_when_exact_arithmetic_says(monkeypatch: pytest.MonkeyPatch) -> None:
     """Pools, as they are made, joined, left and dissolved."""
     made: Counter[str] = Counter()
@@ -161,6 +165,7 @@ def test_a_crowd_at_one_host_is_delivered_when_exact_arithmetic_says(monkeypatch
     assert min(made.values()) > 30
 
 
+@pytest.mark.slow
 @same_100
 @given(traffic())
 def test_the_same_traffic_is_delivered_alike_at_any_time(case: Traffic) -> None:

@@ -146,6 +146,7 @@ def test_the_oracle_knows_the_times_of_two_flows_that_share_a_link() -> None:
     assert deliveries_on_whole_nanoseconds(network, transfers) == [1111, 614, 664]
 
 
+@pytest.mark.slow
 @each_kind
 def test_the_oracle_s_rates_are_max_min_fair(kind: Callable[..., Network]) -> None:
     """They are if and only if no link is overfull and each flow has a bottleneck: a full link where none is faster
@@ -159,7 +160,7 @@ def test_the_oracle_s_rates_are_max_min_fair(kind: Callable[..., Network]) -> No
             assert any(sum(on[link]) == capacities[link] and rates[flow] == max(on[link]) for link in route)
 
 
-@pytest.mark.fast_cases("in_racks")
+@pytest.mark.slow
 @each_kind
 def test_the_platforms_are_crowded(kind: Callable[..., Network]) -> None:
     """Most flows have to share, and shares differ: what follows would not be worth much otherwise."""
@@ -193,7 +194,7 @@ def test_rates_are_those_of_the_oracle(kind: Callable[..., Network]) -> None:
         assert rates == pytest.approx({flow: float(rate) for flow, rate in exact.items()}, rel=1e-12), seed
 
 
-@pytest.mark.fast_cases("in_racks")
+@pytest.mark.slow
 @each_kind
 def test_transfers_are_delivered_on_the_nanosecond_that_the_oracle_says(kind: Callable[..., Network]) -> None:
     """Binary fractions are good to 10⁻¹⁶ of a time: from ten seconds on, an end that is just on a nanosecond may be
@@ -204,7 +205,7 @@ def test_transfers_are_delivered_on_the_nanosecond_that_the_oracle_says(kind: Ca
             assert abs(time - expected) <= (0 if expected < 10 * NANO else 2), (seed, number)
 
 
-@pytest.mark.fast_cases("in_racks")
+@pytest.mark.slow
 @each_kind
 def test_ending_on_whole_nanoseconds_changes_no_more_than_it_must(kind: Callable[..., Network]) -> None:
     """Against fluid, whose flows end at any moment, within the bound that the oracle derives: for most 1 or 2 ns."""

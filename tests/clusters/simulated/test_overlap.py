@@ -13,6 +13,8 @@ from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
 
+pytestmark = pytest.mark.slow
+
 LENET = 4 * 61_706
 """bytes"""
 

@@ -26,6 +26,7 @@ def walk(share: float, phase: float, works: list[tuple[int, int]]) -> list[int]:
     return ends
 
 
+@pytest.mark.slow
 @given(
     share=SHARES,
     phase=st.integers(0, 99).map(lambda percent: percent / 100),

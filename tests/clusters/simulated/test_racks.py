@@ -16,6 +16,8 @@ from manyhands.nodes.collectives import COLLECTIVES, Collective
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce, Gossip, ParameterServer, Strategy
 
+pytestmark = pytest.mark.slow
+
 MODES = ["rounds", "messages"]
 
 

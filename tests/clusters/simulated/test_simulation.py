@@ -14,6 +14,7 @@ from manyhands.strategies import AllReduce, FedAvg, ParameterServer, Strategy
 from manyhands.strategies.parameter_server import CONSISTENCIES
 
 
+@pytest.mark.slow
 def test_a_small_message_does_not_overtake_a_large_one(tmp_path: Path) -> None:
     class Overtaking(Scripted):
         async def worker_0(self, node: Node) -> None:
@@ -46,6 +47,7 @@ def test_messages_of_different_senders_arrive_as_the_network_brings_them(tmp_pat
     assert Racing.seen == [1]
 
 
+@pytest.mark.slow
 def test_a_message_waits_until_its_receiver_asks_for_it(tmp_path: Path) -> None:
     class Choosy(Scripted):
         async def worker_0(self, node: Node) -> None:
@@ -63,6 +65,7 @@ def test_a_message_waits_until_its_receiver_asks_for_it(tmp_path: Path) -> None:
     assert Choosy.seen == [1_000_000, 1]
 
 
+@pytest.mark.slow
 def test_what_is_sent_is_what_it_was_when_it_was_sent(tmp_path: Path) -> None:
     class Hasty(Scripted):
         async def worker_0(self, node: Node) -> None:
@@ -78,6 +81,7 @@ def test_what_is_sent_is_what_it_was_when_it_was_sent(tmp_path: Path) -> None:
     assert Hasty.seen == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_transfer_takes_latency_and_bytes_over_bandwidth(tmp_path: Path) -> None:
     """8 MB at 1 Gbit/s = 64 ms, and 50 us until the first byte."""
 
@@ -124,6 +128,7 @@ class Leaving(Scripted):
                 await node.all_reduce(node.weights)  # leaving
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "places"),
     [
@@ -179,6 +184,7 @@ def test_an_all_reduce_of_two_thousand_workers(tmp_path: Path) -> None:
     assert {node["messages_sent"] for node in ledger["nodes"]} == {2 * 1999}
 
 
+@pytest.mark.slow
 def test_a_straggler_delays_only_nodes_that_wait_for_it(tmp_path: Path) -> None:
     """An epoch is a fixed number of gradients: the others make those that the straggler does not."""
 
@@ -195,6 +201,7 @@ def test_a_straggler_delays_only_nodes_that_wait_for_it(tmp_path: Path) -> None:
     assert asynchronous < 1.6
 
 
+@pytest.mark.slow
 def test_a_model_with_dropout_gives_the_same_result_again(tmp_path: Path) -> None:
     """Whoever has drawn from torch's generator in between."""
     task = make_task(model=lambda: nn.Sequential(nn.Linear(4, 64), nn.Dropout(0.5), nn.Linear(64, 2)))
@@ -205,6 +212,7 @@ def test_a_model_with_dropout_gives_the_same_result_again(tmp_path: Path) -> Non
     assert models[0] == models[1]
 
 
+@pytest.mark.slow
 def test_jitter_spreads_the_durations_but_not_the_results(tmp_path: Path) -> None:
     ledgers = [
         simulate(AllReduce(), tmp_path / str(jitter), workers=4, cluster=Simulated(jitter=jitter))
@@ -215,6 +223,7 @@ def test_jitter_spreads_the_durations_but_not_the_results(tmp_path: Path) -> Non
     assert models[0] == models[1]
 
 
+@pytest.mark.slow
 def test_evaluations_are_off_the_clock_and_change_nothing(tmp_path: Path) -> None:
     """Where all are equally fast; else they are also a moment at which everybody waits for the last."""
     for every in (1, 4):

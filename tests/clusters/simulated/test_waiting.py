@@ -11,6 +11,8 @@ from scripted import Scripted, make_task, simulate
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.node import Node
 
+pytestmark = pytest.mark.slow
+
 
 def spent(ledger: dict[str, Any], rank: int) -> dict[str, float]:
     seconds: dict[str, float] = ledger["nodes"][rank]["seconds"]

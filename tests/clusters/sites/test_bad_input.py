@@ -75,7 +75,7 @@ WRONG: dict[str, tuple[str, Tamper, Any, str]] = {
 }
 
 
-@pytest.mark.fast_cases("nan")
+@pytest.mark.slow
 @pytest.mark.parametrize("case", WRONG)
 def test_a_bad_reply_is_refused_and_changes_no_weight(case: str, tmp_path: Path) -> None:
     (strategy, tamper, kind, why), federation = WRONG[case], Federation(tmp_path)

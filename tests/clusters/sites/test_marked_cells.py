@@ -17,6 +17,8 @@ from manyhands.clusters.sites.site_worker import SiteWorker
 from manyhands.errors import RunError, UserError
 from waiting import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 MARK = "MARKED"
 FAILURES = {"south": UserError, "west": RunError, "east": KeyError}
 SERVER = "train --task table/logistic --strategy fedavg --rounds 2 --cluster sites --cluster.grace 0 --out run"
@@ -53,7 +55,6 @@ def join(name, dose="1.5"):
     return in_thread(lab.join, f"{name}.invite", task=f"{name}.csv/logistic")
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings(f"ignore:{MARK}")
 def test_the_mark_is_nowhere_at_the_server(server, frames, monkeypatch, capsys):
     def careless(worker, order):

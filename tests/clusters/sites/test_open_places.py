@@ -15,6 +15,7 @@ from manyhands.report.sites import untested
 from waiting import until
 
 
+@pytest.mark.slow
 def test_a_site_takes_an_open_place(tmp_path: Path) -> None:
     def come(row: dict[str, Any]) -> None:
         if row["completed"] == 1:

@@ -75,6 +75,7 @@ def test_another_model_is_refused() -> None:
     assert "its classes differ from those of the server" in compared(classes=("b", "a", "c"))
 
 
+@pytest.mark.slow
 def test_other_differences_are_named() -> None:
     for model in (partial(Net, drop=0.5), partial(Net, scale=2.0), Plus):
         assert compared(model=model) == ["model"]
@@ -87,6 +88,7 @@ def test_other_differences_are_named() -> None:
     assert compared(Halved()) == ["strategy"]
 
 
+@pytest.mark.slow
 def test_what_computes_the_same_is_no_difference() -> None:
     assert compared(model=Copy) == compared(model=partial(Net, shift=1 + 1e-6)) == compared(classes=3) == []
     assert compared(optimizer=lambda net: torch.optim.Adam(net.parameters(), lr=1e-3)) == []
@@ -104,6 +106,7 @@ def test_classes_that_a_site_lacks_do_not_silently_shift_the_others() -> None:
     assert "the Dataset numbers its classes as dog, fox" in note
 
 
+@pytest.mark.slow
 def test_both_sides_say_what_differs_and_the_site_all_that_leaves(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +122,7 @@ def test_both_sides_say_what_differs_and_the_site_all_that_leaves(
     assert "loss and accuracy and size on 9 test and 12 validation samples" in told
 
 
+@pytest.mark.slow
 def test_the_server_and_a_site_each_say_what_they_know(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     federation = Federation(tmp_path, NAMES[:1])
     federation.train(specified("fedavg", 1, workers=1, kernels="torch"))

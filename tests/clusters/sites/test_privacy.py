@@ -92,7 +92,7 @@ def test_the_seed_does_not_give_the_noise(tmp_path: Path) -> None:
         lab.replay(tmp_path / "a" / "real", task=site("north"))
 
 
-@pytest.mark.fast_cases("1.0")
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [1.0, 3e38])
 def test_the_server_clips_and_gives_each_site_the_same_weight(tmp_path: Path, value: float) -> None:
     specification = specified(f"fedavg:{ALMOST_NO_NOISE}", 1)
@@ -152,6 +152,7 @@ def test_a_round_that_is_repeated_after_a_crash_counts_again(tmp_path: Path) -> 
     assert (facts["repeated_rounds"], facts["epsilon"]) == (1, epsilon(2.0, 1.0, 4, 1e-5))
 
 
+@pytest.mark.slow
 def test_the_budget_survives_any_number_of_crashes(tmp_path: Path) -> None:
     class Folder(RunFolder):
         def read_run(self) -> dict[str, Any]:

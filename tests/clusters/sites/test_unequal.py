@@ -10,6 +10,8 @@ from manyhands import Task, lab
 from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
 
+pytestmark = pytest.mark.slow
+
 CLASSES = {"north": torch.arange(9) % 3, "south": torch.arange(10) % 2, "west": torch.ones(11, dtype=torch.int64)}
 
 

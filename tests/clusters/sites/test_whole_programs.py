@@ -10,6 +10,8 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 
+pytestmark = pytest.mark.slow
+
 
 def in_turn(model, optimizers, batch):
     for optimizer in optimizers:
@@ -32,7 +34,6 @@ WEIGHTED = {"loss": nn.CrossEntropyLoss(torch.tensor([0.3, 1, 9]))}
 NORTH = DataLoader(TensorDataset(*TRAIN["north"]), 4, sampler=WeightedRandomSampler(range(22), 33), drop_last=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "fields", "options"),
     [

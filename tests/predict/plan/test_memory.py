@@ -16,11 +16,12 @@ from manyhands.predict.plan.commands import train_options
 from manyhands.predict.plan.layout import ParallelLayout, read_layout
 from manyhands.predict.plan.memory import needs_of
 
+pytestmark = pytest.mark.slow
+
 TASK = "addition/gpt:layers=4,width=192,heads=2"
 LAYOUTS = ("data=2", "data=2,zero=1", "data=2,zero=2", "data=2,zero=3", "pipeline=2", "tensor=2")
 
 
-@pytest.mark.slow
 def test_the_command_holds_what_the_plan_counts(tmp_path, monkeypatch):
     job, cluster, shares = job_of(find_model(TASK, None), 1, 2, batch=2), Processes(threads=1), {}
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)

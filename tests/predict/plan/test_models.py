@@ -33,11 +33,13 @@ def test_the_well_known_sizes(name: str) -> None:
     assert find_model(name, None).parameters == pytest.approx(SIZES[name], rel=1e-3)
 
 
+@pytest.mark.slow
 def test_only_the_first_mistral_has_a_sliding_window() -> None:
     first, third = (find_model(f"mistralai/Mistral-7B-v0.{n}", 32_768).blocks[1].work.attention for n in (1, 3))
     assert first / third == pytest.approx(1 - (7 / 8) ** 2)
 
 
+@pytest.mark.slow
 def test_a_shape_counts_as_its_task_computes() -> None:
     shape = llama(2, 64, 4, 2, 96, 100).model("small", 32)
     traced = find_model(shape.task, None)

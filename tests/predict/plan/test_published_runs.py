@@ -48,6 +48,7 @@ def test_a_llama_on_h100s() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_gpt_3_with_megatron() -> None:
     """Korthikanti et al. 2022, table 5. No fit has seen this run."""
     job = job_of(gpt(96, 12_288, 96, 51_200, 2048).model("gpt", 2048), 8, 8, "1600Gbit/s", batch=64)

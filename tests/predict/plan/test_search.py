@@ -25,6 +25,7 @@ from manyhands.predict.plan.transformer import SHAPES
 from manyhands.strategies import parse_strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("network", ["1Gbit/s", "400Gbit/s"])
 def test_bounds_skip_nothing_better(network: str) -> None:
     job = job_of(hosts=2, per_host=2, network=network, batch=32, gpu="rtx4090")
@@ -48,6 +49,7 @@ def simulate(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return counted
 
 
+@pytest.mark.slow
 def test_the_chart_has_the_best_plan_of_each_rate_without_simulating_all(simulate: Mock) -> None:
     job = job_of(hosts=4, per_host=1, batch=8)
     layouts = [
@@ -77,6 +79,7 @@ def test_the_chart_chooses_micro_batches_again() -> None:
     assert "recompute=none" in rows[-1]["layout"]
 
 
+@pytest.mark.slow
 def test_the_chart_does_not_simulate_a_long_pipeline_again(simulate: Mock) -> None:
     job = job_of(SHAPES["llama-2-7b"].model("llama", 2048), hosts=8, network="100Gbit/s", batch=32)
     plan = PredictedPlan.of(job, ParallelLayout(pipeline=32))
@@ -98,6 +101,7 @@ def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -
     simulate.assert_not_called()
 
 
+@pytest.mark.slow
 def test_the_plan_with_room_is_what_a_search_with_less_memory_finds() -> None:
     job, given = job_of(SHAPES["llama-3.1-8b"].model("llama", 2048), hosts=1, per_host=8, batch=64), {"chunks": 1}
     plans = search(job, given).plans
@@ -106,6 +110,7 @@ def test_the_plan_with_room_is_what_a_search_with_less_memory_finds() -> None:
     assert with_room(job, plans) == search(smaller, given).plans[0]
 
 
+@pytest.mark.slow
 def test_every_mesh_is_ranked_or_refused() -> None:
     plans, refused = search(job_of(SHAPES["gpt2"].model("gpt2", 128), hosts=2, per_host=8, batch=16), {})
     meshes = {(one.tensor, one.pipeline) for one in (*(plan.layout for plan in plans), *dict(refused))}

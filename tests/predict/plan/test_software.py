@@ -48,6 +48,7 @@ def test_a_shape_has_the_adapters_of_peft(layers, targets):
     assert (model.trained, model.parameters) == adapted.get_nb_trainable_parameters()
 
 
+@pytest.mark.slow
 def test_a_task_with_adapters_counts_like_its_shape():
     shape = replace(llama(2, 64, 4, 2, 96, 100), tied=True)
     counted, traced = shape.model("", 32, Lora(2)), find_model(shape.model("", 32).task, None, Lora(2))
@@ -81,6 +82,7 @@ def test_the_kernels_follow_the_option_and_not_the_model_type(tmp_path):
     assert widths["mixtral"] > 2 > widths["olmo2"]
 
 
+@pytest.mark.slow
 def test_the_kinds_of_convolutions():
     def model():
         layers = nn.Conv2d(3, 8, 3, 2, 1), nn.Conv2d(8, 8, 3, 1, 1, groups=8), nn.Conv2d(8, 8, 3, 1, 1)
