@@ -21,7 +21,7 @@ import threading
 from functools import cache
 from types import ModuleType
 
-STREAMS = (0, 1, 2)
+STREAMS = ("stdin", "stdout", "stderr")
 ENVIRONMENT = dict(os.environ)
 """of the server: no test has changed it yet"""
 
@@ -52,7 +52,7 @@ def ask(address: str, arguments: list[str]) -> int:
     request = {"arguments": arguments, "folder": os.getcwd(), "environment": dict(os.environ)}
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(address)
-        socket.send_fds(connection, [b"\n"], STREAMS)
+        socket.send_fds(connection, [b"\n"], range(len(STREAMS)))
         connection.sendall(json.dumps(request).encode() + b"\n")
         return int(connection.makefile().read())
 
@@ -92,14 +92,23 @@ def _answer(connection: socket.socket) -> None:
             os._exit(0)
 
     connection.close()
-    for stream, number in zip(streams, STREAMS, strict=True):
-        os.dup2(stream, number)
-        os.close(stream)
-    sys.stdout = sys.__stdout__ = open(1, "w", encoding=sys.stdout.encoding, closefd=False)  # noqa: SIM115
+    _take(streams)
     os.chdir(request["folder"])
     os.environ.clear()
     os.environ.update(request["environment"])
     _run(request["arguments"])
+
+
+def _take(streams: list[int]) -> None:
+    """Make these the standard streams. Python's objects are made anew, because they know the kind of their files."""
+    for number, name in enumerate(STREAMS):
+        os.dup2(streams[number], number)
+        os.close(streams[number])
+        old = getattr(sys, name)
+        new = open(number, old.mode, encoding=old.encoding, errors=old.errors, closefd=False)  # noqa: SIM115
+        new.reconfigure(line_buffering=old.line_buffering)
+        setattr(sys, name, new)
+        setattr(sys, f"__{name}__", new)
 
 
 def _kill_when_closed(connection: socket.socket, program: int) -> None:

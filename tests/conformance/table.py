@@ -74,8 +74,8 @@ EXTRA = {
 ON_DATA = [name for name, strategy in STRATEGIES.items() if not strategy.algorithm]
 """all strategies but those that need environments, which have tests of their own: see ``test_acting``"""
 VARIANTS = [*ON_DATA, *(f"{name}:{options}" for name, several in EXTRA.items() for options in several)]
-FAST = ("all-reduce", "gossip", "diloco", "fedavg", "scaffold", "parameter-server:consistency=async")
-"""one variant of each family, for the fast tests"""
+TYPICAL = ("all-reduce", "gossip", "diloco", "fedavg", "scaffold", "parameter-server:consistency=async")
+"""one variant of each family"""
 SYNCHRONOUS = [variant for variant in VARIANTS if not parse_strategy(variant).order_matters]
 LOOSE = {"all-reduce:compression=bf16": 1e-2, "all-reduce:compression=powersgd:2": 1e-3}
 """synchronous variants of which the last bit depends on the backend's order of summing: how far apart they may end"""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
-from table import FAST, VARIANTS, Interrupt, Run, craft, specify, task_of, train
+from table import TYPICAL, VARIANTS, Interrupt, Run, craft, specify, task_of, train
 from torch import Tensor, nn
 from toys import Dropped, Normed, Plain, Spared, toy
 
@@ -65,7 +65,7 @@ def content(run: Run) -> dict[str, bytes]:
     return {str(file.relative_to(run.folder)): file.read_bytes() for file in files}
 
 
-@pytest.mark.parametrize("variant", [variant for variant in VARIANTS if ":" not in variant or variant in FAST])
+@pytest.mark.parametrize("variant", [variant for variant in VARIANTS if ":" not in variant or variant in TYPICAL])
 def test_saving_memory_changes_nothing(variant: str, both: Both) -> None:
     specification = specify(variant, workers=4, cluster=UNEVEN, optimizer=craft(variant), evaluate_early=False)
     plain, frugal = both(specification, task_of(variant, Normed, 64))

@@ -12,8 +12,6 @@ from manyhands.strategies import STRATEGIES, parse_strategy
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = DOCS / "strategies"
-MEASURED = ("compression", "large-models")
-"""pages whose tables come from dry runs of large models"""
 sys.path.insert(0, str(DOCS))
 
 import draw  # noqa: E402
@@ -35,6 +33,7 @@ def test_a_page_has_the_facts_from_the_code(name: str) -> None:
         assert f"<!-- {block} -->\n" in text(name)
 
 
+@pytest.mark.every_case
 @pytest.mark.fast_cases("ad-psgd", "all-reduce")
 @pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.stem)
 def test_what_follows_from_the_code_is_up_to_date(page: Path) -> None:
