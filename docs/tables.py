@@ -27,13 +27,13 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import duration, listed, size
-from manyhands.report.reproduction import HEADER, rows, summary
 from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Single, Strategy, formula, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.studies import reproduction
-from manyhands.tasks.acting.task import learning_by
+from manyhands.studies.reproduction_tables import HEADER, rows, summary
 from manyhands.tasks.models import build
 from manyhands.tasks.registry import outline_task
+from manyhands.tasks.task import learning_by
 from manyhands.updates.compression import COMPRESSIONS as FAMILY
 
 DOCS = Path(__file__).parent

@@ -10,11 +10,11 @@ import pytest
 
 from manyhands import progress
 from manyhands.errors import RunError
-from manyhands.experiment.recorder import Follower, Row, RunProgress, Starter
 from manyhands.experiment.specification import Specification
 from manyhands.progress import Forecast, Saying, Watcher, counting
 from manyhands.system import terminal
 from manyhands.system.terminal import Bar
+from manyhands.trainer.callback import Row, RunProgress
 
 SPECIFICATION = Specification(workers=2, epochs=4)
 ROW: Row = {"test_accuracy": 0.5, "seconds": 1.0, "completed": 3}
@@ -59,8 +59,7 @@ def test_between_rows_a_gauge_moves_the_run_and_all_of_them(opened: list[Bar]) -
     watcher = Watcher(4, whole)
     for _ in range(2):
         with watcher.run("gossip", SPECIFICATION) as observe:
-            assert isinstance(observe, Follower)
-            observe.follow(map(RunProgress, [0.0, 0.25, 0.5]).__next__)
+            observe.on_train_begin({}, map(RunProgress, [0.0, 0.25, 0.5]).__next__)
             for _ in range(3):
                 opened[-1].look()
                 whole.look()
@@ -73,8 +72,7 @@ def test_between_rows_a_gauge_moves_the_run_and_all_of_them(opened: list[Bar]) -
 def test_an_evaluation_shows_how_far_it_is(opened: list[Bar]) -> None:
     seen = [RunProgress(0.5, 3000, 10_000), RunProgress(0.5, 10_000, 10_000)]
     with Watcher(1, Bar("", 1, "runs")).run("gossip", SPECIFICATION) as observe:
-        assert isinstance(observe, Follower)
-        observe.follow(iter(seen).__next__)
+        observe.on_train_begin({}, iter(seen).__next__)
         opened[0].look()
         assert opened[0].state == "evaluating 3,000 of 10,000"
         observe(ROW)
@@ -86,8 +84,7 @@ def test_runs_that_differ_in_the_seed_warn_once(capsys: pytest.CaptureFixture[st
     watcher = Watcher(0, Bar("all", 3, "runs"))
     for specification in (SPECIFICATION, replace(SPECIFICATION, seed=1), replace(SPECIFICATION, lr=9)):
         with watcher.run("gossip", specification) as observe:
-            assert isinstance(observe, Starter)
-            observe.start({"warnings": [f"seed {specification.seed}"]}, resumed=False)
+            observe.on_start({"warnings": [f"seed {specification.seed}"]}, resumed=False)
     assert capsys.readouterr().err == "manyhands: warning: gossip: seed 0\n" * 2
 
 
@@ -158,8 +155,7 @@ def test_a_log_is_told_of_a_long_run_before_its_first_evaluation(monkeypatch: py
     monkeypatch.setattr(terminal, "tell", lambda line: (lines.append(line), told.set()))
     assert not terminal.is_watched()
     with Watcher(1, Bar("", 1, "runs")).run("gossip", SPECIFICATION) as observe:
-        assert isinstance(observe, Follower)
-        observe.follow(look)
+        observe.on_train_begin({}, look)
         told.wait()
     (line,) = lines
     assert "this run will take about 17 hours" in line
@@ -183,7 +179,7 @@ def test_a_log_is_told_every_five_minutes_how_far_a_run_is(has_bar, monkeypatch)
     monkeypatch.setattr(terminal, "tell", lines.append)
     with Watcher(1, Bar("", 1, "runs")).run("gossip", SPECIFICATION) as observe:
         monkeypatch.setattr(terminal, "is_watched", lambda: has_bar)
-        observe.follow(look)
+        observe.on_train_begin({}, look)
         over.wait()
     said = "gossip: 50 % trained after 10 min; at the last evaluation, test accuracy 50.00\u00a0%"
     assert lines == ([] if has_bar else ["gossip: 25 % trained after 5 min", said])

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from manyhands.tasks.acting.environments import Environment as Environment
     from manyhands.tasks.acting.task import acting_task as acting_task
     from manyhands.tasks.registry import load_task as load_task
-    from manyhands.tasks.tables.schema import Schema as Schema
+    from manyhands.tasks.schema import Schema as Schema
     from manyhands.tasks.task import Metric as Metric
     from manyhands.tasks.task import Task as Task
     from manyhands.trained.model import load_model as load_model
@@ -58,7 +58,7 @@ _HOMES = {
     "RunError": "manyhands.errors",
     "RunPath": "manyhands.runs.reading",
     "RunView": "manyhands.runs.reading",
-    "Schema": "manyhands.tasks.tables.schema",
+    "Schema": "manyhands.tasks.schema",
     "Simulated": "manyhands.experiment.cluster",
     "Sites": "manyhands.experiment.cluster",
     "Specification": "manyhands.experiment.specification",

@@ -29,12 +29,11 @@ from manyhands.system.capacity import check_processes
 from manyhands.system.device import read_device
 from manyhands.system.machine_memory import check_memory
 from manyhands.system.paging import is_paging, paged
-from manyhands.tasks.acting.task import learning_by
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.registry import load_task
+from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.sources import Items
-from manyhands.tasks.tables.schema import SCHEMA, Schema
-from manyhands.tasks.task import Metric, Task
+from manyhands.tasks.task import Metric, Task, learning_by
 from manyhands.training.inspection.adoption import Adopted, adopt, made_once
 from manyhands.training.inspection.examination import examine
 from manyhands.training.inspection.models import structure

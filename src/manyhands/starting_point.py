@@ -10,8 +10,8 @@ from manyhands import lab
 from manyhands.experiment.runtime import Runtime
 from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
-from manyhands.tasks.models.shapes import copy_of
 from manyhands.tasks.sampler import Batch, TurnSampler
+from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.task import Task
 
 

@@ -21,14 +21,13 @@ from manyhands.advice.question import Device, Question
 from manyhands.advice.step import measure_step
 from manyhands.advice.trials import Trial, Trials
 from manyhands.cli.main import main
-from manyhands.clusters.backend import backend_of
-from manyhands.clusters.run import run_experiment
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import UserError
 from manyhands.predict.networks import parse_network
 from manyhands.report.advice import advice_sheet
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.targets import seconds_to_target
+from manyhands.trainer.trainer import Trainer
 
 pytestmark = pytest.mark.usefixtures("early")
 
@@ -207,7 +206,7 @@ def test_runs_that_share_an_examination_give_the_weights_of_their_commands(mine:
         run = replace(asked.specification(setting, NOMINAL), seed=seed, lr=0.01 * (1 + seed))
         shared = asked.preparations.prepare(run)
         assert shared.task.profile is asked.alone.task.profile
-        run_experiment(shared, backend_of(run.cluster), tmp_path / f"shared{seed}", None)
+        Trainer(tmp_path / f"shared{seed}").run(shared)
         folders = tmp_path / f"shared{seed}", lab.train(run, task=asked.task, out=tmp_path / f"own{seed}")
         torch.testing.assert_close(*(RunFolder(one).read_model() for one in folders), rtol=0, atol=0)
 

@@ -12,11 +12,11 @@ import pytest
 from briefed import without_briefing
 from manyhands import progress
 from manyhands.cli.main import main
-from manyhands.experiment.recorder import Observer, Row
 from manyhands.experiment.specification import Specification, read_specification
 from manyhands.lab import train
 from manyhands.runs.folder import RunFolder
 from manyhands.system.terminal import Bar
+from manyhands.trainer.callback import Observer, Row
 
 pytestmark = pytest.mark.slow
 

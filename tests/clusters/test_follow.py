@@ -12,10 +12,10 @@ from jobs import Slow, SlowToTrain
 
 from manyhands import lab
 from manyhands.experiment.cluster import Cluster, Processes, Simulated
-from manyhands.experiment.recorder import Row, RunProgress
 from manyhands.experiment.specification import Specification
 from manyhands.strategies import LocalSGD, ParameterServer, Strategy
 from manyhands.tasks.task import Task
+from manyhands.trainer.callback import Row, RunProgress
 
 pytestmark = pytest.mark.slow
 

@@ -4,10 +4,10 @@ from functools import partial
 
 import torch
 
-from manyhands.tasks.datasets.texts import IGNORED
 from manyhands.tasks.models.llama import llama
 from manyhands.tasks.models.text import next_character
 from manyhands.tasks.task import Task
+from manyhands.tasks.tokens import IGNORED
 
 SAMPLES, CONTEXT, TOKENS, WIDTH, LAYERS = 32, 4, 11, 8, 2
 

@@ -16,7 +16,7 @@ from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.optim.optimizers import SGD, AdamW
-from manyhands.tasks.models.shares import columns, rows
+from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.partition import PARTITIONS

@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from manyhands import Specification, StartingPoint, Task, lab
+from manyhands._compat.revisions import IN_BLOCKS, REVISIONS
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.placement import Architecture
-from manyhands.experiment.revisions import IN_BLOCKS, REVISIONS
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.training.inspection import models
 from manyhands.training.mesh import Mesh

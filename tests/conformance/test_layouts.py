@@ -17,7 +17,7 @@ from emulated_gpu import emulated_gpu
 from manyhands import Specification, StartingPoint, Task, lab
 from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.ledger import Ledger
-from manyhands.tasks.datasets.texts import IGNORED
+from manyhands.tasks.tokens import IGNORED
 from manyhands.training.mesh import Mesh
 
 pytestmark = pytest.mark.slow

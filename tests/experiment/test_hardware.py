@@ -9,11 +9,12 @@ from torch import nn
 
 from emulated_gpu import emulated_gpu
 from manyhands import Specification, Task, lab
+from manyhands._compat import revisions
 from manyhands.clusters.simulated import simulation
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.errors import RunError
-from manyhands.experiment import hardware, revisions, runtime
+from manyhands.experiment import hardware, runtime
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.hardware import PLAIN_CPU, Hardware, choose_hardware
 from manyhands.runs.folder import RunFolder

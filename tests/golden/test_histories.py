@@ -1,6 +1,6 @@
 """The results of a few small runs, which a refactoring may not change.
 
-Never edit a number here. If a fix is meant to change results, append a revision to `manyhands.experiment.revisions`,
+Never edit a number here. If a fix is meant to change results, append a revision to `manyhands._compat.revisions`,
 and put the new results into ``REVISED`` under its number. They only count for the runs that the revision says it
 concerns.
 """

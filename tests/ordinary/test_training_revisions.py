@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from manyhands import RunView, Task, lab, train
-from manyhands.experiment.revisions import revised
+from manyhands._compat.revisions import revised
 from manyhands.experiment.source import own_changes, source_of
 from own_loop import DATA, mlp, sgd, specify
 

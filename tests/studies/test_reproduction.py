@@ -6,7 +6,6 @@ from types import ModuleType
 
 import pytest
 
-from manyhands.report.reproduction import rows, summary
 from manyhands.runs.statistics import Estimate
 from manyhands.studies.reproduction import (
     Published,
@@ -17,6 +16,7 @@ from manyhands.studies.reproduction import (
     reproductions,
     verdict,
 )
+from manyhands.studies.reproduction_tables import rows, summary
 
 KNOWN = reproductions()
 

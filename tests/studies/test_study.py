@@ -18,7 +18,6 @@ from hypothesis import strategies as st
 
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.recorder import Observer
 from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
@@ -53,6 +52,7 @@ from manyhands.studies.grid import (
 from manyhands.studies.study import run_study
 from manyhands.tasks.partition import Dirichlet, Iid
 from manyhands.tasks.task import Samples, Task
+from manyhands.trainer.callback import Observer
 from waiting import until
 
 BASE = Specification(epochs=2)

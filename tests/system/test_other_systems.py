@@ -26,8 +26,8 @@ from manyhands.experiment.cluster import Processes
 from manyhands.strategies import STRATEGIES
 from manyhands.studies.jobs import count_jobs
 from manyhands.system import cores, files, forks, network, shell, terminal
+from manyhands.tasks.names import parse_name
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.tasks.registry import parse_name
 
 Pretend = Callable[..., None]
 

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Specification
-from manyhands.experiment.revisions import REVISIONS
+from manyhands._compat.revisions import REVISIONS
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.tasks.layers.protocols import ResidualBranch
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding

@@ -122,7 +122,7 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
 
 
 def _was_one_block(specification: Specification, task: "Task", model: "nn.Module") -> bool:
-    from manyhands.tasks.models.shapes import blocks_of
+    from manyhands.tasks.shapes import blocks_of
     from manyhands.training.inspection.blocks import lists_of
 
     return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
@@ -149,9 +149,10 @@ def _misread_groups(specification: Specification, task: "Task", model: "nn.Modul
 
 def _split_changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Shares lacked the hooks of parameters, and all changes to the blocks of ``gpt``."""
-    from manyhands.tasks.models.shapes import blocks_of
+    from manyhands.tasks.layers.protocols import Shareable
+    from manyhands.tasks.shapes import blocks_of
     from manyhands.training.known_layers import hooks_of
-    from manyhands.training.parallel.splitting import Shareable, can_split
+    from manyhands.training.parallel.splitting import can_split
 
     mesh = specification.mesh
     if not (mesh.tensor > 1 if mesh else specification.strategy.divided_axis == "tensor"):

@@ -7,8 +7,8 @@ from typing import Any
 from manyhands.config.json_files import Json
 from manyhands.errors import UserError
 from manyhands.system.terminal import warn
-from manyhands.tasks.registry import is_table
-from manyhands.tasks.tables.schema import Schema
+from manyhands.tasks.names import is_table
+from manyhands.tasks.schema import Schema
 from manyhands.tasks.task import Samples, Task
 
 _FROM_A_TABLE = ("model", "schema", "encoding", "classes", "train", "test", "groups", "test_groups")

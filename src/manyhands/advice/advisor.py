@@ -33,8 +33,9 @@ from manyhands.strategies import Strategy
 from manyhands.studies.tuning import SEED
 from manyhands.system import terminal
 from manyhands.system.jupyter import interruptible
+from manyhands.tasks.names import plain_name
 from manyhands.tasks.partition import Partition
-from manyhands.tasks.registry import load_task, plain_name
+from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 
 LEAST, AMPLE = 10, 35

@@ -18,7 +18,7 @@ from manyhands.runs.migrations import NewerFormatError
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.system import terminal
-from manyhands.tasks.registry import plain_name
+from manyhands.tasks.names import plain_name
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.trainer import Trainer
 

@@ -12,7 +12,7 @@ from manyhands.cli.flags import DataDir, TaskName, parse
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
 from manyhands.system import launcher, shell, terminal
-from manyhands.tasks.registry import plain_name
+from manyhands.tasks.names import plain_name
 
 if TYPE_CHECKING:
     from manyhands.clusters.simulated.profile import DeviceProfile

@@ -42,7 +42,7 @@ from manyhands.studies.search import is_tunable, search
 from manyhands.system import shell, terminal
 from manyhands.system.ray_cluster import why_no_ray
 from manyhands.tasks.partition import Dirichlet, Partition
-from manyhands.tasks.registry import recipe_of
+from manyhands.tasks.recipes import recipe_of
 from manyhands.training.lora import Lora
 from manyhands.training.mesh import Mesh
 

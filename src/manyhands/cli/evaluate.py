@@ -89,7 +89,7 @@ def _lacks_test(folder: Path) -> bool:
     """Whether it is the folder of a site, or of a server that had no table."""
     from manyhands.clusters.sites.site_folder import SENT
     from manyhands.runs.folder import RunFolder
-    from manyhands.tasks.registry import NO_TABLE
+    from manyhands.tasks.names import NO_TABLE
 
     if not os.path.exists(folder / "run.json"):
         return os.path.isdir(folder) and any([*folder.glob(SENT), *folder.glob(f"*/{SENT}")])

@@ -39,8 +39,8 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Generate, argv, "manyhands generate", DESCRIPTION)
 
     from manyhands.runs.folder import RunFolder
+    from manyhands.tasks.datasets.built_in import card_of
     from manyhands.tasks.datasets.catalogue import TEXTS
-    from manyhands.tasks.registry import card_of
 
     folder = RunFolder(options.run)
     name = str(folder.read_run()["specification"]["task"])

@@ -11,7 +11,7 @@ from manyhands.cli.clusters import rate_of
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.errors import UserError
 from manyhands.experiment.cluster import Processes
-from manyhands.tasks.registry import plain_name
+from manyhands.tasks.names import plain_name
 
 if TYPE_CHECKING:
     from manyhands.predict.validate import Outcome

@@ -18,7 +18,7 @@ from torch import UntypedStorage
 from torch.storage import TypedStorage
 
 from manyhands.errors import UserError
-from manyhands.tasks.models.shapes import hooks_on, with_hooks
+from manyhands.tasks.shapes import hooks_on, with_hooks
 
 LARGE = 2**16
 """bytes from which on processes share the memory of a tensor"""

@@ -17,8 +17,8 @@ from manyhands.experiment.precision_choice import STEP_SECONDS, choose, has_bf16
 from manyhands.system.device import CPU, cuda_settings, explaining_gpu_errors, faster_device, read_device
 from manyhands.system.redirection import redirected
 from manyhands.tasks.batches import is_flat, on_device
-from manyhands.tasks.models.shapes import copy_of
 from manyhands.tasks.profile import EXAMPLES
+from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.models import borrowed

@@ -23,7 +23,7 @@ from manyhands.system.forks import can_fork
 from manyhands.system.paging import paged, windows
 from manyhands.system.spill import rest
 from manyhands.tasks.batches import tensors_in
-from manyhands.tasks.models.vocabulary import next_token_of_shares
+from manyhands.tasks.next_token import next_token_of_shares
 from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Columns, Items
 from manyhands.tasks.task import Task

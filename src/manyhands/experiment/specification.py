@@ -37,7 +37,7 @@ from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
-from manyhands.tasks.registry import recipe_of
+from manyhands.tasks.recipes import recipe_of
 from manyhands.training.lora import Lora
 from manyhands.training.loss import CrossEntropy
 from manyhands.training.mesh import Mesh

@@ -30,7 +30,8 @@ from manyhands.runs.environment import hardware
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.migrations import stamped
 from manyhands.strategies import AllReduce, LocalSGD, Strategy
-from manyhands.tasks.registry import load_task, plain_name
+from manyhands.tasks.names import plain_name
+from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 
 ROUNDS, BLOCKS, REPEATS = 4, 2, 20

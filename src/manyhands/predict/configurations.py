@@ -11,7 +11,6 @@ from manyhands.experiment.heterogeneity import Even
 from manyhands.experiment.specification import Specification
 from manyhands.predict.networks import NetworkKind, in_hosts
 from manyhands.strategies import Single, Strategy
-from manyhands.studies.study import task_to_time as task_to_time  # SHIM
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,8 +29,7 @@ from manyhands.predict.configurations import Configuration, undivided
 from manyhands.runs.environment import hardware
 from manyhands.strategies import Single
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.tasks.acting.task import learning_by
-from manyhands.tasks.task import Task
+from manyhands.tasks.task import Task, learning_by
 
 FORMULAS = {
     "step_seconds": "epoch_seconds / steps_per_epoch",

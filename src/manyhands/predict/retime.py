@@ -19,13 +19,13 @@ from manyhands.errors import UserError
 from manyhands.experiment.cluster import Simulated
 from manyhands.experiment.recorder import write_ledger, write_trace
 from manyhands.experiment.specification import Specification, read_specification
-from manyhands.predict.configurations import task_to_time
 from manyhands.predict.networks import NetworkKind
 from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import EarlyRow, timestamp
 from manyhands.runs.saved_model import copy_pretrained
+from manyhands.studies.study import task_to_time
 from manyhands.system import terminal
 from manyhands.tasks.task import Task
 

@@ -15,7 +15,7 @@ from manyhands.runs import commands
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.system import shell
-from manyhands.tasks.registry import recipe_of
+from manyhands.tasks.recipes import recipe_of
 
 DEVICES = {"nominal": "an invented CPU core (30\u00a0GFLOP/s)", "a100": "a simulated A100"}
 """the profiles that come with the package"""

@@ -151,7 +151,7 @@ def changed_messages(run: Json) -> str:
 
 
 def _note_corrections(run: Json) -> Json:
-    """The first form had no revisions (`manyhands.experiment.revisions`), so the run gets their words instead."""
+    """The first form had no revisions (`manyhands._compat.revisions`), so the run gets their words instead."""
     if "source" in run or not _is_first(run["specification"]):
         return run
     samples = sum(node["samples"] for node in run["nodes"])

@@ -286,8 +286,8 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
     from manyhands.experiment.checks import check_division, check_task
     from manyhands.experiment.experiment import Experiment
     from manyhands.nodes.layout import Layout
-    from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.registry import outline_task
+    from manyhands.tasks.shapes import without_weights
 
     outline = outline_task(task)
     layout = Layout.of(without_weights(outline.model))

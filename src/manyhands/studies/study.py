@@ -22,8 +22,9 @@ from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.system import terminal
 from manyhands.system.capacity import most_processes
+from manyhands.tasks.names import plain_name
 from manyhands.tasks.partition import Iid, Partition
-from manyhands.tasks.registry import load_task, outline_task, plain_name
+from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer

@@ -29,15 +29,6 @@ from typing import TYPE_CHECKING
 
 from manyhands.errors import UserError
 from manyhands.tasks import names
-from manyhands.tasks.datasets.built_in import card_of as card_of  # SHIM
-from manyhands.tasks.names import HUB as HUB  # SHIM
-from manyhands.tasks.names import NO_TABLE as NO_TABLE  # SHIM
-from manyhands.tasks.names import OWN_DATA as OWN_DATA  # SHIM
-from manyhands.tasks.names import acts as acts  # SHIM
-from manyhands.tasks.names import is_table as is_table  # SHIM
-from manyhands.tasks.names import parse_name as parse_name  # SHIM
-from manyhands.tasks.names import plain_name as plain_name  # SHIM
-from manyhands.tasks.recipes import recipe_of as recipe_of  # SHIM
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task

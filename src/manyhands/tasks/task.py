@@ -22,12 +22,12 @@ from manyhands.tasks.data import Conversion, DataPart, ItemStream
 from manyhands.tasks.frames import Tables
 from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
-from manyhands.tasks.models.shapes import copy_of, without_weights
 from manyhands.tasks.pairs import read_pairs
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.profile import Profile, Traits
 from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
+from manyhands.tasks.shapes import copy_of, without_weights
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]

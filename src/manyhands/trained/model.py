@@ -11,11 +11,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from manyhands._compat.stored_tables import stored_schema, stored_table
 from manyhands.config.json_files import Json
 from manyhands.config.own_code import blaming, file_of, loaded
 from manyhands.errors import UserError
 from manyhands.evaluating import final_state
-from manyhands.experiment.stored_tables import stored_schema, stored_table
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.model_description import Description, describe, read_description, read_schema
 from manyhands.system import terminal

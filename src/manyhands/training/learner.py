@@ -40,7 +40,7 @@ from manyhands.training.step import Stepping, TaskStep, naming_faults
 from manyhands.training.tally import Tallies
 
 if TYPE_CHECKING:
-    from manyhands.tasks.acting.actor import Actor
+    from manyhands.tasks.rollouts import Actor
 
 UNEXAMINED = Traits(known=True, direct=True, overlaps=True)
 """the traits that a learner assumes if its task has not been profiled"""

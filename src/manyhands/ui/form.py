@@ -11,7 +11,7 @@ from manyhands.config.unstated import plain
 from manyhands.config.values import Family, is_list, is_value
 from manyhands.errors import UserError
 from manyhands.system import shell
-from manyhands.tasks.registry import recipe_of
+from manyhands.tasks.recipes import recipe_of
 
 _FLAG = re.compile(r"--[a-z][\w.-]*")
 

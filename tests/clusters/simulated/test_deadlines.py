@@ -16,7 +16,6 @@ from safetensors.torch import load_file
 from scripted import make_task, simulate
 
 from manyhands import lab
-from manyhands.clusters.run import run_experiment
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.errors import RunError, UserError
 from manyhands.experiment.cluster import Simulated
@@ -24,6 +23,7 @@ from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.strategies import FedAvg, Strategy, parse_strategy
 from manyhands.strategies.cohort import COHORTS
+from manyhands.trainer.trainer import Trainer
 
 SLOW = ("1:10",)
 
@@ -141,7 +141,7 @@ def replayed(order: dict[int, list[int]], folder: Path) -> list[dict[str, Any]]:
     specification = Specification(
         strategy=FedAvg(deadline="20ms"), workers=2, batch_size=8, rounds=1, cluster=Simulated(executor="threads")
     )
-    run_experiment(lab.prepare(specification, make_task()), SimulatedBackend([order]), folder, None)
+    Trainer(folder, backend=SimulatedBackend([order])).run(lab.prepare(specification, make_task()))
     return [json.loads(line) for line in (folder / "history.jsonl").read_text().splitlines()]
 
 

@@ -19,8 +19,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import AdamW, Muon
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy, parse_strategy
-from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.registry import outline_task
+from manyhands.tasks.shapes import without_weights
 from manyhands.training.mesh import Mesh
 
 

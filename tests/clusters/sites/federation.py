@@ -16,8 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Sites, Specification, Task, lab
-from manyhands.clusters.run import run_experiment
-from manyhands.clusters.sites import messages
+from manyhands.clusters.sites import joining, messages
 from manyhands.clusters.sites.backend import SitesBackend
 from manyhands.clusters.sites.hub import Hub
 from manyhands.clusters.sites.messages import Done, Finished, Hello, Offer, Packet, Ready, Tested
@@ -25,6 +24,7 @@ from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.transport import Connection, LostError, RefusedError
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.base import parse_strategy
+from manyhands.trainer.trainer import Trainer
 from waiting import PATIENCE
 
 NAMES = ("north", "south", "west")
@@ -223,14 +223,14 @@ class Federation:
     ) -> Path:
         """Start the run, or resume it. By default, the server has no data."""
         experiment = lab.prepare(replace(specification, cluster=cluster), task or Task(model=network))
-        return run_experiment(experiment, SitesBackend(self), self.out, observer)
+        return Trainer(self.out, backend=SitesBackend(self), observer=observer).run(experiment)
 
     def take_part(self, name: str, task: Task | None = None, tamper: Tamper | None = None, **options: Any) -> Any:
         def connect() -> Connection:
             return Tampered(self.connect(name), tamper) if tamper else self.connect(name)
 
         usual = {"state": self.folder / name, "device": "cpu", "wait": PATIENCE}
-        return lab.take_part(name, connect, task or own(name), SiteOptions(**usual | options))
+        return joining.take_part(name, connect, task or own(name), SiteOptions(**usual | options))
 
     def join(self, name: str, task: Task | None = None, tamper: Tamper | None = None, **options: Any) -> "Future[Any]":
         return in_thread(self.take_part, name, task, tamper, **options)

@@ -31,7 +31,7 @@ from federation import (
 )
 
 from manyhands import lab
-from manyhands.clusters.sites import hub, site
+from manyhands.clusters.sites import hub, joining, site
 from manyhands.clusters.sites.messages import Packet
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.transport import LostError
@@ -208,7 +208,7 @@ def test_a_site_gives_up_if_there_is_no_server(tmp_path: Path) -> None:
         raise LostError("nobody is there")
 
     with pytest.raises(RunError, match="nobody is there: north gives up after 0 s"):
-        lab.take_part("north", connect, own("north"), SiteOptions(state=tmp_path, wait=0))
+        joining.take_part("north", connect, own("north"), SiteOptions(state=tmp_path, wait=0))
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "all-reduce"])

@@ -16,6 +16,7 @@ from federation import NAMES, everything, finish, free_port, in_thread, network,
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
+from manyhands.clusters.sites import joining
 from manyhands.clusters.sites.invitations import Keys
 from manyhands.clusters.sites.messages import Packet
 from manyhands.clusters.sites.options import SiteOptions
@@ -90,7 +91,7 @@ def test_laptops_are_killed_at_random_moments(
     serve = f"train --task tasks.py:model {training} --cluster sites --cluster.grace {PATIENCE} --out real"
     join = "join north.invite --task tasks.py:north --device cpu"
     server, north = start("win32", serve), start("darwin", join)
-    south = in_thread(lab.join, "south.invite", task="tasks.py:south", options=SiteOptions(device="cpu"))
+    south = in_thread(joining.join, "south.invite", task="tasks.py:south", options=SiteOptions(device="cpu"))
     kill_after(random.randrange(3, 6), north)
     north = start("win32", join)
     kill_after(random.randrange(3, 6), server)
@@ -122,7 +123,7 @@ def test_sites_on_other_hosts_accept_no_connections(started: ExitStack, tmp_path
         listening.append([namespaces.within(file, listeners) for file in files])
 
     def join(name: str) -> Any:
-        return lab.join(tmp_path / f"{name}.invite", task=own(name), options=SiteOptions(device="cpu"))
+        return joining.join(tmp_path / f"{name}.invite", task=own(name), options=SiteOptions(device="cpu"))
 
     for name in NAMES:
         keys.invite(name, {"host": hosts.address(0), "port": 8473}, timedelta(1), tmp_path / f"{name}.invite")

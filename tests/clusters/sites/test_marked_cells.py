@@ -11,7 +11,7 @@ from federation import finish, free_port, in_thread, states
 from websockets.protocol import Protocol
 
 import forked
-from manyhands import lab
+from manyhands.clusters.sites import joining
 from manyhands.clusters.sites.invitations import Keys
 from manyhands.clusters.sites.site_worker import SiteWorker
 from manyhands.errors import RunError, UserError
@@ -52,7 +52,7 @@ def frames(monkeypatch):
 def join(name, dose="1.5"):
     rows = [f"{MARK}-{row},{row / 4},{'ab'[row % 2]},{'xy'[row % 2]}" for row in range(40)]
     Path(f"{name}.csv").write_text("\n".join(["patient,dose,ward,label", f"{MARK},{dose},{MARK},x", *rows]))
-    return in_thread(lab.join, f"{name}.invite", task=f"{name}.csv/logistic")
+    return in_thread(joining.join, f"{name}.invite", task=f"{name}.csv/logistic")
 
 
 @pytest.mark.filterwarnings(f"ignore:{MARK}")

@@ -13,12 +13,12 @@ from federation import NAMES, PATIENT, Federation, Killed, events, finish, in_th
 from torch import nn
 
 from manyhands import Task, lab, load_model
-from manyhands.clusters.run import check_same, run_experiment
 from manyhands.clusters.sites.backend import SitesBackend
 from manyhands.errors import RunError, UserError
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
-from manyhands.tasks.tables.schema import Schema
+from manyhands.tasks.schema import Schema
+from manyhands.trainer.trainer import Trainer
 from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
@@ -49,10 +49,9 @@ def federation(tmp_path, monkeypatch):
 
 
 def serve(federation, task=SERVER, cluster=PATIENT, observer=None, strategy="scaffold"):
-    experiment = lab.prepare(specified(strategy, 2, task=task, cluster=cluster, workers=len(federation.invited)))
-    if RunFolder(federation.out).is_begun():
-        check_same(federation.out, experiment)
-    return in_thread(run_experiment, experiment, SitesBackend(federation), federation.out, observer)
+    trainer = Trainer(federation.out, backend=SitesBackend(federation), observer=observer)
+    experiment = trainer.prepare(specified(strategy, 2, task=task, cluster=cluster, workers=len(federation.invited)))
+    return in_thread(trainer.run, experiment)
 
 
 def join(federation, *names):

@@ -20,7 +20,7 @@ from federation import NAMES, everything, finish, free_port, in_thread, network,
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
-from manyhands.clusters.sites import hub, invitations, websocket
+from manyhands.clusters.sites import hub, invitations, joining, websocket
 from manyhands.clusters.sites.invitations import SERVER, Address, Invitation, Keys
 from manyhands.clusters.sites.options import SiteOptions
 from manyhands.clusters.sites.transport import PART, Connection, LostError, RefusedError
@@ -261,7 +261,7 @@ def test_the_command_invite(
 
 
 def join(door: Door, name: str) -> "Future[Any]":
-    return in_thread(lab.join, door.invite(name), task=own(name), options=SiteOptions(device="cpu", wait=PATIENCE))
+    return in_thread(joining.join, door.invite(name), task=own(name), options=SiteOptions(device="cpu", wait=PATIENCE))
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import torch
 from manyhands.errors import UserError
 from manyhands.predict.plan.catalogue import find_model
 from manyhands.predict.plan.transformer import GATED, PLAIN, from_config, llama
-from manyhands.tasks.models.shapes import without_weights
+from manyhands.tasks.shapes import without_weights
 from manyhands.training.inspection.activations import saved_activations, total_bytes
 
 SIZES = {

@@ -4,7 +4,7 @@ import gc
 from collections.abc import Mapping, Sequence
 
 from manyhands.clusters.backend import Backend
-from manyhands.clusters.simulated.executor import choose_executor
+from manyhands.clusters.simulated.executor_choice import choose_executor
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.clusters.simulated.simulation import Simulation
 from manyhands.config.json_files import Json

@@ -23,9 +23,9 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import Trace
-from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import Cost
+from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
 from manyhands.training.inspection.examination import profile_of
 from manyhands.training.learner import Learner

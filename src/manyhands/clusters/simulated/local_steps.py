@@ -12,7 +12,7 @@ from manyhands.clusters.simulated.devices import Devices, Mark
 from manyhands.clusters.simulated.order import ReplayedOrder
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.node import Node
-from manyhands.tasks.acting.actor import Actor
+from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
 from manyhands.training.loss import Contrast, Objective
 

@@ -33,8 +33,8 @@ from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduc
 from manyhands.nodes.message import Message
 from manyhands.nodes.node import Started
 from manyhands.runs.folder import OPERATIONS, RunFolder
-from manyhands.tasks.acting.actor import Actor
 from manyhands.tasks.partition import Iid
+from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
 from manyhands.training.loss import Contrast, Objective
 from manyhands.training.mesh import Axis

@@ -8,7 +8,7 @@ from manyhands.clusters.sites.hub import Hub, Member
 from manyhands.config.json_files import check_type
 from manyhands.errors import UserError
 from manyhands.tasks.registry import outline_task
-from manyhands.tasks.tables.schema import Schema
+from manyhands.tasks.schema import Schema
 from manyhands.tasks.tables.summary import Summary, merge
 
 

@@ -40,7 +40,7 @@ from manyhands.runs.folder import SITES, RunFolder
 from manyhands.runs.format import SitesModelRecord, SitesRecord, timestamp
 from manyhands.runs.migrations import stamped
 from manyhands.system import terminal
-from manyhands.tasks.registry import is_table
+from manyhands.tasks.names import is_table
 from manyhands.tasks.task import Task
 
 

@@ -15,9 +15,10 @@ from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import Specification
 from manyhands.preparation import with_task_defaults, with_trained_model
 from manyhands.runs.folder import RunFolder
+from manyhands.tasks.names import HUB, NO_TABLE, is_table, parse_name
 from manyhands.tasks.profile import Traits
-from manyhands.tasks.registry import HUB, NO_TABLE, is_table, outline_task, parse_name
-from manyhands.tasks.tables.schema import SCHEMA, Column, Schema
+from manyhands.tasks.registry import outline_task
+from manyhands.tasks.schema import SCHEMA, Column, Schema
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.adoption import adopt, build
 from manyhands.training.torch_optimizer import base_lr, optimizer_for

@@ -12,8 +12,9 @@ from manyhands.clusters.sites.messages import OTHER_SCHEMA, BadMessageError, Job
 from manyhands.errors import UserError
 from manyhands.experiment.experiment import Experiment
 from manyhands.experiment.specification import Specification
-from manyhands.tasks.registry import is_table, load_task
-from manyhands.tasks.tables.schema import Schema
+from manyhands.tasks.names import is_table
+from manyhands.tasks.registry import load_task
+from manyhands.tasks.schema import Schema
 from manyhands.tasks.tables.summary import merge
 from manyhands.tasks.task import Task
 

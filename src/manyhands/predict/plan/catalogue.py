@@ -29,9 +29,10 @@ from manyhands.system import terminal
 from manyhands.tasks import transformers_library
 from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
 from manyhands.tasks.models import pretrained
-from manyhands.tasks.models.shapes import on_meta
+from manyhands.tasks.names import HUB, OWN_DATA, acts, parse_name
 from manyhands.tasks.profile import Passes
-from manyhands.tasks.registry import HUB, OWN_DATA, acts, outline_task, parse_name
+from manyhands.tasks.registry import outline_task
+from manyhands.tasks.shapes import on_meta
 from manyhands.training.adapters import adapt
 from manyhands.training.inspection.measurement import measure
 from manyhands.training.lora import Lora

@@ -24,8 +24,8 @@ from manyhands.predict.plan.step import StepModel
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.tasks.models.shapes import without_weights
 from manyhands.tasks.profile import Profile, State
+from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.measurement import measure_passes

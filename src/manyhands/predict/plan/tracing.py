@@ -20,14 +20,14 @@ from manyhands.system import terminal
 from manyhands.system.tensors import trainable
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import ForwardWork
-from manyhands.tasks.models.shapes import blocks_of, without_weights
-from manyhands.tasks.models.vocabulary import Head, TokenEmbedding
+from manyhands.tasks.layers.protocols import Shareable
+from manyhands.tasks.layers.vocabulary import Head, TokenEmbedding
 from manyhands.tasks.profile import ForwardPass, Moment, Passes
+from manyhands.tasks.shapes import blocks_of, without_weights
 from manyhands.tasks.task import Task
 from manyhands.training.inspection.blocks import lists_of
 from manyhands.training.inspection.examination import passes_of
 from manyhands.training.lora import Lora
-from manyhands.training.parallel.splitting import Shareable
 from manyhands.training.scheduler import as_list
 from manyhands.training.torch_optimizer import optimizer_for
 

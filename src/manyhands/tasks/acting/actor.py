@@ -20,7 +20,6 @@ from manyhands.tasks.acting.copies import Copies
 from manyhands.tasks.acting.environments import Environment
 from manyhands.tasks.acting.gym import GymEnvironment
 from manyhands.tasks.acting.policy import Policy
-from manyhands.tasks.rollouts import Actor as Actor  # SHIM
 from manyhands.tasks.sources import Samples
 
 USUAL = PPO()

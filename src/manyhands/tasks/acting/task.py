@@ -18,7 +18,6 @@ from manyhands.tasks.acting.policy import WIDTH, each_step, mlp
 from manyhands.tasks.names import parse_name, whole_option
 from manyhands.tasks.rollouts import COPIES
 from manyhands.tasks.task import Metric, Samples, Task
-from manyhands.tasks.task import learning_by as learning_by  # SHIM
 
 EPISODES = 100
 """of a test"""

@@ -74,7 +74,7 @@ def outline_built_in(name: str) -> Task:
     dataset, model, options = parse_name(name)
     normalise = read("normalise", bool, options.pop("normalise", "true"))
 
-    from manyhands.tasks.models.shapes import without_weights
+    from manyhands.tasks.shapes import without_weights
 
     card = card_of(name)
     if card.format == "text":

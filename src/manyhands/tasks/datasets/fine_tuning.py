@@ -22,8 +22,7 @@ from manyhands.tasks.datasets import hub
 from manyhands.tasks.datasets.folders import tell_classes
 from manyhands.tasks.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
 from manyhands.tasks.models import pretrained
-from manyhands.tasks.names import whole_option
-from manyhands.tasks.names import HUB, parse_name
+from manyhands.tasks.names import HUB, parse_name, whole_option
 from manyhands.tasks.tables.files import files_of
 from manyhands.tasks.tables.parts import TARGETS, check_options
 from manyhands.tasks.tables.readers import read_rows

@@ -13,14 +13,13 @@ from manyhands.config.values import read
 from manyhands.errors import UserError
 from manyhands.system.packages import optional
 from manyhands.system.terminal import tell
-from manyhands.tasks.names import whole_option
 from manyhands.tasks.datasets.folders import Columns, files_in, is_for_the_library, stamp, tell_classes
 from manyhands.tasks.datasets.hub_images import read_images, statistics
 from manyhands.tasks.datasets.image_folder import image_parts
 from manyhands.tasks.datasets.image_table import described_parts
 from manyhands.tasks.datasets.text_folder import TEXT as TEXT_FILE
 from manyhands.tasks.datasets.text_folder import text_parts
-from manyhands.tasks.names import HUB, parse_name
+from manyhands.tasks.names import HUB, parse_name, whole_option
 from manyhands.tasks.tables.parts import numbered, one_in_ten, part_named
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ def load_hub_task(name: str, data_dir: Path | None) -> "Task":
     Raises UserError if the library or the data set is missing, or if a column or its content does not fit.
     """
     from manyhands.tasks.models import TEXT, build
-    from manyhands.tasks.models.shapes import without_weights
+    from manyhands.tasks.shapes import without_weights
     from manyhands.tasks.task import Task
 
     dataset, model, options = parse_name(name)
@@ -113,8 +112,8 @@ def _text(
     """The texts one after another, in samples of the same length. The characters are those of the training text."""
     from manyhands.tasks.datasets.texts import windows
     from manyhands.tasks.models import build, text_option
-    from manyhands.tasks.models.shapes import without_weights
     from manyhands.tasks.models.text import METRICS, next_character
+    from manyhands.tasks.shapes import without_weights
     from manyhands.tasks.task import Samples, Task
 
     context = text_option("context", chosen.get("context", str(CONTEXT)))

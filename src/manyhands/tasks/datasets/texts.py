@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.tasks.tokens import IGNORED
 from manyhands.tasks.datasets.catalogue import Card
+from manyhands.tasks.tokens import IGNORED
 
 Numbers = NDArray[np.int64]
 TRAINED = 0.9

@@ -1,17 +1,15 @@
 """Models of the transformers library, from the Hugging Face hub or from a folder, with what prepares their inputs."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
-from threading import RLock
 from typing import Any
 
 from torch import nn
 
 from manyhands.errors import UserError
-from manyhands.system.packages import optional
 from manyhands.system.terminal import warn
 from manyhands.tasks.transformers_library import library, name_classes, quietly
 

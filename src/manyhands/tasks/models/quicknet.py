@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.config.values import read
-from manyhands.tasks.models import whole
 from manyhands.tasks.models.resnet import normalisation
 from manyhands.tasks.models.simple import image_shape
+from manyhands.tasks.names import whole_option
 
 _PATCH = 4
 """pixels on each side of a fixed filter"""
@@ -33,7 +33,7 @@ def quicknet(
     ``norm`` is batch or group. Maps images [b, *input_shape] to logits [b, classes]. Raises UserError if a value is
     wrong.
     """
-    width, norm = whole("width", width), read("norm", Literal["batch", "group"], norm)
+    width, norm = whole_option("width", width), read("norm", Literal["batch", "group"], norm)
     channels, rows, columns = image_shape(input_shape, least=8)
     first = whitening(channels)
     # Padding with zeros would make an edge around the image, which these filters amplify.

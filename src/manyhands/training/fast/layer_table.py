@@ -10,7 +10,8 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands import seeds
 from manyhands.system.tensors import trainable
-from manyhands.tasks.models.simple import Dropout, MaxPool2x2
+from manyhands.tasks.layers.dropout import Dropout
+from manyhands.tasks.models.simple import MaxPool2x2
 from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Task
 from manyhands.training.fallback import Unsupported

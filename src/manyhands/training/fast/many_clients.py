@@ -17,7 +17,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.system.tensors import cut, floating, to_device, trainable
-from manyhands.tasks.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Samples, Task

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands.system.tensors import trainable
-from manyhands.tasks.datasets.texts import IGNORED
-from manyhands.tasks.models.text import next_character
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Task
+from manyhands.tasks.tokens import IGNORED
 from manyhands.training.fallback import Unsupported
 from manyhands.training.loss import CrossEntropy, OwnLoss
 

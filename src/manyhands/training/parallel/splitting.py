@@ -15,8 +15,7 @@ from typing import Literal, NamedTuple, TypeGuard, TypeVar
 from torch import nn
 
 from manyhands.system.tensors import floating, trainable
-from manyhands.tasks.layers.protocols import ResidualBlock, ResidualStack
-from manyhands.tasks.layers.protocols import Shareable
+from manyhands.tasks.layers.protocols import ResidualBlock, ResidualStack, Shareable
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.training.known_layers import hooks_of, is_known
