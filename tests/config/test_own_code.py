@@ -169,6 +169,7 @@ def history(folder: str) -> str:
     return (Path(folder) / "history.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_your_own_classes_are_like_those_of_the_package(parts: Path) -> None:
     record = trained("--task", "mnist-mini/logistic", "--samples", "200")
     specification = record["specification"]
@@ -185,6 +186,7 @@ def test_your_own_classes_are_like_those_of_the_package(parts: Path) -> None:
     assert "every-other:every=3" in Path("prediction/prediction.json").read_text()
 
 
+@pytest.mark.slow
 def test_looking_at_a_run_never_runs_the_code_that_its_folder_names(
     parts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -212,6 +214,7 @@ def test_looking_at_a_run_never_runs_the_code_that_its_folder_names(
     assert command("train", "--resume", "run", "--trust") == 0
 
 
+@pytest.mark.slow
 def test_looking_at_a_run_calls_no_function_of_an_installed_package(
     parts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -223,6 +226,7 @@ def test_looking_at_a_run_calls_no_function_of_an_installed_package(
     assert "main.py: read that file, then add --trust to run it" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_run_does_not_continue_with_other_code(parts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     record = trained("--task", "mnist-mini/logistic", "--samples", "200")
     Path("run/run.json").write_text(json.dumps(record | {"status": "stopped"}))
@@ -232,6 +236,7 @@ def test_a_run_does_not_continue_with_other_code(parts: Path, capsys: pytest.Cap
     assert "run cannot continue, because parts_of_mine.py changed: start again with --from run" in said
 
 
+@pytest.mark.slow
 def test_a_folder_cannot_name_a_file_in_place_of_a_value(parts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trained("--task", "mnist-mini/logistic", "--samples", "200")
     file = Path("run/run.json")
@@ -282,6 +287,7 @@ def test_names_and_options() -> None:
     assert name_of_class(LocalSGD) == "local-sgd"
 
 
+@pytest.mark.slow
 def test_a_strategy_of_a_module_that_was_never_imported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """As ``runpy.run_path`` and ``importlib.util.module_from_spec`` make them."""
     names: dict[str, Any] = {"__name__": "never_imported"}

@@ -120,6 +120,7 @@ def members(member: type[Any]) -> st.SearchStrategy[Any]:
     return st.builds(member, **options)
 
 
+@pytest.mark.fast_cases("Mean", "UniformMean")
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member.__name__)
 @settings(deadline=None, max_examples=20)
 @given(data=st.data())
@@ -128,6 +129,7 @@ def test_every_member_reads_back_as_itself(member: type[Value], data: st.DataObj
     assert value.family.parse(str(value)) == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=str)
 @settings(  # single takes no options
     deadline=None, max_examples=15, suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow]
@@ -175,6 +177,7 @@ def test_scalars_of_every_kind_read_back(width: float, height: float, closed: bo
     assert SHAPES.parse(str(box)) == box
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(), min_size=1).map(tuple), NUMBERS)
 def test_tuples_read_back(points: tuple[int, ...], scale: float) -> None:
     path = Path(points, scale)

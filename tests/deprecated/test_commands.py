@@ -81,6 +81,7 @@ def test_fragments_in_a_text(planned: list[Specification], capsys: pytest.Captur
     assert str(planned[-1].strategy) == "diloco"
 
 
+@pytest.mark.slow
 def test_fragments_and_executor_of_train() -> None:
     old = ["--strategy", "diloco", "--strategy.fragments=2", "--strategy.period", "2", "--cluster.executor", "single"]
     assert main(["train", *TINY, "--workers", "2", *old, "--out", "run"]) == 0
@@ -135,6 +136,7 @@ def test_resume_refuses(fields: Any, more: list[str], message: str, capsys: pyte
     assert [file.name for file in Path("study").iterdir()] == ["study.json"]
 
 
+@pytest.mark.slow
 def test_old_fields_of_routes_and_figures(tmp_path: Path) -> None:
     run = RunView.read(train(Specification(task="mnist-mini/logistic", samples=64, epochs=1), out="runs/one"))
     index = Index(tmp_path / "runs")
@@ -154,6 +156,7 @@ def test_advice_has_the_accuracy_of_its_reference(capsys: pytest.CaptureFixture[
     assert reference["accuracy"] == reference["score"] > 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "value"), [("train", "stacked"), ("compare", "mixed")])
 def test_the_help_names_old_values(command: str, value: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0

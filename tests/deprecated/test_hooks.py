@@ -64,6 +64,7 @@ def programs() -> Iterator[ModuleType]:
         yield module
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 def test_result_is_that_of_the_first_release(programs: ModuleType, name: str, tmp_path: Path) -> None:
     with pytest.warns(DeprecationWarning, match="deprecated in manyhands") as caught:
@@ -79,6 +80,7 @@ def test_hooks_are_called_on_real_processes(programs: ModuleType, tmp_path: Path
     assert RunView.read(run).history[-1]["test_loss"] == pytest.approx(LOSSES["overrides_move_and_chosen"], abs=1e-4)
 
 
+@pytest.mark.slow
 def test_fit_and_fit_layers_can_refuse_a_model(tmp_path: Path) -> None:
     with pytest.warns(DeprecationWarning, match=r"overriding fit in Small .* use check_model"):
 
@@ -101,6 +103,7 @@ def test_fit_and_fit_layers_can_refuse_a_model(tmp_path: Path) -> None:
         ParameterServer(servers=3).fit(2)
 
 
+@pytest.mark.slow
 def test_later_programs_may_use_old_names_for_their_own_members(tmp_path: Path) -> None:
     """Any warning would fail this test."""
 

@@ -10,6 +10,7 @@ from manyhands.cli.main import main
 SMALL = ["layouts", "--task", "addition/gpt:layers=2,width=32,heads=2", "--workers", "4", "--network", "1G"]
 
 
+@pytest.mark.slow
 def test_the_ranking(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*SMALL, "--json"]) == 0
     content = json.loads(capsys.readouterr().out)
@@ -20,6 +21,7 @@ def test_the_ranking(capsys: pytest.CaptureFixture[str]) -> None:
     assert "too large" in shown
 
 
+@pytest.mark.slow
 def test_it_names_the_plan_with_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:
     words = [*SMALL, "--per-host", "2", "--inside", "5GB/s", "--optimizer", "sgd", "--optimizer.momentum", "0.5"]
     assert main(words) == 0
@@ -35,6 +37,7 @@ def test_it_names_the_plan_with_the_same_answers(capsys: pytest.CaptureFixture[s
     assert not shown.err
 
 
+@pytest.mark.slow
 def test_the_fastest_layout_is_a_run(capsys: pytest.CaptureFixture[str], tmp_path: object) -> None:
     assert main([*SMALL, "--json"]) == 0
     options = json.loads(capsys.readouterr().out)["layouts"][0]["options"].split()

@@ -25,6 +25,7 @@ print(*(one.__module__ for one in (Krum, Ring, RandomRegular, UniformSpread, man
 """
 
 
+@pytest.mark.slow
 def test_every_form_of_import_works_and_warns_at_its_line() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     homes = "updates.aggregation strategies.topology strategies.graphs experiment.heterogeneity optim.optimizers"
@@ -56,6 +57,7 @@ def test_a_name_that_never_existed_is_an_import_error() -> None:
         from manyhands.strategies.topology import Nothing  # noqa: F401
 
 
+@pytest.mark.slow
 def test_our_own_files_use_no_old_paths_or_options() -> None:
     """Warnings are errors in the tests, but not in the processes that these start, and no test runs every file."""
     options = {old for options in RENAMED.values() for old in options} - {"--processes", "--seeds"}

@@ -17,6 +17,8 @@ from manyhands.experiment.source import own_changes, source_of
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 
+pytestmark = pytest.mark.slow
+
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 DATA = (X, (X.sum(1) > 0).long())
 RUN = mh.Specification(workers=2, epochs=1, kernels="torch")

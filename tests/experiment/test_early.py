@@ -31,6 +31,7 @@ def first(run, target):
     return next((row["seconds"] for row in run.evaluations if row["test_accuracy"] >= target), None)
 
 
+@pytest.mark.slow
 def test_each_step_has_the_accuracy_and_the_loss_of_a_plain_loop(tmp_path):
     specification = specify("single", evaluate_every="1step", epochs=1)
     start, task = StartingPoint(specification), load_task(specification.task)
@@ -50,7 +51,7 @@ def test_each_step_has_the_accuracy_and_the_loss_of_a_plain_loop(tmp_path):
         assert row["step"] == 24 or row["train_loss"] == pytest.approx(loss.item(), rel=1e-4)
 
 
-@pytest.mark.fast_cases("single", "local-sgd:period=4")
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["single", "all-reduce", "local-sgd:period=4", "gossip", "parameter-server"])
 def test_the_time_to_any_target_is_within_a_fifth_of_that_with_an_evaluation_after_every_step(strategy, tmp_path):
     """Or, if that touches the target and falls back, of the time from which it holds it."""
@@ -69,7 +70,7 @@ def test_the_time_to_any_target_is_within_a_fifth_of_that_with_an_evaluation_aft
     assert not may_have_touched(dense, 0.5)
 
 
-@pytest.mark.fast_cases("all-reduce", "parameter-server:consistency=async", "zero")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -93,6 +94,7 @@ def test_they_change_no_weight_and_no_time(strategy, tmp_path):
         assert all(before[key] <= after[key] for before, after in pairwise(run.evaluations)), key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["local-sgd:period=5", "local-sgd", "post-local-sgd:period=3,switch=0.25"])
 def test_workers_reach_a_target_only_with_a_mean_that_they_have_paid_for(strategy, tmp_path):
     run = RunView.read(train(specify(strategy), out=tmp_path / "run"))
@@ -102,6 +104,7 @@ def test_workers_reach_a_target_only_with_a_mean_that_they_have_paid_for(strateg
     assert seconds_to_target(run, exchanges[1]["test_accuracy"]) == exchanges[1]["seconds"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dense", [True, False])
 def test_a_period_longer_than_an_epoch_reaches_no_target_before_its_first_exchange(dense, tmp_path):
     specification = specify("local-sgd:period=24", epochs=6, until=0.3, evaluate_early=dense)  # 8 steps in an epoch
@@ -112,6 +115,7 @@ def test_a_period_longer_than_an_epoch_reaches_no_target_before_its_first_exchan
     assert bytes_to_target(run, 0.3) > 31_400
 
 
+@pytest.mark.slow
 def test_no_exchange_is_unseen_if_epochs_end_between_them(tmp_path):
     def noisy(row):
         return row | {"test_accuracy": 0.9 if row["step"] == 48 else 0.89 - 0.05 * (row["step"] % 2)}
@@ -122,12 +126,14 @@ def test_no_exchange_is_unseen_if_epochs_end_between_them(tmp_path):
     assert may_have_touched(replace(run, early=run.early[::2]), 0.9)
 
 
+@pytest.mark.slow
 def test_a_worker_that_has_crashed_still_counts(tmp_path):
     run = RunView.read(train(specify(faults=(FAULTS.parse("crash:1@step:3"),)), out=tmp_path / "run"))
     for key in ("samples", "bytes"):
         assert all(before[key] < after[key] for before, after in pairwise(run.evaluations)), key
 
 
+@pytest.mark.slow
 def test_a_resumed_run_has_the_same_rows(tmp_path):
     def stop(row):
         if row["completed"] == 2:
@@ -139,6 +145,7 @@ def test_a_resumed_run_has_the_same_rows(tmp_path):
     assert (resumed / "early.jsonl").read_text() == (whole / "early.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_a_retimed_run_has_the_times_of_a_run_on_that_network(tmp_path):
     slow = RunView.read(train(specify(cluster=Simulated(bandwidth="10Mbit/s")), out=tmp_path / "slow"))
     retimed = retime(
@@ -157,6 +164,7 @@ def test_processes_evaluate_the_same_steps(strategy, tmp_path):
     assert all(before["seconds"] < after["seconds"] for before, after in pairwise(real.evaluations))
 
 
+@pytest.mark.slow
 def test_a_large_model_gets_as_many_as_are_affordable():
     def marked(epochs, **options):
         specification = Specification(task="cifar10/resnet18", workers=4, epochs=epochs)
@@ -167,6 +175,7 @@ def test_a_large_model_gets_as_many_as_are_affordable():
     assert not marked(20, held=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("every", "steps"), [(0.25, [2, 4, 6, 10, 12, 14]), ("5steps", [5, 10, 15]), (2, []), (2.0, [])]
 )

@@ -28,6 +28,8 @@ from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.training.learner import Learner
 
+pytestmark = pytest.mark.slow
+
 TESTS = 60
 
 

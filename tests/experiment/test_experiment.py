@@ -7,6 +7,7 @@ from manyhands.errors import UserError
 from manyhands.strategies import parse_strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "steps"), [("all-reduce", 24), ("fedavg", 1)])
 def test_the_first_step_of_a_warm_up_counts(strategy: str, steps: int) -> None:
     """The rate rises in equal parts, from that of the first step, as with torch's LinearLR."""
@@ -18,6 +19,7 @@ def test_the_first_step_of_a_warm_up_counts(strategy: str, steps: int) -> None:
     assert plan.lr_at(2 / plan.total) == 0.1
 
 
+@pytest.mark.fast_cases("gossip-8", "parameter-server:consistency=ssp:2-8")
 @pytest.mark.parametrize(
     ("strategy", "factor"),
     [
@@ -34,6 +36,7 @@ def test_the_rate_grows_with_the_workers_only_if_their_steps_count_together(stra
     )
 
 
+@pytest.mark.slow
 def test_a_warm_up_also_counts_if_scaling_changes_nothing() -> None:
     """AD-PSGD uses the steps of each worker by itself, so its rate is not scaled."""
     options = {"task": "mnist-mini/logistic", "strategy": parse_strategy("ad-psgd"), "workers": 8, "warm_up": 2}
@@ -42,6 +45,7 @@ def test_a_warm_up_also_counts_if_scaling_changes_nothing() -> None:
     assert scaled.lr_at(0) < scaled.lr / 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["zero", "pipeline", "tensor-parallel"])
 def test_what_is_not_compressed_cannot_be_asked_to_be(strategy: str) -> None:
     specification = Specification(

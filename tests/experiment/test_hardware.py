@@ -22,6 +22,8 @@ from manyhands.strategies import Single
 from manyhands.tasks.models.llama import GroupedAttention
 from manyhands.training.fast.choice import FastKernels
 
+pytestmark = pytest.mark.slow
+
 IMAGES = torch.rand(16, 1, 4, 4, generator=torch.Generator().manual_seed(0)), torch.arange(16) % 2
 ONE = Specification(strategy=Single(), epochs=1, batch_size=8, evaluate_early=False)
 TASK = Task(model=lambda: nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(), nn.Linear(8, 2)), train=IMAGES, test=IMAGES)

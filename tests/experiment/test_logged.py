@@ -10,6 +10,8 @@ from manyhands import Processes, RunView, Simulated, Specification, lab, train
 from manyhands.errors import RunError
 from manyhands.strategies import FedAvg, FedBuff
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def sent_by_value(request):
@@ -56,7 +58,6 @@ def test_each_row_has_the_means_since_the_row_before(cluster, tmp_path):
     assert [row["figures"]["trained"] for row in rows] == [4, 8]
 
 
-@pytest.mark.slow
 def test_clients_that_never_pause_log_too(tmp_path):
     specification = specify(LoggingBuff(buffer=2), workers=2, cluster=Processes())
     sizes = [

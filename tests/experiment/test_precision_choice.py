@@ -115,6 +115,7 @@ def test_layout_of_the_images_leaves_gradients_in_plain_order(channels_last: boo
     torch.testing.assert_close(vector, torch.cat([part.flatten() for part in expected]), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @given(name=st.sampled_from(["fp32", "bf16"]), why=st.text(), channels_last=st.booleans())
 def test_json_and_value_are_each_others_inverse(name: str, why: str, channels_last: bool) -> None:
     precision = Precision(name=name, why=why, channels_last=channels_last)
@@ -165,6 +166,7 @@ def test_auto_keeps_fp32_where_bf16_goes_wrong(model: type[nn.Module], why: str,
     assert "\n" not in precision.why
 
 
+@pytest.mark.fast_cases("logistic", "mlp")
 @pytest.mark.parametrize("name", ["logistic", "mlp", "cnn", "lenet5", "resnet18"])
 def test_sound_rounding_passes_the_check(name: str, fast_bf16: None) -> None:
     """Emulated where the processor has no bf16; the arithmetic is the same."""

@@ -55,6 +55,7 @@ def test_a_scaled_rate_comes_with_a_larger_total_batch() -> None:
     assert read("--lr-scaling linear").batch_size == RECIPE.total_batch
 
 
+@pytest.mark.slow
 def test_compare_runs_and_does_not_switch_optimizers(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tiny = f"compare --task {TASK} --workers 2 --samples 32 --test-samples 8 --epochs 1 --jobs 1"
     words = [*tiny.split(), "--out", str(tmp_path), "--optimizer.weight-decay", "0.1", "--strategy", "all-reduce"]
@@ -86,6 +87,7 @@ def test_workers_divide_the_batch() -> None:
     assert runs[2] == read()
 
 
+@pytest.mark.slow
 def test_the_rate_belongs_to_the_optimizer() -> None:
     assert read("--optimizer lars").chosen_lr == OPTIMIZERS["lars"].default_lr
     assert read("--strategy diloco").chosen_lr == read("--strategy zero").chosen_lr == RECIPE.rates["adamw"]
@@ -112,6 +114,7 @@ def test_every_strategy_can_use_the_defaults() -> None:
         lab.prepare(Specification(task=TASK, strategy=strategy, samples=400), task)
 
 
+@pytest.mark.slow
 def test_a_run_says_what_it_uses_and_can_be_repeated(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options, out = f"{GENERAL} --strategy single --samples 32 --test-samples 10 --kernels torch", tmp_path / "run"
     assert main(["train", "--task", TASK, *options.split(), "--out", str(out)]) == 0

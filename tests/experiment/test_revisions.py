@@ -69,6 +69,7 @@ def study(out: Path, *specifications: Specification, task: Task | None = None) -
     return trained, told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["train", "resume"])
 @pytest.mark.parametrize("concerned", [False, True])
 def test_a_stopped_run_of_a_release_continues(
@@ -88,6 +89,7 @@ def test_a_stopped_run_of_a_release_continues(
         assert ["although manyhands now mixes better" in line for line in lines] == [True] * concerned
 
 
+@pytest.mark.slow
 def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Path) -> None:
     class Items(torch.utils.data.Dataset[Any]):
         def __len__(self) -> int:
@@ -115,6 +117,7 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     )
 
 
+@pytest.mark.slow
 def test_an_option_that_a_release_lacked_had_its_default(tmp_path: Path) -> None:
     run = RunFolder(lab.train(ALL_REDUCE, out=tmp_path / "run"))
     as_of_a_release(run)
@@ -122,6 +125,7 @@ def test_an_option_that_a_release_lacked_had_its_default(tmp_path: Path) -> None
         lab.train(replace(ALL_REDUCE, warm_up=1.0), out=run.path)
 
 
+@pytest.mark.slow
 def test_a_finished_run_stays_with_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -133,6 +137,7 @@ def test_a_finished_run_stays_with_a_warning(
     assert (out / "run.json").read_bytes() == before
 
 
+@pytest.mark.slow
 def test_a_study_repeats_only_the_runs_that_a_revision_concerns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +154,7 @@ def test_a_study_repeats_only_the_runs_that_a_revision_concerns(
     assert study(tmp_path, ALL_REDUCE, GOSSIP)[0] == []
 
 
+@pytest.mark.slow
 def test_seeds_share_a_row_of_a_report_unless_a_revision_lies_between_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

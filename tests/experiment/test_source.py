@@ -14,6 +14,8 @@ from manyhands.experiment.specification import Specification
 from manyhands.runs.format import identity
 from manyhands.strategies import STRATEGIES, Gossip, Strategy
 
+pytestmark = pytest.mark.slow
+
 MINE = """\
 from dataclasses import dataclass
 from manyhands import Node, Specification, Strategy, register

@@ -86,6 +86,7 @@ SPECIFICATIONS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(SPECIFICATIONS)
 def test_json_gives_the_same_specification(specification: Specification) -> None:
     data = json.loads(json.dumps(specification.to_json()))
@@ -93,6 +94,7 @@ def test_json_gives_the_same_specification(specification: Specification) -> None
     assert Specification.from_json(data).to_json() == data
 
 
+@pytest.mark.slow
 @given(SPECIFICATIONS)
 def test_what_is_resolved_says_what_is_used(specification: Specification) -> None:
     resolved = specification.resolved()

@@ -41,12 +41,14 @@ def test_old_gradients_diverge_above_the_largest_step(delay: int, momentum: floa
     assert growth(0.99 * limit) < 1 < growth(1.01 * limit)
 
 
+@pytest.mark.slow
 def test_default_settings_give_no_warning() -> None:
     strategies = {*map(str, default_strategies()), *STRATEGIES} - {"single"}
     tasks = {name: "cartpole/mlp" if parse_strategy(name).algorithm else "mnist-mini/lenet5" for name in strategies}
     assert {name: found for name, task in tasks.items() if (found := warned(name, task))} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "options", "flag"),
     [
@@ -70,6 +72,7 @@ def test_the_value_that_a_warning_names_gives_none(strategy: str, options: Mappi
         assert warned(f"{name}={safe}", **options) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
@@ -85,6 +88,7 @@ def test_settings_that_learn_give_no_warning(strategy: str, options: Mapping[str
     assert warned(strategy, **options) == []
 
 
+@pytest.mark.slow
 def test_warnings_are_recorded_and_told_before_the_first_row(tmp_path: Path) -> None:
     told: list[str] = []
 

@@ -35,6 +35,7 @@ def _in_a_folder(tmp_path, monkeypatch):
     write()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loads", [False, True])
 def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(loads, capsys):
     def stop(row):
@@ -54,6 +55,7 @@ def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(loads, c
     assert "tells identifiers" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_columns_can_change_places_after_a_run():
     run = lab.train(SPECIFICATION, out="run")
     check_pretrained(run, load_task(NAME))

@@ -11,6 +11,8 @@ from manyhands import Specification, Task, lab
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 
+pytestmark = pytest.mark.slow
+
 SPECIFICATION = Specification(strategy=FedAvg(), workers=2, rounds=3, batch_size=2, device="cpu")
 PAIRS = [(x, x.tanh()) for x in torch.linspace(-1, 1, 96).view(4, 8, 3)]
 STACKED = dict.fromkeys(("train", "test"), Subset(PAIRS, range(4)))

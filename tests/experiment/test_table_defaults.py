@@ -8,6 +8,8 @@ from manyhands import Specification, lab, load_task
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.tables.earlier import earlier_task
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def iris(tmp_path):
@@ -17,7 +19,6 @@ def iris(tmp_path):
     return f"{file}/logistic:test={file}"
 
 
-@pytest.mark.slow
 def test_the_defaults_fit_the_irises(iris, tmp_path):
     run = lab.train(Specification(task=iris, evaluate_every=100), out=tmp_path / "run")
     assert RunFolder(run).read_last_row()["test_accuracy"] > 0.95

@@ -36,6 +36,8 @@ from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.tasks.task import Samples, Task
 
+pytestmark = pytest.mark.slow
+
 everywhere_the_same = settings(derandomize=True, deadline=None)
 Formula = Callable[[int, int, Fraction, Fraction], Fraction]
 ITEMSIZE = 4

@@ -45,6 +45,7 @@ def test_every_collective_is_known_by_its_name() -> None:
 # ---- what they compute
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(own, counts, st.integers(0, 40), st.integers(0, 99))
 def test_all_get_the_mean_to_the_same_bit(collective: Collective, workers: int, numbers: int, order: int) -> None:
@@ -57,6 +58,7 @@ def test_all_get_the_mean_to_the_same_bit(collective: Collective, workers: int, 
     assert all(map(torch.equal, given, before))
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(own, counts, st.integers(0, 40), st.integers(1, 99))
 def test_no_order_of_scheduling_changes_a_bit(collective: Collective, workers: int, numbers: int, order: int) -> None:
@@ -64,6 +66,7 @@ def test_no_order_of_scheduling_changes_a_bit(collective: Collective, workers: i
     assert all(map(torch.equal, means(collective, given)[0], means(collective, given, order)[0]))
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(own, counts, st.integers(0, 20))
 def test_sums_are_in_the_type_of_the_vector(collective: Collective, workers: int, numbers: int) -> None:
@@ -83,6 +86,7 @@ def test_a_tensor_keeps_its_shape(collective: Collective) -> None:
     torch.testing.assert_close(found[4], torch.stack(given).mean(0))
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(own, counts, st.integers(0, 20))
 def test_shapes_alone_will_do(collective: Collective, workers: int, numbers: int) -> None:
@@ -94,6 +98,7 @@ def test_shapes_alone_will_do(collective: Collective, workers: int, numbers: int
     ]
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(
     counts,
@@ -115,6 +120,7 @@ def test_all_gather_brings_everything_to_everybody(workers: int, numbers: int, d
 # ---- what they send
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(own, counts, st.integers(0, 40))
 def test_costs_are_what_is_really_sent(collective: Collective, workers: int, numbers: int) -> None:
@@ -128,6 +134,7 @@ def test_costs_are_what_is_really_sent(collective: Collective, workers: int, num
         assert ledger.messages_sent == traffic(collective, workers, numbers)[rank].messages_sent
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(st.integers(1, 64), st.integers(0, 1000))
 def test_the_bytes_of_a_ring_are_the_formula(workers: int, part: int) -> None:
@@ -144,6 +151,7 @@ def test_the_bytes_of_a_ring_are_the_formula(workers: int, part: int) -> None:
             assert traffic(collective, workers, numbers)[rank].messages_sent == 2 * (workers - 1)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(st.integers(0, 6), st.integers(0, 1000))
 def test_halving_and_doubling_sends_as_little_as_a_ring(power: int, part: int) -> None:
@@ -154,6 +162,7 @@ def test_halving_and_doubling_sends_as_little_as_a_ring(power: int, part: int) -
         assert each.messages_sent == 2 * power
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(st.integers(1, 64), st.integers(0, 1000))
 def test_trees_and_stars_send_whole_vectors_once_up_and_once_down(workers: int, numbers: int) -> None:
@@ -167,6 +176,7 @@ def test_trees_and_stars_send_whole_vectors_once_up_and_once_down(workers: int, 
     assert traffic(TreeAllReduce(), workers, numbers)[0].bytes_sent() == (workers - 1).bit_length() * 4 * numbers
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(st.sampled_from([Native(), *OWN]), st.integers(1, 33), st.integers(0, 1000))
 def test_what_is_sent_is_received(collective: Collective, workers: int, numbers: int) -> None:
@@ -177,6 +187,7 @@ def test_what_is_sent_is_received(collective: Collective, workers: int, numbers:
 # ---- how long they take (their closed formulas: test_collective_formulas.py)
 
 
+@pytest.mark.slow
 def test_short_vectors_want_few_rounds_and_long_ones_equal_work() -> None:
     network = Network.star(64, 1e9, 50_000)
     short, long = ([time_ns(each, network, range(64), numbers) for each in OWN] for numbers in (10, 10_000_000))

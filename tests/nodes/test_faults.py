@@ -117,6 +117,7 @@ def test_what_a_strategy_cannot_have_is_refused(fault: str, strategy: str, compl
 # ---- who
 
 
+@pytest.mark.slow
 @repeatable
 @given(seed=st.integers(0, 10**6), workers=st.integers(2, 99), shares=st.tuples(st.floats(0.01, 1), st.floats(0.01, 1)))
 def test_a_larger_share_holds_a_smaller_one(seed: int, workers: int, shares: tuple[float, float]) -> None:
@@ -188,6 +189,7 @@ def test_replies_without_values_keep_their_shapes(fault: Fault) -> None:
     assert [(vector.shape, vector.is_meta) for vector in corrupted] == [((3,), True), ((1,), True)]
 
 
+@pytest.mark.slow
 def test_clients_drop_out_as_often_as_they_should() -> None:
     worker = Worker(DropOut(0.3))
     gone = [worker.drops_out(number) for number in range(2000)]
@@ -227,6 +229,7 @@ def initial(specification: Specification) -> Tensor:
     return torch.cat([tensor.detach().flatten() for _, tensor in sorted(module.state_dict().items())])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "times"), [("sign-flip:1", -1), ("scaled-update:1,factor=3", 3)])
 def test_where_all_attack_the_model_goes_where_they_want(fault: str, times: float, tmp_path: Path) -> None:
     honest, spoilt = specify("fedavg", rounds=1), specify("fedavg", fault, rounds=1)
@@ -235,6 +238,7 @@ def test_where_all_attack_the_model_goes_where_they_want(fault: str, times: floa
     assert torch.allclose(weights_of(spoilt, tmp_path / "spoilt") - start, times * change, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_a_parameter_server_can_be_attacked_too(tmp_path: Path) -> None:
     one_step = {"epochs": 1, "batch_size": 24}
     honest, spoilt = (specify("parameter-server", *faults, **one_step) for faults in ((), ("sign-flip:1",)))
@@ -253,6 +257,7 @@ def test_wrong_labels_are_those_of_the_attackers_samples() -> None:
     assert torch.equal(true, make_task().train.targets)
 
 
+@pytest.mark.slow
 def test_if_all_labels_are_flipped_workers_train_on_the_flipped_task(tmp_path: Path) -> None:
     task = make_task()
     turned = replace(task, train=(task.train.inputs, 2 - task.train.targets))
@@ -262,11 +267,13 @@ def test_if_all_labels_are_flipped_workers_train_on_the_flipped_task(tmp_path: P
     assert counts[0] == [row[::-1] for row in counts[1]]  # what the samples are, not what is said of them
 
 
+@pytest.mark.slow
 def test_a_round_from_which_all_drop_out_changes_nothing(tmp_path: Path) -> None:
     specification = specify("fedavg", "drop-out:1", rounds=3)
     assert torch.equal(weights_of(specification, tmp_path / "run"), initial(specification))
 
 
+@pytest.mark.slow
 def test_clients_that_drop_out_are_not_in_the_mean(tmp_path: Path) -> None:
     """Clients 1 and 3 are never there: what is left is a run in which only the others are in the cohort."""
     specification = specify("fedavg", "drop-out:1,clients=1+3", rounds=1)
@@ -278,6 +285,7 @@ def test_clients_that_drop_out_are_not_in_the_mean(tmp_path: Path) -> None:
     assert torch.allclose(found - start, (alone[0] + alone[1]) / 2, atol=1e-6)  # both hold 24 samples
 
 
+@pytest.mark.slow
 def test_a_run_keeps_its_faults_and_repeats_them(tmp_path: Path) -> None:
     specification = specify("fedavg", "gaussian:0.5,std=0.1", "drop-out:0.3", rounds=3)
     data = json.loads(json.dumps(specification.to_json()))

@@ -48,6 +48,7 @@ def named(module: nn.Module, ranges: Ranges) -> set[str]:
     return {at[place] for part in ranges for place in part}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [resnet, lenet, mixed])
 def test_sizes_and_shapes(make: Callable[[], nn.Module]) -> None:
     module = make()
@@ -59,6 +60,7 @@ def test_sizes_and_shapes(make: Callable[[], nn.Module]) -> None:
     assert hash(layout) == hash(Layout.of(make()))
 
 
+@pytest.mark.slow
 def test_norms_and_linear_layers_by_name() -> None:
     module = resnet()
     layout = Layout.of(module)
@@ -95,6 +97,7 @@ def parts(draw: st.DrawFn) -> tuple[Layout, Ranges]:
     return Layout(parameters=size - buffers, buffers=buffers), ranges
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(parts())
 def test_parts_and_the_rest_make_the_whole(case: tuple[Layout, Ranges]) -> None:

@@ -49,6 +49,7 @@ def test_a_segment_is_what_the_mtu_leaves() -> None:
     assert HEADERS == 14 + 20 + 20 + 12
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 10**6), max_size=6), st.lists(st.integers(0, 10**6), max_size=6))
 def test_bytes_on_the_wire(sent: list[int], received: list[int]) -> None:
     ledger = Ledger()

@@ -138,6 +138,7 @@ def test_vector_arithmetic_is_put_on_the_account() -> None:
     assert node.vector_bytes == 3 * 16 + 2 * 3 * 24
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.lists(st.tuples(st.floats(-10, 10), st.floats(0.1, 10)), min_size=1, max_size=10))
 def test_an_average_is_numpys(pairs: list[tuple[float, float]]) -> None:

@@ -29,6 +29,7 @@ def nodes(strategy: str) -> list[Node]:
     return [Runtime(experiment).make_nodes(Runtime(experiment).make_learner())(rank) for rank in range(2)]
 
 
+@pytest.mark.slow
 def test_a_batch_has_as_many_parts_as_samples_at_most() -> None:
     (node, _), batch = nodes("pipeline"), Batch(np.arange(5), number=0)
     assert [len(part) for part in node.micro_batches(batch, 2)] == [3, 2]

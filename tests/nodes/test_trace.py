@@ -31,6 +31,7 @@ def filled(spans: list[Span], limit: int) -> Trace:
     return kept
 
 
+@pytest.mark.slow
 @given(lanes(), st.integers(0, 12), st.randoms(use_true_random=False))
 def test_the_first_spans_are_kept_whatever_their_order(spans: list[Span], limit: int, random: object) -> None:
     shuffled = list(spans)
@@ -69,6 +70,7 @@ def test_the_spans_of_very_many_nodes_are_bounded() -> None:
         assert limit_for(nodes) * nodes <= trace.MOST
 
 
+@pytest.mark.slow
 @given(st.lists(lanes(), min_size=1, max_size=4), st.integers(0, 4))
 def test_the_file_is_chrome_trace_events(nodes: list[list[Span]], workers: int) -> None:
     content = json.loads(
@@ -101,6 +103,7 @@ def test_the_file_says_what_is_left_out() -> None:
     assert json.loads(trace.encode({0: filled(spans, 9)}, 1, clock="simulated"))["otherData"]["note"] == "all spans"
 
 
+@pytest.mark.slow
 @given(lanes(), st.integers(1, 12))
 def test_a_trace_travels_as_json(spans: list[Span], limit: int) -> None:
     kept = filled(spans, limit)

@@ -43,6 +43,7 @@ OPTIONS: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
 ).map(lambda options: options | {"nesterov": options["nesterov"] and bool(options["momentum"])})
 
 
+@pytest.mark.slow
 @given(options=OPTIONS, seed=st.integers(0, 99))
 @settings(max_examples=30, deadline=None)
 def test_twenty_steps_equal_those_of_torch(options: dict[str, Any], seed: int) -> None:
@@ -129,6 +130,7 @@ ADAM_OPTIONS: st.SearchStrategy[dict[str, Any]] = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(options=ADAM_OPTIONS, spared=st.booleans(), seed=st.integers(0, 99))
 @settings(max_examples=30, deadline=None)
 def test_adamw_is_that_of_torch(options: dict[str, Any], spared: bool, seed: int) -> None:
@@ -152,6 +154,7 @@ def test_adamw_is_that_of_torch(options: dict[str, Any], spared: bool, seed: int
     assert near(ours, flat([parameter.detach() for parameter in parameters]))
 
 
+@pytest.mark.slow
 @given(
     momentum=st.sampled_from([0.0, 0.9]),
     weight_decay=st.sampled_from([0.0, 5e-4, 0.1]),
@@ -179,6 +182,7 @@ def test_lars_is_as_written_for_each_tensor(
     assert near(ours, flat(weights))
 
 
+@pytest.mark.slow
 @given(options=ADAM_OPTIONS, seed=st.integers(0, 99))
 @settings(max_examples=30, deadline=None)
 def test_lamb_is_as_written_for_each_tensor(options: dict[str, Any], seed: int) -> None:
@@ -422,6 +426,7 @@ def test_reach_is_the_number_of_plain_steps() -> None:
     assert AdamW().reach(7) == 7
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.integers(0, 60), st.floats(0.01, 0.99))
 def test_reach_with_momentum_is_the_closed_form_of_fednova(steps: int, rho: float) -> None:
@@ -436,6 +441,7 @@ def test_reach_with_a_proximal_pull_is_the_closed_form_of_fednova(steps: int, sh
     assert SGD().reach(steps, shrink) == pytest.approx((1 - (1 - shrink) ** steps) / shrink, rel=1e-9)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=50)
 @given(st.integers(0, 60), st.floats(0, 0.95), st.booleans(), st.floats(0, 0.5))
 def test_reach_is_how_far_the_optimizer_goes(steps: int, momentum: float, nesterov: bool, pull: float) -> None:

@@ -18,6 +18,8 @@ from manyhands.training.fallback import Unsupported
 from manyhands.training.fast import compiled, native
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 
+pytestmark = pytest.mark.slow
+
 PATHS = {
     "layers": ("kernels", "native", {}),
     "transformer": ("kernels", "native", {}),
@@ -54,7 +56,6 @@ def entry(folder, name):
     return json.loads((folder / "run.json").read_text())[name]
 
 
-@pytest.mark.fast_cases(*(f"{name}-layers" for name in MODELS))
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("name", MODELS)
 def test_a_path_gives_the_plain_loop_or_its_reason(name, path, tmp_path):
@@ -127,7 +128,6 @@ def test_the_usual_spellings_of_a_small_cnn_get_the_native_kernels(spelling, way
     check_native(partial(LeNet, last), loss, specify(way), tmp_path)
 
 
-@pytest.mark.slow
 def test_and_so_on_processes(tmp_path):
     check_native(LeNet, nn.CrossEntropyLoss(), specify("all-reduce", cluster=Processes()), tmp_path)
 

@@ -115,6 +115,7 @@ def test_a_whole_run_has_no_problems(tmp_path: Path) -> None:
     assert run.nodes == [{"rank": 0, "role": "worker", "samples": 3}]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(cut=st.integers(0, 400))
 def test_a_history_cut_anywhere_gives_the_whole_rows_before_the_cut(
@@ -408,6 +409,7 @@ def test_real_time_is_compared_on_the_same_hardware_only(tmp_path: Path) -> None
     assert find_baseline(run, [RunView.read(tmp_path / "single")]) is None
 
 
+@pytest.mark.slow
 def test_reading_needs_neither_torch_nor_charts() -> None:
     code = "import sys, manyhands.runs.reading, manyhands.report.page, manyhands.report.export;"
     code += "sys.exit(any(name in sys.modules for name in ('torch', 'altair', 'jinja2', 'vl_convert', 'rich')))"

@@ -13,6 +13,8 @@ from manyhands.tasks.acting.environments import CartPole
 from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.partition import Dirichlet
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "run-folder.md").read_text()
 OF_SOME_RUNS = {

@@ -25,6 +25,7 @@ from manyhands.runs.statistics import (
 SAMPLES = st.lists(st.floats(0, 1), min_size=2, max_size=12).filter(lambda values: max(values) - min(values) > 1e-3)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(values=st.lists(st.integers(-1000, 1000), min_size=2, max_size=20, unique=True))
 def test_the_interval_agrees_with_scipy(values: list[int]) -> None:
@@ -40,6 +41,7 @@ def test_one_value_has_no_interval_and_none_is_skipped() -> None:
     assert estimate([None]) is None
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(values=st.lists(st.tuples(st.integers(-99, 99), st.integers(-99, 99)), min_size=3, max_size=12, unique=True))
 def test_differences_agree_with_scipy(values: list[tuple[int, int]]) -> None:
@@ -69,6 +71,7 @@ def test_a_difference_of_one_seed_has_no_interval_and_is_not_settled() -> None:
     assert (same.value, same.settled) == (Estimate(0.5, 0.0, 2), True)
 
 
+@pytest.mark.slow
 @given(first=SAMPLES, second=SAMPLES, margin=st.floats(0.001, 0.5))
 def test_both_tests_are_welchs_of_shifted_samples(first: list[float], second: list[float], margin: float) -> None:
     below = stats.ttest_ind([x - margin for x in second], first, equal_var=False, alternative="less")
@@ -78,6 +81,7 @@ def test_both_tests_are_welchs_of_shifted_samples(first: list[float], second: li
     assert welch(first, second)[1] == pytest.approx(below.df, rel=1e-8)
 
 
+@pytest.mark.slow
 @given(first=SAMPLES, second=SAMPLES, margin=st.floats(0.001, 0.5))
 def test_equivalent_is_an_interval_within_the_margin(first: list[float], second: list[float], margin: float) -> None:
     result = equivalence(first, second, margin)
@@ -105,6 +109,7 @@ def test_what_cannot_be_tested_is_refused(first: list[float], margin: float) -> 
         equivalence(first, [0.9, 0.8], margin)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 1), min_size=1, max_size=60))
 def test_deciles_are_means_of_the_worst_and_the_best_tenth(values: list[float]) -> None:
     count = math.ceil(len(values) / 10)

@@ -82,6 +82,7 @@ def test_identical_state_is_stored_once_and_comes_back_apart(tmp_path: Path) -> 
     assert all(Checkpoint.load(folder).tensors[name].equal(tensor) for name, tensor in tensors.items())
 
 
+@pytest.mark.slow
 def test_a_checkpoint_is_never_in_memory_as_bytes(tmp_path: Path) -> None:
     checkpoint = checkpoint_of({f"{rank}/weights": torch.full((2**20,), float(rank)) for rank in range(3)})
     tracemalloc.start()

@@ -14,6 +14,7 @@ from manyhands.runs.reading import RunView
 from manyhands.strategies import Gossip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [Simulated(), Processes(threads=1)])
 def test_a_run_under_way_tells_what_its_nodes_did_and_spent(cluster: Cluster, tmp_path: Path) -> None:
     folder, seen = tmp_path / "run", []

@@ -124,6 +124,7 @@ def assert_same_history(run: Path, expected: Path) -> None:
     assert ours == pytest.approx(theirs, rel=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "case"), stopped_runs())
 def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     release: str, case: str, stored: Stored, enter: Enter, capsys: pytest.CaptureFixture[str]
@@ -149,6 +150,7 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
         assert_same_history(run.path, whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["own+bytes_by_name", "own+bytes_by_literal", "own+late_buffer"])
 def test_a_stored_model_scores_what_its_run_has_reported(case: str, stored: Stored, enter: Enter) -> None:
     run = stored(THIRD, f"{case}/whole")
@@ -224,6 +226,7 @@ def test_asynchronous_processes_that_were_killed_after_their_last_checkpoint_hav
     assert contents(run.path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["gossip", "diloco", "local-sgd+scaled", "fedavg+stacked"])
 def test_a_run_of_the_first_release_is_repeated_and_retimed(
     case: str, stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -238,6 +241,7 @@ def test_a_run_of_the_first_release_is_repeated_and_retimed(
     assert contents(whole) == before
 
 
+@pytest.mark.slow
 def test_a_corrected_run_is_repeated_and_retimed_with_a_warning(
     stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -247,6 +251,7 @@ def test_a_corrected_run_is_repeated_and_retimed_with_a_warning(
         assert capsys.readouterr().err.count("manyhands now ends an epoch after one pass") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ARCHIVES)
 def test_every_run_opens_whole_and_its_specification_loads_alone(release: str, unpacked: Path, enter: Enter) -> None:
     enter(release)
@@ -286,6 +291,7 @@ def test_a_specification_written_by_hand_has_the_defaults_of_today() -> None:
         assert Specification.from_json({"strategy": {"name": strategy.name}}).strategy == strategy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ARCHIVES)
 def test_a_report_shows_the_sample_images(release: str, stored: Stored, tmp_path: Path) -> None:
     run = stored(release, "fedavg+noise/whole")
@@ -296,6 +302,7 @@ def test_a_report_shows_the_sample_images(release: str, stored: Stored, tmp_path
     assert contents(run) == before
 
 
+@pytest.mark.slow
 def test_a_replay_knows_which_methods_were_corrected(
     stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -309,6 +316,7 @@ def test_a_replay_knows_which_methods_were_corrected(
     assert "may end with other weights" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0), (THIRD, 0)])
 def test_a_study_trains_only_the_corrected_runs_again(
     release: str, again: int, stored: Stored, capsys: pytest.CaptureFixture[str]
@@ -323,6 +331,7 @@ def test_a_study_trains_only_the_corrected_runs_again(
     assert [contents(run) for run in old] == before
 
 
+@pytest.mark.slow
 def test_seeds_of_the_first_release_share_a_row_with_new_ones_unless_they_were_corrected(
     stored: Stored, tmp_path: Path
 ) -> None:
@@ -332,6 +341,7 @@ def test_seeds_of_the_first_release_share_a_row_with_new_ones_unless_they_were_c
         assert len(collect_series([read_run(old), read_run(new)])) == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [('"passes"', '"pauses"'), ('"now"', '"new"'), ('"rows"', '"rose"')])
 def test_a_damaged_checkpoint_without_a_checksum_is_kept(damage: tuple[str, str], stored: Stored) -> None:
     run = stored(FIRST, "gossip/stopped")

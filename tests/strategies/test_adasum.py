@@ -44,6 +44,7 @@ def reference(given: list[Tensor]) -> Tensor:
     return given[0]
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(st.integers(0, 4), st.integers(0, 99), st.integers(0, 99))
 def test_all_workers_get_the_same_bits_and_the_papers_result(power: int, seed: int, order: int) -> None:
@@ -86,6 +87,7 @@ def test_zeros_change_nothing(scale: float) -> None:
     assert adasums([nothing, nothing], shapes=())[0][0].tolist() == [0, 0]
 
 
+@pytest.mark.slow
 def test_meta_tensors_work() -> None:
     found, peers = adasums([torch.empty(sum(SIZES), device="meta")] * 4)
     assert all(each.is_meta and each.shape == (sum(SIZES),) for each in found)

@@ -11,6 +11,8 @@ from manyhands import Simulated, Specification, Task, train
 from manyhands.nodes.node import Node
 from manyhands.strategies import parse_strategy
 
+pytestmark = pytest.mark.slow
+
 RUN = Specification(strategy=parse_strategy("decoupled-diloco:period=25"), workers=4, batch_size=8, epochs=3)
 
 

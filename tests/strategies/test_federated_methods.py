@@ -45,6 +45,7 @@ def close(expected: Any, actual: Any) -> None:
     np.testing.assert_allclose(actual, expected, rtol=2e-4, atol=2e-6)
 
 
+@pytest.mark.slow
 def test_scaffold_with_momentum(tmp_path: Path) -> None:
     """Karimireddy et al. 2020, algorithm 1 with option II, but K is replaced by the distance of K steps."""
     momentum = 0.8
@@ -68,6 +69,7 @@ def test_scaffold_with_momentum(tmp_path: Path) -> None:
         close(c_of[i], state(tmp_path / "run", i, "variate"))
 
 
+@pytest.mark.slow
 def test_scaffolds_variates_are_mean_gradients_also_with_momentum(tmp_path: Path) -> None:
     """Computed with K · lr, they would be longer than the gradients, and grow. All batches are full here."""
     strategy = Scaffold(local_epochs=5)
@@ -80,6 +82,7 @@ def test_scaffolds_variates_are_mean_gradients_also_with_momentum(tmp_path: Path
         assert np.linalg.norm(variate - gradient) <= 0.1 * np.linalg.norm(gradient)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [FedAsync(fraction=0.5), FedBuff(fraction=0.5, buffer=3)])
 def test_fast_clients_train_more_but_never_more_at_once_than_the_fraction(
     strategy: Asynchronous, tmp_path: Path
@@ -104,12 +107,14 @@ def test_discounts_start_at_one_and_never_increase() -> None:
     assert PolynomialDiscount(0.5).factor(3) == pytest.approx(0.5)
 
 
+@pytest.mark.slow
 def test_moon_refuses_a_model_without_hidden_layers() -> None:
     with pytest.raises(UserError, match="this model has no layer before it, so they never change: use a deeper model"):
         World(specify(Moon()))
     World(specify(Moon(mu=0)))
 
 
+@pytest.mark.slow
 def test_fedper_with_a_single_layer_trains_each_client_alone(tmp_path: Path) -> None:
     specification = specify(FedPer())
     world = World(specification)
@@ -123,6 +128,7 @@ def test_fedper_with_a_single_layer_trains_each_client_alone(tmp_path: Path) -> 
     assert [node["bytes_sent"] for node in nodes] == [0] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [4, 100])
 def test_fedsgd(batch_size: int, tmp_path: Path) -> None:
     """McMahan et al. 2017, section 2: w ← w − lr Σ (n_k / n) g_k; the server has the optimizer."""
@@ -137,6 +143,7 @@ def test_fedsgd(batch_size: int, tmp_path: Path) -> None:
     assert history[-1]["samples"] == 3 * len(world.targets)
 
 
+@pytest.mark.slow
 def test_local_steps_continue_the_stream_of_batches(tmp_path: Path) -> None:
     """Each client takes five steps with seven samples. The next round continues its stream of batches."""
     specification = specify(FedAvg(local_steps=5), rounds=2)
@@ -198,6 +205,7 @@ def test_the_model_has_the_size_of_the_reference() -> None:
     assert replace(specify(FedAvg()), rounds=2).total == 2
 
 
+@pytest.mark.slow
 def test_bucketing_gives_an_aggregation_the_means_of_random_groups(tmp_path: Path) -> None:
     """Karimireddy et al. 2022, algorithm 1, with the median of three groups."""
     rounds, size = 3, 2
@@ -212,6 +220,7 @@ def test_bucketing_gives_an_aggregation_the_means_of_random_groups(tmp_path: Pat
     close(x, trained(specification, tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 def test_a_parameter_server_has_new_buckets_in_each_step(servers: int, tmp_path: Path) -> None:
     """Each batch has all samples of its worker, so an epoch is one step."""

@@ -8,8 +8,9 @@ from manyhands import Simulated, Specification, train
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.fast_cases("top-k:0.01-adapt-with-combine")
+
 @pytest.mark.parametrize("order", ["adapt-with-combine", "adapt-then-combine"])
 @pytest.mark.parametrize("compression", ["powersgd:1", "top-k:0.01", "random-k:0.05", "qsgd:1", "sign"])
 def test_strong_compression_does_not_diverge(compression: str, order: str, tmp_path: Path) -> None:

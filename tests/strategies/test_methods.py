@@ -17,6 +17,8 @@ from manyhands.strategies import FedAvg, Gossip, LocalSGD, ParameterServer, Sing
 from manyhands.strategies.parameter_server import Async
 from manyhands.tasks.task import Task
 
+pytestmark = pytest.mark.slow
+
 
 def line() -> nn.Module:
     return nn.Linear(3, 2)

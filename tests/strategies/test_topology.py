@@ -75,6 +75,7 @@ def union(topology: Topology, size: int) -> networkx.DiGraph:
 # ---- All topologies
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting(), st.integers(0, 50))
 def test_neighbours_and_sources_agree(pair: tuple[Topology, int], step: int) -> None:
@@ -92,12 +93,14 @@ def test_neighbours_and_sources_agree(pair: tuple[Topology, int], step: int) -> 
         assert {(end, start) for start, end in sent} == sent
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting())
 def test_graphs_are_connected(pair: tuple[Topology, int]) -> None:
     assert networkx.is_strongly_connected(union(*pair))
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting(), st.integers(0, 50))
 def test_the_graph_repeats_after_its_period(pair: tuple[Topology, int], step: int) -> None:
@@ -108,6 +111,7 @@ def test_the_graph_repeats_after_its_period(pair: tuple[Topology, int], step: in
         assert topology.mixing(rank, size, step) == topology.mixing(rank, size, later)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting(), st.integers(0, 50))
 def test_mixing_keeps_the_mean(pair: tuple[Topology, int], step: int) -> None:
@@ -123,6 +127,7 @@ def test_mixing_keeps_the_mean(pair: tuple[Topology, int], step: int) -> None:
         assert topology.balanced(size)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting(), st.integers(0, 50))
 def test_mixing_has_the_worker_and_its_sources_in_the_order_of_ranks(pair: tuple[Topology, int], step: int) -> None:
@@ -131,6 +136,7 @@ def test_mixing_has_the_worker_and_its_sources_in_the_order_of_ranks(pair: tuple
         assert [*topology.mixing(rank, size, step)] == sorted([rank, *topology.sources(rank, size, step)])
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting())
 def test_of_two_neighbours_one_asks_and_nobody_waits_in_a_circle(pair: tuple[Topology, int]) -> None:
@@ -145,6 +151,7 @@ def test_of_two_neighbours_one_asks_and_nobody_waits_in_a_circle(pair: tuple[Top
         assert not any(asks.in_degree(rank) and asks.out_degree(rank) for rank in asks)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting())
 def test_answers_are_cached(pair: tuple[Topology, int]) -> None:
@@ -155,6 +162,7 @@ def test_answers_are_cached(pair: tuple[Topology, int]) -> None:
     assert topology.sources(0, size, 1) is topology.sources(0, size, 1 + 7 * period)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting())
 def test_text_reads_back_and_caches_do_not_affect_equality(pair: tuple[Topology, int]) -> None:
@@ -169,6 +177,7 @@ def test_text_reads_back_and_caches_do_not_affect_equality(pair: tuple[Topology,
 # ---- The spectral gap
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting())
 def test_the_spectral_gap_agrees_with_numpy(pair: tuple[Topology, int]) -> None:
@@ -185,6 +194,7 @@ def test_the_spectral_gap_agrees_with_numpy(pair: tuple[Topology, int]) -> None:
         assert (1 - found) ** topology.period(size) == pytest.approx(second, abs=1e-6)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(fitting())
 def test_differences_shrink_at_the_rate_of_the_spectral_gap(pair: tuple[Topology, int]) -> None:
@@ -287,6 +297,7 @@ def test_the_complete_graph_averages_in_one_step() -> None:
     assert Complete().matrix(7) == pytest.approx(np.full((7, 7), 1 / 7))
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(st.integers(1, 40), st.integers(2, 41), st.integers(0, 9))
 def test_random_regular_graphs_are_regular(degree: int, size: int, seed: int) -> None:
@@ -303,6 +314,7 @@ def test_different_seeds_give_different_graphs() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_random_graph_is_the_same_in_another_process() -> None:
     sizes = {
         "random-regular:3,4": 30,
@@ -325,6 +337,7 @@ for text, size in {sizes}.items():
     assert len(outputs[0]) > 1000
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(graphs())
 def test_edges_represent_any_graph(graph: networkx.Graph | networkx.DiGraph) -> None:

@@ -29,6 +29,7 @@ def crops(image: Tensor, padding: int, flip: bool) -> list[Tensor]:
     return found + [crop.flip(2) for crop in found] if flip else found
 
 
+@pytest.mark.slow
 @given(
     shape=st.tuples(st.integers(1, 6), st.integers(1, 3), st.integers(1, 7), st.integers(1, 7)),
     padding=st.integers(0, 3),
@@ -91,6 +92,7 @@ def test_negative_padding_is_refused() -> None:
         Augmentation(padding=-1)
 
 
+@pytest.mark.slow
 def test_padding_can_mirror_the_border() -> None:
     image = torch.arange(1, 21, dtype=torch.uint8).view(1, 4, 5)
     padded = torch.from_numpy(np.pad(image.numpy(), ((0, 0), (2, 2), (2, 2)), mode="reflect"))

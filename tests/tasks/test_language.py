@@ -28,6 +28,7 @@ def written(codes: torch.Tensor) -> str:
     return "".join("." if code < 0 else TEXTS["addition"].classes[code] for code in codes.tolist())
 
 
+@pytest.mark.slow
 def test_sums_are_right_and_only_their_digits_are_targets() -> None:
     task = load_task(SMALL)
     assert (len(task.train), len(task.test), task.metrics[0].name) == (9000, 1000, "accuracy")
@@ -83,6 +84,7 @@ def test_the_likeliest_text_is_what_the_model_expects() -> None:
         assert continue_text(Counting(), start, 4, 2, temperature, 0).tolist() == [3, 4, 0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_run_writes_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     specification = Specification(
         task=SMALL, strategy=AllReduce(), workers=2, epochs=1, samples=640, test_samples=100, optimizer=AdamW(), lr=0.01
@@ -107,6 +109,7 @@ def test_a_run_writes_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     assert "does not fit addition/gpt" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_only_texts_can_be_continued(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = train(Specification(task="mnist-mini/logistic", samples=64, epochs=1, workers=2), out=tmp_path / "run")
     assert main(["generate", str(run)]) == 2

@@ -41,6 +41,7 @@ def specify(strategy: Strategy | None = None, **options: Any) -> Specification:
     return Specification(strategy=strategy or Single(), **plain | options)
 
 
+@pytest.mark.slow
 def test_one_worker_minimises_the_loss_as_a_plain_loop_does(tmp_path: Path) -> None:
     specification = specify()
     run = train(specification, task=task(), out=tmp_path / "run")
@@ -75,6 +76,7 @@ def test_both_clusters_agree(strategy: Strategy, tmp_path: Path) -> None:
     assert real.at_clients.get("accuracy") == simulated.at_clients.get("accuracy")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early")
 def test_less_is_better_for_an_error(tmp_path: Path) -> None:
     run = RunView.read(train(specify(until=1.0, epochs=50), task=task(), out=tmp_path / "run"))
@@ -86,6 +88,7 @@ def test_less_is_better_for_an_error(tmp_path: Path) -> None:
     assert before < (seconds_to_target(run, 1.0) or 0) <= after
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early")
 def test_reports_name_the_metric_and_have_no_classes(tmp_path: Path) -> None:
     for strategy in (None, Gossip(), FedAvg()):
@@ -97,6 +100,7 @@ def test_reports_name_the_metric_and_have_no_classes(tmp_path: Path) -> None:
     assert "ccuracy" not in page.partition("<script")[0]
 
 
+@pytest.mark.slow
 def test_a_perplexity_is_the_exponential_of_the_mean(tmp_path: Path) -> None:
     perplexity = Metric(name="perplexity", of=squared, finish=math.exp, higher_is_better=False)
     run = train(specify(), task=task(metrics=(LOSS, perplexity)), out=tmp_path / "run")
@@ -106,6 +110,7 @@ def test_a_perplexity_is_the_exponential_of_the_mean(tmp_path: Path) -> None:
     assert lab.evaluate(run, task=task(metrics=(LOSS, perplexity))).loss == pytest.approx(row["test_loss"])
 
 
+@pytest.mark.slow
 def test_a_metric_that_is_no_number_is_null(tmp_path: Path) -> None:
     nothing = Metric(name="nothing", of=lambda outputs, targets: outputs[:, 0] * math.nan)
     run = train(specify(), task=task(metrics=(ERROR, nothing)), out=tmp_path / "run")
@@ -113,6 +118,7 @@ def test_a_metric_that_is_no_number_is_null(tmp_path: Path) -> None:
     assert all(line["test_nothing"] is None for line in lines)
 
 
+@pytest.mark.slow
 def test_classes_can_have_another_metric(tmp_path: Path) -> None:
     sure = Metric(name="confidence", of=lambda outputs, targets: outputs.softmax(1).amax(1), share=True)
     classes = (INPUTS, (INPUTS[:, 0] > 0).long())
@@ -206,6 +212,7 @@ def test_outputs_and_targets_of_different_shapes(shapes: tuple[Any, Any]) -> Non
     lab.prepare(specify(), task(model=model, loss=right, metrics=(), **parts))
 
 
+@pytest.mark.slow
 def test_data_that_are_no_numbers() -> None:
     """A loss that skips them can be trained; for others, the training would seem to diverge."""
     missing = TARGETS.clone()
@@ -216,6 +223,7 @@ def test_data_that_are_no_numbers() -> None:
     lab.prepare(specify(), task(**parts, loss=lambda outputs, targets: squared(outputs, targets).nan_to_num()))
 
 
+@pytest.mark.slow
 def test_a_loss_computes_in_float32_where_the_model_does_not(tmp_path: Path) -> None:
     """F.binary_cross_entropy, for example, refuses bf16."""
     types = set()
@@ -235,6 +243,7 @@ def test_a_share_is_at_most_one(tmp_path: Path) -> None:
         train(specify(until=95), task=Task(model=Net, train=classes, test=classes), out=tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_another_loss_or_metric_is_another_run() -> None:
     def source(**options: Any) -> Any:
         experiment = lab.prepare(specify(), task(**options))

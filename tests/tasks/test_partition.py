@@ -44,6 +44,7 @@ def counts_of(text: str, targets: np.ndarray, workers: int, seed: int = 0) -> np
     return np.array(class_counts(parts, targets, int(targets.max()) + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(data=st.data())
 @settings(max_examples=50, deadline=None)
@@ -62,6 +63,7 @@ def test_every_sample_goes_to_exactly_one_worker(name: str, data: st.DataObject)
     assert np.sort(np.concatenate(parts)).tolist() == list(range(len(targets)))
 
 
+@pytest.mark.fast_cases("iid", "dirichlet")
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(data=st.data())
 @settings(max_examples=25, deadline=None)
@@ -171,6 +173,7 @@ def test_dirichlet_approaches_even_shares_with_alpha() -> None:
     assert (lonely.max(0) > 750).sum() >= 8  # nearly all of a class at one worker
 
 
+@pytest.mark.slow
 def test_dirichlet_shares_have_the_distributions_moments() -> None:
     """Dir(alpha) over n workers: mean share 1/n, variance (n-1)/(n² (n alpha + 1))."""
     workers, alpha = 5, 0.5
@@ -222,6 +225,7 @@ MNIST = [5923, 6742, 5958, 6131, 5842, 5421, 5918, 6265, 5851, 5949]
 """number of training images of each digit"""
 
 
+@pytest.mark.slow
 def test_random_labels_follow_the_rule_of_niid_bench() -> None:
     """Party i has label i and a random other one. Each label is split evenly among the parties that have it."""
     targets = np.repeat(np.arange(10), MNIST)

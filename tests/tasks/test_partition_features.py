@@ -145,6 +145,7 @@ def test_joined_partitions_read_back(owner: str | None, skews: list[str], place:
     assert isinstance(partition, Mixed) == (len(texts) > 1)
 
 
+@pytest.mark.slow
 @given(workers=st.integers(1, 6), seed=st.integers(0, 99))
 def test_exactly_one_of_several_partitions_assigns_the_samples(workers: int, seed: int) -> None:
     targets = np.arange(200) % 5

@@ -32,6 +32,7 @@ def alike(ours: np.ndarray, theirs: np.ndarray) -> float:
     return min(stats.ks_2samp(our, their).pvalue for our, their in zip(ours.T, theirs.T, strict=True))
 
 
+@pytest.mark.slow
 def test_dirichlet_label_histograms_are_those_of_an_independent_sampler() -> None:
     """Each of 2,000 classes is a draw of its own; a share is cut to whole samples in the same way on both sides."""
     workers, draws, each = 5, 2_000, 200
@@ -62,6 +63,7 @@ def test_dirichlet_per_worker_histograms_are_near_those_of_an_independent_sample
     assert stats.ks_2samp(ours, histograms(1.5)).statistic > 0.12
 
 
+@pytest.mark.slow
 def test_quantity_sizes_are_those_of_an_independent_sampler() -> None:
     workers, samples = 4, 10_000
     ours = np.array([sizes_of("quantity:0.7", samples, workers, seed) for seed in range(1_500)]) / samples
@@ -92,6 +94,7 @@ def test_sizes_go_by_the_workers_numbers() -> None:
     assert len(sizes_of("exponential", 1_000_000, 13)) == 13
 
 
+@pytest.mark.slow
 @given(weights=st.lists(st.integers(0, 10**4), min_size=1, max_size=30).filter(any), total=st.integers(0, 10**5))
 def test_largest_remainders_are_hamiltons(weights: list[int], total: int) -> None:
     shares = largest_remainders(np.array(weights), total)
@@ -120,6 +123,7 @@ def test_balanced_dirichlet_gives_no_more_to_workers_with_their_share() -> None:
 # ---- the test set
 
 
+@pytest.mark.slow
 @given(data=st.data())
 def test_the_test_set_is_shared_out_as_the_training_set_is(data: st.DataObject) -> None:
     targets = np.array(data.draw(st.lists(st.integers(0, 3), min_size=8, max_size=120)))

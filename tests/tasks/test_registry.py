@@ -97,6 +97,7 @@ def test_names_are_parsed(dataset: str, model: str) -> None:
     assert parse_name(f"{dataset}/{model}:a=1,b=x") == (dataset, model, {"a": "1", "b": "x"})
 
 
+@pytest.mark.slow
 def test_names_need_no_torch() -> None:
     modules = "manyhands.tasks.datasets.registry, manyhands.tasks.partition, manyhands.tasks.registry"
     command = f"import sys, {modules}; assert 'torch' not in sys.modules"

@@ -1,6 +1,7 @@
 from itertools import chain
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -39,6 +40,7 @@ def test_a_pass_covers_every_sample_once_wherever_the_stream_was(samples: int, b
     assert own.drawn == before + len(batches)
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(
     samples=sizes, batch_size=sizes, calls=st.lists(st.booleans(), max_size=8), more=st.lists(st.booleans(), max_size=8)

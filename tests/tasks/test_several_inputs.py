@@ -60,6 +60,7 @@ def test_all_inputs_come_before_the_targets(data: object) -> None:
     assert samples.digest != replace(samples, extra=(1 - CHOSEN[:5],)).digest
 
 
+@pytest.mark.slow
 def test_only_the_first_is_normalised_and_augmented() -> None:
     mine = task(augmentation=Augmentation(padding=1))
     learner = Runtime(lab.prepare(specify(Single()), mine)).make_learner()
@@ -73,6 +74,7 @@ def test_only_the_first_is_normalised_and_augmented() -> None:
     assert torch.equal(targets, TARGETS[batch.indices])
 
 
+@pytest.mark.slow
 def test_one_worker_trains_as_a_plain_loop_does(tmp_path: Path) -> None:
     run = train(specify(Single()), task=task(), out=tmp_path / "run")
     start = StartingPoint(specify(Single()), task())
@@ -89,6 +91,7 @@ def test_one_worker_trains_as_a_plain_loop_does(tmp_path: Path) -> None:
     assert lab.evaluate(run, task=task()).accuracy == accuracy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [DataParallel(), FedAvg(), Moon(mu=1.0)], ids=lambda strategy: strategy.name)
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 def test_every_way_to_compute_takes_them(strategy: Strategy, precision: str, tmp_path: Path) -> None:
@@ -98,6 +101,7 @@ def test_every_way_to_compute_takes_them(strategy: Strategy, precision: str, tmp
     assert history[-1]["test_loss"] < history[0]["test_loss"]
 
 
+@pytest.mark.slow
 def test_a_dry_run_sends_the_same_bytes(tmp_path: Path) -> None:
     specification = specify(DataParallel(), cluster=Simulated())
     real = RunView.read(train(specification, task=task(), out=tmp_path / "run")).history[-1]
@@ -148,6 +152,7 @@ class MeanOfWords(nn.Module):
         return self.output(vectors.sum(1) / mask.sum(1, keepdim=True))
 
 
+@pytest.mark.slow
 def test_a_model_with_a_padding_mask_learns(tmp_path: Path) -> None:
     generator = torch.Generator().manual_seed(0)
     words = torch.randint(20, (2000, 12), generator=generator)

@@ -18,6 +18,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedPer
 from manyhands.trained.model import load_model
 
+pytestmark = pytest.mark.slow
+
 ROWS = np.arange(40)
 VISITS = pd.DataFrame(
     {

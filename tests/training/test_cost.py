@@ -38,6 +38,7 @@ def test_lenet5_by_hand() -> None:
     assert [share for _, share in cost.ready[1::2]] == pytest.approx(done)
 
 
+@pytest.mark.fast_cases("logistic", "mlp")
 @pytest.mark.parametrize("model", ["logistic", "mlp", "cnn", "lenet5", "resnet18", "resnet50"])
 def test_it_counts_what_torch_counts(model: str) -> None:
     example = torch.zeros(1, 3, 32, 32)
@@ -47,6 +48,7 @@ def test_it_counts_what_torch_counts(model: str) -> None:
     assert measure_cost(module, example).forward_flops == counter.get_total_flops()
 
 
+@pytest.mark.slow
 def test_every_trainable_number_is_ready_at_the_end_and_none_before_its_layer() -> None:
     module = build("resnet18", (3, 32, 32), 10)
     cost = measure_cost(module, torch.zeros(1, 3, 32, 32))
@@ -144,6 +146,7 @@ FORMULAS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], int]] = {
 }
 
 
+@pytest.mark.fast_cases("vit-1-cpu", "vit-1-meta")
 @pytest.mark.parametrize("device", ["cpu", "meta"])
 @pytest.mark.parametrize("samples", [1, 3])
 @pytest.mark.parametrize("name", FORMULAS)
@@ -259,6 +262,7 @@ def test_the_first_bucket_is_small_and_closed_when_full() -> None:
     assert buckets(ready) == [(MIB, 0.4), (6 * MIB // 4, 1.0)]
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None)
 @given(st.lists(st.integers(1, 10_000), min_size=1, max_size=50))
 def test_buckets_hold_all_gradients_in_order(sizes: list[int]) -> None:

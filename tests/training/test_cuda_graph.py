@@ -54,7 +54,7 @@ def train(task: Task, kernels: str, steps: int = 8, micro_batch: int | None = No
     return weights.cpu(), losses
 
 
-@pytest.mark.fast_cases("batch norm-6", "augmented-None")
+@pytest.mark.slow
 @pytest.mark.parametrize("micro_batch", [None, 6])
 @pytest.mark.parametrize(
     "task",
@@ -73,6 +73,7 @@ def test_recorded_steps_give_the_same_weights(task: Task, micro_batch: int | Non
     assert others == pytest.approx(losses, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_micro_batches_weigh_as_many_tokens_as_count_in_them() -> None:
     text = torch.randint(7, (60, 8), generator=torch.Generator().manual_seed(0))
     samples = text, text.masked_fill(torch.arange(8) < torch.arange(60)[:, None] % 8, -100)
@@ -105,6 +106,7 @@ class Counted(nn.Module):
         return found * 2 if found.sum().item() > 0 else found
 
 
+@pytest.mark.slow
 def test_a_step_that_waits_for_the_gpu_is_not_recorded(capsys: pytest.CaptureFixture[str]) -> None:
     with emulated_gpu() as gpu:
         expected, _ = train(make_task(Counted), "torch")
@@ -188,6 +190,7 @@ def chosen(model, wanted="auto", device=CUDA, **options):
         return kernels_for(experiment, FP32, device).name
 
 
+@pytest.mark.slow
 def test_auto_records_only_models_that_do_the_same_in_each_step() -> None:
     assert chosen("resnet18") == chosen("lenet5", "cuda-graph", loss=own_loss) == "cuda-graph"
     assert chosen("lenet5", loss=own_loss) == "torch"
@@ -195,6 +198,7 @@ def test_auto_records_only_models_that_do_the_same_in_each_step() -> None:
     assert chosen(Counted) == chosen("lenet5", wanted="torch") == "torch"
 
 
+@pytest.mark.slow
 def test_what_cannot_be_recorded_is_refused(capsys) -> None:
     with pytest.raises(UserError, match=r"--kernels cuda-graph cannot train .*: only a CUDA GPU can record"):
         chosen("lenet5", "cuda-graph", CPU)

@@ -14,6 +14,8 @@ from manyhands.tasks.task import Samples, Task
 from manyhands.training.evaluation import ByClient, Evaluation, evaluate
 from manyhands.training.precision import Precision
 
+pytestmark = pytest.mark.slow
+
 FP32 = Precision(name="fp32", why="a test")
 
 

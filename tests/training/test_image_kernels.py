@@ -119,6 +119,7 @@ def results(layer, tensors, threads=0, twice=False):
 CASES = {convolution: 80, norm: 60, first_layer: 15, dense: 8, pooling: 20, relu: 4}
 
 
+@pytest.mark.fast_cases("first_layer", "pooling")
 @pytest.mark.parametrize("kind", CASES)
 def test_layers_agree_with_float64_and_have_the_same_bits_on_any_number_of_threads(kind):
     for seed in range(CASES[kind]):
@@ -129,6 +130,7 @@ def test_layers_agree_with_float64_and_have_the_same_bits_on_any_number_of_threa
             assert one.equal(three), seed
 
 
+@pytest.mark.fast_cases("norm", "first_layer")
 @pytest.mark.parametrize("kind", CASES)
 def test_second_derivatives(kind):
     for seed in range(8):

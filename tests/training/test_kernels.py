@@ -214,6 +214,7 @@ def test_augmented_images_are_the_same() -> None:
     torch.testing.assert_close(native, plain, rtol=1e-4, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_threads_do_not_change_a_bit() -> None:
     task = make_task(*MODELS["lenet5"])
     weights, batches = make_learner(task).initial_weights, [Batch(np.arange(n, n + 33), n) for n in range(12)]
@@ -268,6 +269,7 @@ def choice(model, wanted="auto", *, precision=FP32, device=CPU, threads=1, **opt
     return kernels_for(experiment, precision, device, threads)
 
 
+@pytest.mark.slow
 def test_auto_uses_the_kernels_for_small_models() -> None:
     assert choice(odd).name == "native"
     assert choice(odd, "torch") == Kernels(name="torch", why="asked for")
@@ -377,6 +379,7 @@ def ending(layer):
 SQUARE = "there are kernels only for {} with square windows and no other options"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "reason"),
     [
@@ -424,6 +427,7 @@ def test_layers_can_share_their_weights() -> None:
     torch.testing.assert_close(native, plain, rtol=1e-4, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_other_losses_and_numbers_have_no_kernels() -> None:
     assert choice(odd, loss=F.nll_loss).why == "auto: there is no kernel for nll_loss"
     for loss in (nn.CrossEntropyLoss(torch.arange(1.0, 8)), nn.CrossEntropyLoss(ignore_index=3)):
@@ -447,6 +451,7 @@ def test_pytorch_computes_if_the_kernels_are_not_compiled() -> None:
     assert choice(odd) == Kernels(name="torch", why="auto: they are missing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["single", "data-parallel", "fedavg"])
 def test_a_smaller_sample_never_reaches_the_kernels(strategy, tmp_path):
     class Points(torch.utils.data.Dataset):

@@ -8,6 +8,7 @@ from manyhands.errors import UserError
 from manyhands.training.loss import CrossEntropy
 
 
+@pytest.mark.slow
 @given(smoothing=st.floats(0, 1), seed=st.integers(0, 99))
 @settings(max_examples=30, deadline=None)
 def test_one_hot_targets_give_the_same_loss_and_gradient(smoothing: float, seed: int) -> None:

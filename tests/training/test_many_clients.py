@@ -22,6 +22,8 @@ from manyhands.training.learner import ClientSteps, Learner
 from manyhands.training.loss import PLAIN, CrossEntropy, Objective
 from manyhands.training.precision import Precision
 
+pytestmark = pytest.mark.slow
+
 CUDA = torch.device("cuda")
 SHAPES = {"logistic": (1, 6, 6), "lenet5": (1, 28, 28), "pfl-cnn": (1, 12, 12), "resnet18": (3, 16, 16)}
 
@@ -72,7 +74,6 @@ def compare(learner: Learner, optimizer: Optimizer, **options: Any) -> None:
         assert own == pytest.approx(other, rel=1e-4)
 
 
-@pytest.mark.fast_cases("lenet5-adamw:epsilon=0.01", "resnet18-sgd:momentum=0.9,nesterov=True,weight_decay=0.01")
 @pytest.mark.parametrize(
     "optimizer", [SGD(momentum=0.9, nesterov=True, weight_decay=0.01), AdamW(epsilon=0.01)], ids=str
 )

@@ -11,6 +11,8 @@ from torchmetrics import classification
 from manyhands import Task
 from manyhands.training.tally import Tallies
 
+pytestmark = pytest.mark.slow
+
 
 class OwnAUROC(classification.BinaryAUROC):
     pass

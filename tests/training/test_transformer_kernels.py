@@ -108,6 +108,7 @@ def test_gradients_are_those_of_exact_arithmetic(name: str, loss: Any, smoothing
     assert (gradient - wanted).abs().max() < 5e-6 * wanted.abs().max()
 
 
+@pytest.mark.slow
 def test_micro_batches_in_which_no_target_counts_add_nothing() -> None:
     task = make_task(*MODELS["small"], None)
     task.train.targets[12:16] = -100
@@ -164,6 +165,7 @@ def choice(model, wanted="auto", steps=200, context=24):
     return kernels_for(lab.prepare(specification, make_task(model, context)))
 
 
+@pytest.mark.slow
 def test_auto_uses_the_kernels_for_small_transformers_unless_the_run_is_short() -> None:
     assert choice(Written).name == choice(Written, "native", steps=1).name == "native"
     assert choice(Written, steps=199).why == "auto: native kernels gain little in fewer than 200 steps"
@@ -216,6 +218,7 @@ class Annealing(Written):
         return super().forward(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "reason"),
     [

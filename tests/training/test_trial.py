@@ -93,6 +93,7 @@ def test_the_command_ends_with_one_line(
     assert [path.name for path in tmp_path.iterdir() if path.name != "__pycache__"] == ["mine.py"]
 
 
+@pytest.mark.slow
 def test_a_model_that_was_trained_can_be_evaluated(tmp_path: Path) -> None:
     """Evaluation knows nothing of workers and batches: with one worker, the last batch would have one sample."""
     own = task(normed(), samples=33)

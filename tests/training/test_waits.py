@@ -93,11 +93,13 @@ def test_optimizers_do_not_wait(optimizer: Optimizer) -> None:
     assert not waits(partial(train, lambda: make_learner(make_task("lenet5")), optimizer))
 
 
+@pytest.mark.fast_cases("logistic")
 @pytest.mark.parametrize("model", MODELS)
 def test_models_do_not_wait(model: str) -> None:
     assert not waits(partial(train, lambda: make_learner(make_task(model)), SGD()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -111,6 +113,7 @@ def test_options_do_not_wait(make: Callable[[], Learner]) -> None:
     assert not waits(partial(train, make, SGD()))
 
 
+@pytest.mark.slow
 def test_terms_of_federated_methods_do_not_wait() -> None:
     def take(steps: int) -> None:
         learner = make_learner(make_task("lenet5"))
@@ -122,6 +125,7 @@ def test_terms_of_federated_methods_do_not_wait() -> None:
     assert not waits(take)
 
 
+@pytest.mark.slow
 def test_steps_of_a_node_do_not_wait() -> None:
     def take(steps: int) -> None:
         specification = Specification(strategy=Single(), device="cuda", batch_size=8)

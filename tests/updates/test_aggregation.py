@@ -115,6 +115,7 @@ def test_results_shift_and_scale_with_the_vectors(text: str, seed: int, samples:
     assert close(moved, length * combine(text, vectors, samples) + step)
 
 
+@pytest.mark.fast_cases("median-10000.0", "median--10000.0")
 @pytest.mark.parametrize("attack", [1e4, -1e4, 1e12, "same", "opposite"])
 @pytest.mark.parametrize("text", WITHSTANDING)
 @repeatable
@@ -169,6 +170,7 @@ def test_the_trimmed_mean_agrees_with_scipy(seed: int, count: int, fraction: flo
     assert combine(TrimmedMean(fraction), vectors).numpy() == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.slow
 @repeatable
 @given(seed=seeds, count=st.integers(9, 12), taken=st.integers(1, 6))
 def test_krum(seed: int, count: int, taken: int) -> None:
@@ -187,6 +189,7 @@ def test_krum(seed: int, count: int, taken: int) -> None:
     assert combine("krum:3", tensors).numpy() == pytest.approx(vectors[best[0]], rel=1e-6)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, deadline=None, max_examples=10)
 @given(seed=seeds, samples=samples_of)
 def test_the_geometric_median_has_the_smallest_sum_of_distances(seed: int, samples: list[float]) -> None:

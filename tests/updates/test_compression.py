@@ -100,6 +100,7 @@ def test_decoding_needs_only_the_message(text: str) -> None:
     assert elsewhere.states == [{}, {}]
 
 
+@pytest.mark.fast_cases("message-none", "message-bf16")
 @pytest.mark.parametrize("text", ALL)
 @pytest.mark.parametrize("way", ["message", "mean"])
 def test_the_same_seed_rank_stream_and_count_give_the_same_bits(text: str, way: str) -> None:
@@ -124,6 +125,7 @@ def test_ranks_streams_seeds_and_calls_draw_different_numbers(text: str) -> None
     assert len({tuple(payload.tolist()) for payload in drawn}) == len(drawn)
 
 
+@pytest.mark.fast_cases("torch-none", "torch-bf16")
 @pytest.mark.parametrize("text", ALL)
 @pytest.mark.parametrize("valueless", [lambda like: like.to("meta"), as_meta], ids=["torch", "dry run"])
 def test_meta_tensors_take_the_same_bytes(text: str, valueless: Callable[[Tensor], Tensor]) -> None:
@@ -219,6 +221,7 @@ def test_valid_sizes_pass(text: str) -> None:
     COMPRESSIONS.parse(text).check(83)
 
 
+@pytest.mark.slow
 def test_settings_are_read_without_torch() -> None:
     program = """
 import sys
@@ -231,6 +234,7 @@ print("torch" in sys.modules)
     assert done.stdout == "False\n"
 
 
+@pytest.mark.fast_cases("int8-7", "top-k:0.1-9")
 @pytest.mark.parametrize(("text", "most"), [("int8", 7), ("qsgd:7", 15), ("sign", 60), ("top-k:0.1", 9)])
 def test_with_many_workers_a_mean_takes_no_more_bytes_than_without_compression(text: str, most: int) -> None:
     """At most so many workers gather compressed messages. More reduce what these stand for: the mean is the same."""
@@ -269,6 +273,7 @@ def _formats(sent: list[Tensor]) -> list[tuple[torch.dtype, torch.Size]]:
 assert sum(torch.Size(shape).numel() for shape in SHAPES) == SIZE
 
 
+@pytest.mark.fast_cases("none-1", "top-k:0.1-0.1")
 @pytest.mark.parametrize(
     ("text", "quality"),
     [

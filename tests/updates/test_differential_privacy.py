@@ -17,6 +17,8 @@ from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.errors import UserError
 from manyhands.updates.privacy import LEAST, MOST, PRIVACIES, DifferentialPrivacy, NoPrivacy, epsilon
 
+pytestmark = pytest.mark.slow
+
 repeatable = settings(derandomize=True, deadline=None, max_examples=40)
 
 

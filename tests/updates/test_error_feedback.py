@@ -11,6 +11,7 @@ everywhere_the_same = settings(derandomize=True, deadline=None, max_examples=10)
 SUMMED_EXACTLY = [text for text in ALL if text != "bf16"]
 
 
+@pytest.mark.fast_cases("none", "bf16")
 @pytest.mark.parametrize("text", ALL)
 @everywhere_the_same
 @given(seed=st.integers(0, 10**6), steps=st.integers(1, 12))
@@ -23,7 +24,7 @@ def test_messages_and_residual_add_up_to_the_vectors(text: str, seed: int, steps
     assert distance(decoded + workers.residual(), total) <= 1e-6
 
 
-@pytest.mark.fast_cases("int8", "sign", "top-k:0.2", "random-k:3", "powersgd:1")
+@pytest.mark.fast_cases("top-k:0.2", "random-k:3")
 @pytest.mark.parametrize("text", SUMMED_EXACTLY)
 @everywhere_the_same
 @given(seed=st.integers(0, 10**6), steps=st.integers(1, 8), count=st.integers(1, 5))
@@ -63,7 +64,7 @@ def vectors() -> list[torch.Tensor]:
     return [vector(step) for step in range(400)]
 
 
-@pytest.mark.fast_cases("sign", "int8")
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [*LOSSY, *LOSSLESS])
 def test_residuals_stay_bounded(text: str, vectors: list[torch.Tensor]) -> None:
     """With errors larger than the vector, they would grow without bound."""
@@ -77,7 +78,7 @@ def test_residuals_stay_bounded(text: str, vectors: list[torch.Tensor]) -> None:
     assert sum(norms[300:]) <= 2 * sum(norms[200:300]) + 1e-9
 
 
-@pytest.mark.fast_cases("sign", "top-k:0.2")
+@pytest.mark.slow
 @pytest.mark.parametrize("text", LOSSY)
 def test_the_mean_of_many_messages_approaches_a_constant_vector(text: str) -> None:
     """Without feedback, top-k would never send the small numbers."""

@@ -62,6 +62,7 @@ def test_warm_start_finds_the_best_approximation(way: str) -> None:
     assert distances[-1] <= 1e-3
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(seeds, st.integers(1, 5))
 def test_the_mean_equals_one_worker_with_the_mean_vector(seed: int, count: int) -> None:
@@ -121,6 +122,7 @@ def test_the_bytes_follow_from_the_shapes(shape: tuple[int, ...], rank: int, num
     assert sum(tensor.nbytes for tensor in workers.sent[0]) == 4 * (numbers + 5)
 
 
+@pytest.mark.fast_cases("none-1023.0")
 @pytest.mark.parametrize(
     ("text", "mebibytes"), [("none", 1023.0), ("powersgd:1", 4.2), ("powersgd:2", 7.5), ("powersgd:4", 14.2)]
 )

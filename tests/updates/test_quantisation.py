@@ -42,6 +42,7 @@ def test_the_error_of_int8_is_below_the_scale_of_the_bucket(seed: int, size: int
         assert (arrived - bound).abs().max() <= 1.0001 * scale
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(seeds, sizes, st.sampled_from([3, 512]))
 def test_e3m0_sends_the_nearest_power_of_two(seed: int, size: int, bucket: int) -> None:
@@ -63,7 +64,7 @@ def test_the_error_of_qsgd_is_below_a_level_and_signs_are_right(seed: int, size:
     assert (decoded * sent >= 0).all()
 
 
-@pytest.mark.fast_cases("int8", "qsgd:7")
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["int8", "int8:50", "qsgd:1", "qsgd:7", "qsgd:300,64"])
 def test_random_rounding_is_unbiased(text: str) -> None:
     """The mean of many messages is within five standard errors of the vector, in each coordinate.
@@ -87,7 +88,7 @@ def test_random_rounding_is_unbiased(text: str) -> None:
     assert torch.allclose(draws.var(0).sum(), (step**2 * p * (1 - p)).sum(), rtol=0.1)
 
 
-@pytest.mark.fast_cases("qsgd:7,16")
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["qsgd:1", "qsgd:7", "qsgd:7,16", "qsgd:127", "qsgd:40,1000"])
 def test_the_variance_of_qsgd_is_below_the_papers_bound(text: str) -> None:
     """E‖Q(v) - v‖² ≤ ω ‖v‖² without feedback; with feedback, the error is smaller than the vector."""

@@ -38,6 +38,7 @@ def mean_of(vectors: list[Tensor], weights: list[float]) -> Tensor:
     return sum(weighted, torch.zeros(len(vectors[0])).double()) / sum(weights)
 
 
+@pytest.mark.slow
 @repeatable
 @given(
     seed=st.integers(0, 10**6),

@@ -60,12 +60,7 @@ def revisions(out: Path) -> list[int]:
     return list(RunFolder(out).read_run()["source"]["revisions"])
 
 
-@pytest.mark.fast_cases(
-    "local-sgd-compression=top-k:0.1",
-    "fedavg-compression=sign",
-    "fedavg-aggregation=clipped:0.001",
-    "fedavg-secure=true",
-)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "option"),
     [
@@ -88,7 +83,7 @@ def test_an_option_for_updates_leaves_them_as_they_are(strategy: str, option: st
     assert tuple(dry.rows[-1]) == (last["completed"], last["seconds"], last["bytes"])
 
 
-@pytest.mark.fast_cases("fedbuff")
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["ad-psgd", "elastic-averaging:period=1", "fedasync", "fedbuff"])
 def test_a_huge_variance_does_not_round_away_the_parameters(strategy: str, tmp_path: Path) -> None:
     """int8 scales by the largest number. The order of messages depends on their size, so the runs differ a little."""
@@ -102,6 +97,7 @@ def test_a_huge_variance_does_not_round_away_the_parameters(strategy: str, tmp_p
     assert 1e-3 < load_file(runs[1] / "model.safetensors")["variance"][0] < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["sign-flip:0.25", "gaussian:0.25", "scaled-update:0.25"])
 def test_attacks_are_on_updates(fault: str, tmp_path: Path) -> None:
     plain = statistics_of(specify("fedavg"), tmp_path / "plain")
@@ -121,12 +117,14 @@ def test_a_robust_aggregation_compares_updates_and_takes_the_statistics_of_the_s
     assert found.tolist() == pytest.approx([1.0, expected], rel=1e-3)
 
 
+@pytest.mark.slow
 def test_late_replies_keep_them_among_those_of_the_clients(tmp_path: Path) -> None:
     """Eight clients start from a variance of 1 and each reports that it has fallen by 0.74."""
     variance = statistics_of(specify("fedbuff:buffer=2,staleness=constant", workers=8, epochs=1), tmp_path / "run")[0]
     assert variance == pytest.approx(0.25 + 0.75 * 1e-2, abs=0.01)  # two steps of each client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedavg", "local-sgd", "gossip"])
 def test_they_take_four_bytes_each(strategy: str, tmp_path: Path) -> None:
     run = lab.train(specify(f"{strategy}:compression=top-k:3", workers=2, epochs=1), task=task(), out=tmp_path / "run")
@@ -139,6 +137,7 @@ def normed() -> nn.Module:
     return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 2))
 
 
+@pytest.mark.slow
 def test_exact_adapters_with_statistics_and_compression(tmp_path: Path) -> None:
     plain = specify("fedavg", lora=Lora(2, exact=True), lr=0.5)
     compressed = replace(plain, strategy=parse_strategy("fedavg:compression=bf16"))
@@ -151,6 +150,7 @@ def test_exact_adapters_with_statistics_and_compression(tmp_path: Path) -> None:
     torch.testing.assert_close(ours["1.weight"], theirs["1.weight"], atol=1e-2, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["fedavg", "fedper", "ditto", "fedbn"])
 def test_differential_privacy_refuses_them_unless_they_stay_with_the_clients(strategy: str, tmp_path: Path) -> None:
     pytest.importorskip("dp_accounting")

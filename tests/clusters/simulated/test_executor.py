@@ -76,6 +76,7 @@ def choice(task: Task, kernels: str = "torch", **options: Any) -> Choice:
     return choose_executor(Runtime(experiment, replace(PLAIN_CPU, kernels=Kernels(name=kernels, why=""))))
 
 
+@pytest.mark.slow
 def test_processes_compute_if_threads_would_wait_for_each_other() -> None:
     everywhere = {"strategy": AllReduce(), "rounds": None, "epochs": 1000}
     assert choice(images()).name == "processes"
@@ -88,6 +89,7 @@ def test_processes_compute_if_threads_would_wait_for_each_other() -> None:
     assert choice(images(), "native", executor="processes") == Choice("processes", "asked for")
 
 
+@pytest.mark.slow
 def test_where_processes_are_impossible_they_are_refused_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -103,7 +105,7 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
 # ---- the results
 
 
-@pytest.mark.fast_cases("fedavg", "all-reduce")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -129,6 +131,7 @@ def test_any_number_of_threads_or_processes_gives_the_same_bits(options: dict[st
     assert len(contents) == 1
 
 
+@pytest.mark.slow
 def test_one_thread_computes_all_models_that_share_a_random_generator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +154,7 @@ class Interrupt:
             raise KeyboardInterrupt
 
 
+@pytest.mark.slow
 def test_a_resumed_run_is_an_uninterrupted_one(tmp_path: Path) -> None:
     whole = lab.train(specify("processes"), task=images(), out=tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
@@ -160,6 +164,7 @@ def test_a_resumed_run_is_an_uninterrupted_one(tmp_path: Path) -> None:
         assert (resumed / name).read_bytes() == (whole / name).read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kernels", "parts"), [("native", 1), ("torch", 8)])
 def test_clients_with_little_work_are_computed_one_after_another(
     kernels: str, parts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -185,6 +190,7 @@ def test_eager_pytorch_needs_no_plug_in(tmp_path: Path, monkeypatch: pytest.Monk
     lab.train(specify(rounds=1), task=images(), out=tmp_path)
 
 
+@pytest.mark.slow
 def test_prepared_inputs_change_no_bit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = lab.train(specify(), task=images(), out=tmp_path / "prepared")
     monkeypatch.setattr("manyhands.clusters.simulated.executor.PREPARED_BYTES", 0)
@@ -207,6 +213,7 @@ def test_errors_reach_the_simulation(tmp_path: Path) -> None:
         lab.train(specify("processes", partition=PARTITIONS.parse("iid")), task=task, out=tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_ends_the_run_with_a_clear_message() -> None:
     executor = Executor(Runtime(lab.prepare(specify(), images())), threads=2, kind="processes")
     try:

@@ -104,6 +104,7 @@ def test_a_whole_batch_has_everything_from_one_turn(model: nn.Module) -> None:
     assert worker.whole()[0] == 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [2, 3, 6, 7])
 def test_a_restored_worker_continues_with_the_same_bits(before: int, model: nn.Module) -> None:
     worker = make_worker()
@@ -152,6 +153,7 @@ def test_a_worker_acts_once_for_all_batches_of_a_turn() -> None:
     assert make_worker().new_turns(batches[8:9]) == 1  # one that was resumed without its experience
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [PPO(minibatches=2), PPO(minibatches=2, passes=1), DQN()])
 def test_an_epoch_has_the_steps_of_the_task(algorithm: Algorithm, tmp_path: Path) -> None:
     task = acting_task(GridWorld(), algorithm=algorithm, steps=512)
@@ -160,6 +162,7 @@ def test_an_epoch_has_the_steps_of_the_task(algorithm: Algorithm, tmp_path: Path
     assert run.read_last_row()["environment_steps"] == 2 * 512
 
 
+@pytest.mark.slow
 def test_clients_that_were_stopped_take_whole_batches_in_the_next_round(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -178,6 +181,7 @@ def test_clients_that_were_stopped_take_whole_batches_in_the_next_round(
     assert set(sizes) == {16}
 
 
+@pytest.mark.slow
 def test_probabilities_are_the_same_when_a_worker_acts_and_learns() -> None:
     experiment = lab.prepare(Specification(batch_size=16, workers=2), acting_task(CartPole()))
     learner = Runtime(experiment, replace(PLAIN_CPU, precision=Precision(name="bf16", why="a test"))).make_learner()

@@ -85,6 +85,7 @@ def test_what_the_copies_show_is_on_their_device() -> None:
     assert {part.device.type for part in copies.state().values()} == {"cpu"}
 
 
+@pytest.mark.slow
 def test_a_simple_rule_balances_the_pole() -> None:
     copies = CartPole().copies(range(8))
     ends = 0

@@ -12,6 +12,7 @@ from manyhands.tasks.acting.environments import ENVIRONMENTS, Acrobot, CartPole,
 from manyhands.tasks.acting.task import acting_task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), [(CartPole, "CartPole-v1"), (Acrobot, "Acrobot-v1")])
 def test_each_step_is_that_of_gymnasium(kind: type[Environment], name: str) -> None:
     gymnasium = pytest.importorskip("gymnasium")

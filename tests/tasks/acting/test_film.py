@@ -16,6 +16,7 @@ from manyhands.tasks.acting.policy import mlp
 from manyhands.tasks.acting.task import acting_task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENVIRONMENTS)
 def test_it_shows_the_first_test_episode_to_its_end(name: str) -> None:
     torch.manual_seed(1)
@@ -37,6 +38,7 @@ def test_the_last_picture_is_the_outcome() -> None:
     assert list(world.film(lambda seen: right, 0, range(1, 4)))[-1] == world.draw(states[0].tolist())
 
 
+@pytest.mark.slow
 def test_pictures_of_gymnasium() -> None:
     pytest.importorskip("pygame")
     acting = EnvironmentActing(environment=GymEnvironment("CartPole-v1"), algorithm=PPO())
@@ -46,6 +48,7 @@ def test_pictures_of_gymnasium() -> None:
     assert film["pictures"][0].startswith('<image href="data:image/png;base64,')
 
 
+@pytest.mark.slow
 def test_what_cannot_be_drawn_has_no_film(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CartPole, "draw", lambda self, state: 1 / 0)
     with pytest.warns(UserWarning, match="cartpole cannot be drawn: ZeroDivisionError"):
@@ -64,6 +67,7 @@ def test_an_environment_need_not_draw(monkeypatch: pytest.MonkeyPatch) -> None:
     assert EnvironmentActing(environment=CartPole(), algorithm=PPO()).film(mlp((4,), 2)) is None
 
 
+@pytest.mark.slow
 def test_a_run_keeps_it(tmp_path: Path) -> None:
     specification = Specification(workers=2, epochs=1, evaluate_untrained=True)
     lab.train(specification, task=acting_task(CartPole(), steps=300), out=tmp_path / "run")

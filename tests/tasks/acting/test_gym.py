@@ -22,6 +22,7 @@ def test_an_environment_by_name() -> None:
     )
 
 
+@pytest.mark.slow
 def test_copies_give_the_same_as_the_built_in_environment() -> None:
     theirs, ours = GymEnvironment("CartPole-v1").copies([1, 2, 3]), CartPole().copies([1, 2, 3])
     ends = 0

@@ -37,6 +37,7 @@ def test_an_epoch_has_as_many_steps_whatever_the_algorithm() -> None:
         learning_by(acting_task(GridWorld(), algorithm=PPO(passes=3)), "v-trace")
 
 
+@pytest.mark.slow
 def test_a_model_of_your_own_takes_single_observations(tmp_path: Path) -> None:
     task = acting_task(CartPole(), lambda: nn.Sequential(nn.Flatten(), nn.Linear(4, 3)), steps=200)
     run = lab.train(Specification(workers=2, epochs=1), task=task, out=tmp_path / "run")
@@ -82,6 +83,7 @@ class Broken(CartPole):
         return states, rewards * torch.nan, over
 
 
+@pytest.mark.slow
 def test_a_reward_that_is_no_number_is_named(tmp_path: Path) -> None:
     with pytest.raises(RunError, match="cartpole gives rewards that are not finite numbers"):
         lab.train(Specification(workers=2, epochs=1), task=acting_task(Broken(), steps=200), out=tmp_path / "run")
@@ -110,6 +112,7 @@ class Breaks(CartPole):
         return super().step(states, actions)
 
 
+@pytest.mark.slow
 def test_an_error_in_an_environment_is_one_line(tmp_path: Path) -> None:
     with pytest.raises(RunError, match=r"^cartpole: ValueError: the cart is stuck \(.*test_task.py, line"):
         lab.train(Specification(epochs=1), task=acting_task(Breaks(), steps=400), out=tmp_path / "run")

@@ -15,6 +15,8 @@ from manyhands.tasks.datasets.image_folder import image_parts
 from manyhands.tasks.datasets.image_table import described_parts
 from manyhands.tasks.datasets.text_folder import text_parts
 
+pytestmark = pytest.mark.slow
+
 datasets = pytest.importorskip("datasets")
 Image = pytest.importorskip("PIL.Image")
 
@@ -116,7 +118,6 @@ def test_a_run_says_what_it_found_and_sees_changes(tmp_path: Path, capsys: pytes
     assert "the class 'tram' is only in the test" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "part", "metadata"),
     [

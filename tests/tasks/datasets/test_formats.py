@@ -25,6 +25,7 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("idx") / "images.gz"
 
 
+@pytest.mark.slow
 @given(array=ARRAYS)
 @settings(deadline=None)
 def test_idx_round_trip(path: Path, array: np.ndarray) -> None:

@@ -10,6 +10,8 @@ from manyhands import load_task
 from manyhands.cli.main import main
 from manyhands.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 datasets = pytest.importorskip("datasets")
 
 

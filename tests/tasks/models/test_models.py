@@ -64,6 +64,7 @@ def test_resnet20_of_the_paper_is_a_matter_of_options() -> None:
     assert parameters("resnet18", CIFAR, depths="3-3-3", width="16") == 269_722 + 2_752
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODEL_NAMES)
 @pytest.mark.parametrize("input_shape", [MNIST, CIFAR])
 def test_batches_become_logits(name: str, input_shape: tuple[int, ...]) -> None:
@@ -133,6 +134,7 @@ def test_norm_is_the_one_asked_for(norm: str, kind: type[nn.Module]) -> None:
     assert bool(list(module.buffers())) == (norm == "batch")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [12, 64])
 def test_group_norm_divides_every_width(width: int) -> None:
     module = build("resnet18", CIFAR, 10, norm="group", width=width)
@@ -175,6 +177,7 @@ def test_a_wrong_request_is_answered_in_one_line(
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_names_and_settings_come_without_torch() -> None:
     modules = ["tasks.models", "training.loss", "training.optimizer", "training.schedule", "training.precision"]
     lines = [f"import manyhands.{module}" for module in modules]

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from manyhands.tasks.models.simple import MaxPool2x2
 
 
+@pytest.mark.slow
 @given(
     batch=st.integers(1, 4),
     channels=st.integers(1, 5),

@@ -41,6 +41,7 @@ def with_column(name, cells):
     return VISITS[["age", "label"]].fillna(1).assign(**{name: np.resize(cells, 40)})
 
 
+@pytest.mark.slow
 def test_the_model_gets_what_scikit_learn_would_give_it():
     from sklearn.impute import SimpleImputer
     from sklearn.preprocessing import OneHotEncoder, StandardScaler
@@ -68,6 +69,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.fast_cases("b.csv.gz", "b.csv.bz2")
 @pytest.mark.parametrize("file", WRITERS)
 def test_all_formats_give_the_same_samples(file):
     WRITERS[file](file)
@@ -105,6 +107,7 @@ def test_a_damaged_file_is_named(file, tmp_path):
         load_task(f"{file}/mlp")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "cells", "kind", "words"),
     [

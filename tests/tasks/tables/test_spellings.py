@@ -43,6 +43,7 @@ def table(random: Random, header: list[str], rows: list[list[Any]]) -> list[str]
     return random.choice([[], ["Export of May" + end, ""]] if header else [[]]) + lines
 
 
+@pytest.mark.slow
 def test_tables(tmp_path: Path) -> None:
     for seed in SEEDS:
         random = Random(seed)
@@ -54,6 +55,7 @@ def test_tables(tmp_path: Path) -> None:
         assert names_of(found.texts(site)) == [row[2] for row in rows], seed
 
 
+@pytest.mark.slow
 def test_traces(tmp_path: Path) -> None:
     for seed in SEEDS:
         random = Random(seed)

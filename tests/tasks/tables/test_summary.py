@@ -37,6 +37,7 @@ def test_the_schema_is_that_of_all_rows(summary):
     assert (smokes.type, smokes.mean, smokes.std) == ("boolean", 0.5, 0.5)
 
 
+@pytest.mark.slow
 def test_rare_values_make_no_difference_to_a_summary(summary):
     def table(word, number):
         return NORTH.assign(
@@ -69,6 +70,7 @@ def test_wrong_sums_are_refused(wrong, summary):
         merge({"north": sent})
 
 
+@pytest.mark.slow
 def test_a_folder_gives_each_client_the_samples_of_its_site(tmp_path):
     NORTH.to_csv(tmp_path / "north.csv")
     SOUTH.to_parquet(tmp_path / "south.parquet")

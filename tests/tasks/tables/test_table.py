@@ -21,6 +21,7 @@ def write(file: Path, columns: dict[str, Any]) -> Path:
     return file
 
 
+@pytest.mark.slow
 def test_hospitals_learn_a_diagnosis_and_the_saved_model_takes_plain_rows(tmp_path: Path) -> None:
     from sklearn.datasets import load_breast_cancer
 
@@ -40,6 +41,7 @@ def test_hospitals_learn_a_diagnosis_and_the_saved_model_takes_plain_rows(tmp_pa
     assert RunFolder(run).read_run()["model"] == {"parameters": 62, "buffers": 0}
 
 
+@pytest.mark.slow
 def test_regression_reaches_least_squares_in_the_units_of_the_file(tmp_path: Path) -> None:
     from sklearn.datasets import load_diabetes
     from sklearn.linear_model import LinearRegression
