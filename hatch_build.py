@@ -1,4 +1,4 @@
-"""Compiles the C++ files in `src/manyhands/training/fast/` when the package is built; see docs/design.md.
+"""Compiles the C++ files in `src/manyhands/plugins/kernels/` when the package is built; see docs/design.md.
 
     python hatch_build.py          compile the kernels for this machine into the source tree
     python hatch_build.py wheels   build the wheels of a release for all platforms, in dist/
@@ -23,7 +23,7 @@ try:
 except ModuleNotFoundError:  # it is not needed to compile for this machine
     BuildHookInterface = object
 
-FOLDER = Path(__file__).parent / "src" / "manyhands" / "training" / "fast"
+FOLDER = Path(__file__).parent / "src" / "manyhands" / "plugins" / "kernels"
 FLAGS = (  # never -ffast-math: it may lose the NaN by which a run notices that it has diverged
     *("-std=c++17", "-O2", "-shared", "-fPIC", "-ffreestanding", "-fno-exceptions", "-fno-rtti"),
     "-ffp-contract=off",  # the code says where products and sums are fused, so that every compiler gives the same bits

@@ -17,10 +17,10 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from manyhands import Specification, train
-from manyhands.experiment.cluster import Cluster, Processes, Simulated
 from manyhands.optim.optimizers import AdamW
 from manyhands.strategies import AllReduce
 from manyhands.tasks.registry import load_task
+from manyhands.trainer.cluster import Cluster, Processes, Simulated
 from peers import spread
 
 STEPS = 100_000

@@ -26,11 +26,11 @@ from manyhands.advice.settings import Setting
 from manyhands.advice.trials import Trial, Trials
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.experiment.specification import read_specification
-from manyhands.predict.networks import parse_network
 from manyhands.runs.reading import find_runs
 from manyhands.runs.targets import crossing
 from manyhands.strategies import parse_strategy
+from manyhands.studies.networks import parse_network
+from manyhands.trainer.specification import read_specification
 
 NETWORKS, WORKERS = ("10Mbit/s", "100Mbit/s", "10Gbit/s"), (1, 2, 4)
 GRID_SEEDS, JUDGING_SEEDS, JUDGED = (1000,), range(2000, 2006), 3

@@ -17,12 +17,12 @@ import torch.distributed as dist
 import torch.nn.functional as F
 
 from manyhands import lab
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
 from resnet18 import LR, STEPS, data, resnet18
 from side_by_side import compare
 

@@ -23,12 +23,12 @@ import torch
 import torch.nn.functional as F
 
 from manyhands import Specification, Task, train
-from manyhands.experiment.precision_choice import has_bf16
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.zoo.models import build
 from manyhands.strategies import Single
-from manyhands.system.machine_memory import keep_freed_memory
-from manyhands.tasks.models import build
+from manyhands.trainer.precision_choice import has_bf16
+from manyhands.utils.system.machine_memory import keep_freed_memory
 
 MODELS = ("resnet18", "resnet50", "resnet20", "vgg11", "cnn", "pfl-cnn")
 LAYOUTS = ("default", "channels-last")

@@ -21,9 +21,9 @@ from statistics import median
 import torch
 
 from manyhands import Simulated, Specification, lab
+from manyhands.plugins.zoo.models import build
 from manyhands.runs.environment import hardware, versions
 from manyhands.strategies import FedAvg
-from manyhands.tasks.models import build
 from manyhands.tasks.task import Task
 
 CLIENTS, SAMPLES, BATCH, ROUNDS, MANY = 16, 200, 10, 5, 16

@@ -28,16 +28,16 @@ from manyhands import lab
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
+from manyhands.learner.parallel.splitting import modules_of
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.zoo.models.text import gpt, next_character
 from manyhands.strategies import parse_strategy
-from manyhands.system.machine_memory import keep_freed_memory
-from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.parallel.splitting import modules_of
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.utils.system.machine_memory import keep_freed_memory
 
 PROCESSES, LR, CONTEXT, CHARACTERS, MICRO_BATCHES, WARM_UP = 2, 0.1, 64, 65, 8, 3
 

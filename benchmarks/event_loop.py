@@ -20,12 +20,12 @@ from statistics import median
 import torch
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
+from manyhands.plugins.zoo.models import build
 from manyhands.runs.environment import hardware, versions
 from manyhands.strategies import parse_strategy
-from manyhands.tasks.models import build
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 BATCH, EPOCH = 32, 10
 """samples per batch, steps per epoch"""

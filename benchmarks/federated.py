@@ -27,12 +27,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.experiment.specification import Specification
+from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
-from manyhands.tasks.models import build
 from manyhands.tasks.partition import Groups
 from manyhands.tasks.task import Task
+from manyhands.trainer.specification import Specification
 from side_by_side import compare
 
 

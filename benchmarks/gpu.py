@@ -26,8 +26,8 @@ from typing import Any
 import gpu_checks
 import gpu_speed
 from gpu_checks import Check
-from manyhands.errors import UserError
-from manyhands.system.device import read_device
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.device import read_device
 
 START = 45.0
 """seconds for a new process to import torch and to find the GPU"""

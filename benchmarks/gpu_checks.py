@@ -19,18 +19,18 @@ from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.wire import add_up, nccl_group
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.hardware import choose_hardware
-from manyhands.experiment.specification import Specification
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.zoo.models.llama import GroupedAttention
 from manyhands.runs.environment import hardware, versions
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, Single, parse_strategy
-from manyhands.system.device import cuda_settings, repeatable
-from manyhands.tasks.models.llama import GroupedAttention
 from manyhands.tasks.task import Augmentation, Samples, Task
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system.device import cuda_settings, repeatable
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "conformance"))
 from scenarios import SCENARIOS, prepare

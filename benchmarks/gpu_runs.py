@@ -21,17 +21,17 @@ import numpy as np
 from scipy.optimize import least_squares
 from scipy.stats import kendalltau
 
+from manyhands.advice.plan.job import TrainingJob
+from manyhands.advice.plan.layout import ParallelLayout
+from manyhands.advice.plan.machines import Machines
+from manyhands.advice.plan.memory import needs_of
+from manyhands.advice.plan.model import Model
+from manyhands.advice.plan.search import TIGHT
+from manyhands.advice.plan.step import StepModel
+from manyhands.advice.plan.transformer import SHAPES, Transformer, gpt, llama
 from manyhands.clusters.simulated.gpus import GPUS, USABLE, Efficiency
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.predict.networks import parse_network
-from manyhands.predict.plan.job import TrainingJob
-from manyhands.predict.plan.layout import ParallelLayout
-from manyhands.predict.plan.machines import Machines
-from manyhands.predict.plan.memory import needs_of
-from manyhands.predict.plan.model import Model
-from manyhands.predict.plan.search import TIGHT
-from manyhands.predict.plan.step import StepModel
-from manyhands.predict.plan.transformer import SHAPES, Transformer, gpt, llama
+from manyhands.studies.networks import parse_network
 
 MPT = {
     "125m": (12, 768, 12),

@@ -12,18 +12,18 @@ import torch
 
 from gpu_checks import WEIGHTS, Check, Failed, Found, Skipped
 from manyhands import lab
-from manyhands.bench.step_time import Steps
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.hardware import choose_hardware
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import OneCycle
+from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Single, parse_strategy
-from manyhands.tasks.models import build
+from manyhands.studies.bench.step_time import Steps
 from manyhands.tasks.task import Samples, Task
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 AUTO = 1.3
 """how many times slower than the other device the choice of ``auto`` may be, as measurements vary"""

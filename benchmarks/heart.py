@@ -25,7 +25,7 @@ from sklearn.model_selection import train_test_split
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from manyhands.system.network import LOOPBACK
+from manyhands.utils.system.network import LOOPBACK
 
 SITES = ("cleveland", "hungarian", "switzerland")
 INPUTS = ["age", "sex", "cp", "trestbps", "chol", "fbs", "restecg", "thalach", "exang", "oldpeak"]

@@ -20,15 +20,15 @@ from statistics import median
 import numpy as np
 import torch
 
-from manyhands.system.machine_memory import keep_freed_memory
-from manyhands.tasks.models import SIMPLE, build
-from manyhands.tasks.models.text import next_character
+from manyhands.learner.learner import Learner
+from manyhands.learner.loss import loss_of
+from manyhands.learner.precision import Precision
+from manyhands.plugins.kernels.learners import learner_for
+from manyhands.plugins.zoo.models import SIMPLE, build
+from manyhands.plugins.zoo.models.text import next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.training.fast.learners import learner_for
-from manyhands.training.learner import Learner
-from manyhands.training.loss import loss_of
-from manyhands.training.precision import Precision
+from manyhands.utils.system.machine_memory import keep_freed_memory
 
 SHAPES = {"niid-cnn": (3, 32, 32), "pfl-cnn": (3, 32, 32)}
 """CIFAR-10's for these models, MNIST's for the others"""

@@ -13,16 +13,16 @@ from tempfile import TemporaryDirectory
 from scipy.stats import kendalltau
 
 from manyhands import lab
+from manyhands.advice.predict.calibrate import as_simulated, calibrate, write_profile
+from manyhands.advice.predict.validate import step_seconds
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.experiment.cluster import Cluster, Processes
-from manyhands.experiment.specification import Specification
-from manyhands.predict.calibrate import as_simulated, calibrate, write_profile
-from manyhands.predict.validate import step_seconds
+from manyhands.learner.mesh import Mesh
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.registry import load_task
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import Cluster, Processes
+from manyhands.trainer.specification import Specification
 
 TASK, WORKERS, BATCH, STEPS = "addition/gpt:layers=4,width=128,heads=4", 4, 32, 6
 HOSTS = Processes(hosts=WORKERS, network="300Mbit/s", cpus=0.3, threads=1)

@@ -15,12 +15,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from manyhands import train
-from manyhands.errors import RunError
-from manyhands.experiment.specification import Specification
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import FIRST, RATES, until_first_target
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError
 
 FACTORS = (4, 2, 1, 8, 0.5)
 SEEDS = (100, 101)

@@ -19,9 +19,9 @@ from typing import Any
 from playwright.sync_api import sync_playwright
 
 from manyhands.cli.ui import forms
-from manyhands.experiment.specification import Specification
-from manyhands.ui.index import Index
-from manyhands.ui.server import Application, Server, bind
+from manyhands.report.live.index import Index
+from manyhands.report.live.server import Application, Server, bind
+from manyhands.trainer.specification import Specification
 
 REPEATS = 5
 FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"]

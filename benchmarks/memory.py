@@ -61,9 +61,9 @@ def plain_loop() -> None:
 
 def simulate(case: str, folder: Path) -> Path:
     from manyhands import Simulated, Specification, Task, train
+    from manyhands.learner.lora import Lora
     from manyhands.optim.optimizers import AdamW
     from manyhands.strategies import parse_strategy
-    from manyhands.training.lora import Lora
 
     options = (TRANSFORMER | DISTILGPT2)[case] | {"optimizer": AdamW(), "lr": 1e-4}
     options["strategy"] = parse_strategy(options["strategy"])

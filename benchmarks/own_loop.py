@@ -28,7 +28,7 @@ from manyhands import Processes, RunView, distribute
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.runs import reading
-from manyhands.system.machine_memory import keep_freed_memory, return_freed_memory, used_memory
+from manyhands.utils.system.machine_memory import keep_freed_memory, return_freed_memory, used_memory
 from resnet18 import LR, resnet18
 from side_by_side import compare
 

@@ -12,8 +12,8 @@ worker in six takes more than 1.35 times as long.
 """
 
 from manyhands import Task
-from manyhands.tasks.acting.environments import GridWorld
-from manyhands.tasks.acting.task import acting_task
+from manyhands.plugins.rl.environments import GridWorld
+from manyhands.plugins.rl.task import acting_task
 
 
 class Homes(GridWorld):

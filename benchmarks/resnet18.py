@@ -12,13 +12,13 @@ import torch
 import torch.nn.functional as F
 
 from manyhands import lab
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Single
-from manyhands.tasks.models import build
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
 from side_by_side import compare
 
 BATCH, STEPS, LR = 128, 4, 0.01

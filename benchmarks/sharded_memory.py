@@ -29,12 +29,12 @@ from torch import Tensor, nn
 from manyhands import Specification, Task, lab
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.experiment.cluster import Processes
 from manyhands.optim.optimizers import AdamW
+from manyhands.plugins.zoo.models.llama import llama
+from manyhands.plugins.zoo.models.text import next_character
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
-from manyhands.tasks.models.llama import llama
-from manyhands.tasks.models.text import next_character
+from manyhands.trainer.cluster import Processes
 
 CONTEXT, CHARACTERS, LR, MIB = 16, 65, 1e-4, 2**20
 CLUSTER = Processes(threads=1)

@@ -29,11 +29,11 @@ import torch
 from torch import nn
 
 from manyhands import RunView, Sites, Specification, Task, join, train
-from manyhands.clusters.sites.invitations import Keys
+from manyhands.plugins.sites.invitations import Keys
 from manyhands.runs.environment import hardware
 from manyhands.strategies import parse_strategy
-from manyhands.system import terminal
-from manyhands.system.network import LOOPBACK
+from manyhands.utils.system import terminal
+from manyhands.utils.system.network import LOOPBACK
 
 INPUTS, CLASSES, SAMPLES = 784, 10, 8
 SMALL = 32

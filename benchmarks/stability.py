@@ -13,10 +13,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from manyhands import Simulated, Specification, train
-from manyhands.errors import RunError
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
+from manyhands.utils.errors import RunError
 
 MLP = Specification(task="mnist-mini/mlp", cluster=Simulated(threads=1), epochs=3, device="cpu", evaluate_every=3)
 LOGISTIC = replace(MLP, task="mnist-mini/logistic")

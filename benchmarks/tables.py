@@ -15,8 +15,8 @@ from statistics import median
 import numpy as np
 import pandas as pd
 
-from manyhands.system.terminal import silenced
-from manyhands.tasks.tables.task import table_task
+from manyhands.plugins.tabular.task import table_task
+from manyhands.utils.system.terminal import silenced
 
 FORMS = {
     "plain": {},

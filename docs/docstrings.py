@@ -11,9 +11,9 @@ from typing import Any
 from sphinx.pycode import ModuleAnalyzer
 
 import manyhands
-from manyhands.config.options import options_of
-from manyhands.config.unstated import plain
-from manyhands.config.values import is_value
+from manyhands.utils.config.options import options_of
+from manyhands.utils.config.unstated import plain
+from manyhands.utils.config.values import is_value
 
 
 def entry(path: str, members: str = "") -> str:

@@ -22,7 +22,6 @@ from manyhands import lab
 from manyhands.cli import compare
 from manyhands.cli.flags import parse
 from manyhands.cli.train import parse_specification
-from manyhands.experiment.specification import Specification
 from manyhands.report import numbers
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.adjusting import with_axis
@@ -33,6 +32,7 @@ from manyhands.report.tables import summary_rows
 from manyhands.runs.reading import RunView
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.base import DividedModel
+from manyhands.trainer.specification import Specification
 
 PAGES = Path(__file__).parent / "strategies"
 PICTURES = PAGES / "pictures"

@@ -20,21 +20,21 @@ import docstrings
 import torch
 
 from manyhands import Specification, Task, load_task
-from manyhands.config.options import options_of
 from manyhands.lab import dry_run
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
+from manyhands.plugins.zoo.models import build
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import duration, listed, size
 from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Single, Strategy, formula, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.studies import reproduction
 from manyhands.studies.reproduction_tables import HEADER, rows, summary
-from manyhands.tasks.models import build
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.task import learning_by
 from manyhands.updates.compression import COMPRESSIONS as FAMILY
+from manyhands.utils.config.options import options_of
 
 DOCS = Path(__file__).parent
 PAGES = [

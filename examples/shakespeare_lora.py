@@ -11,11 +11,11 @@ from pathlib import Path
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from manyhands import Specification, train
+from manyhands.learner.lora import Lora
 from manyhands.optim.optimizers import AdamW
+from manyhands.plugins.zoo.datasets.registry import fetch
 from manyhands.strategies import FedAvg
-from manyhands.tasks.datasets.registry import fetch
 from manyhands.tasks.partition import Groups
-from manyhands.training.lora import Lora
 
 
 def write_speeches(file, speakers):

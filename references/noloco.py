@@ -6,7 +6,7 @@ https://arxiv.org/abs/2506.10911
 import torch
 from torch import Tensor
 
-from manyhands import seeds
+from manyhands.utils import seeds
 from problem import Problem
 
 

@@ -7,9 +7,9 @@ import hashlib
 import sys
 from pathlib import Path
 
-from manyhands.tasks.datasets.catalogue import CARDS
-from manyhands.tasks.datasets.formats import read_idx, write_idx
-from manyhands.tasks.datasets.registry import EMBEDDED
+from manyhands.plugins.zoo.datasets.catalogue import CARDS
+from manyhands.plugins.zoo.datasets.formats import read_idx, write_idx
+from manyhands.plugins.zoo.datasets.registry import EMBEDDED
 
 
 def make(mnist: Path, destination: Path) -> list[Path]:

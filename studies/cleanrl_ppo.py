@@ -11,11 +11,11 @@ training episodes.
 from collections.abc import Mapping, Sequence
 
 from manyhands import Processes, RunView, Simulated, Specification, load_task
-from manyhands.experiment.cluster import Cluster
 from manyhands.optim.optimizers import AdamW
 from manyhands.optim.schedule import Linear
 from manyhands.strategies import AllReduce
 from manyhands.studies.reproduction import Published
+from manyhands.trainer.cluster import Cluster
 
 NAME = "PPO: returns of CleanRL"
 CARTPOLE, ACROBOT = 488.75, -82.48

@@ -29,8 +29,8 @@ def measure(_: object) -> Mapping[str, Sequence[float]]:
     import torch
 
     from manyhands import Specification, Task, lab
+    from manyhands.plugins.zoo.models import build
     from manyhands.strategies import parse_strategy
-    from manyhands.tasks.models import build
 
     images = torch.zeros(1, 3, 32, 32).expand(WORKERS * BATCH * STEPS, -1, -1, -1)  # one image takes no memory
     targets = torch.arange(len(images)) % 10

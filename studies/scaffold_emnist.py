@@ -18,14 +18,14 @@ import numpy as np
 import pooch
 
 from manyhands import RunView, Specification, Task
-from manyhands.errors import UserError
+from manyhands.plugins.zoo.datasets.formats import read_idx_pair
+from manyhands.plugins.zoo.datasets.registry import data_folder
+from manyhands.plugins.zoo.models import build
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import Tuning
 from manyhands.studies.reproduction import Published
-from manyhands.tasks.datasets.formats import read_idx_pair
-from manyhands.tasks.datasets.registry import data_folder
-from manyhands.tasks.models import build
 from manyhands.tasks.partition import Similarity
+from manyhands.utils.errors import UserError
 
 NAME = "SCAFFOLD, table 3: rounds to 50 % on EMNIST"
 TARGET = 0.5

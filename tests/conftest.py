@@ -19,11 +19,11 @@ import pytest
 import torch
 from hypothesis import settings
 
-from manyhands.experiment.cluster import CLUSTERS
+from manyhands.learner.inspection import behaviour
 from manyhands.optim.optimizers import OPTIMIZERS
+from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS
 from manyhands.strategies import STRATEGIES
-from manyhands.tasks.datasets.catalogue import CARDS, TEXTS
-from manyhands.training.inspection import behaviour
+from manyhands.trainer.cluster import CLUSTERS
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # two test processes would wait for each other's threads
 torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))  # this process has imported torch already
@@ -32,7 +32,9 @@ settings.register_profile("patient", deadline=None, max_examples=50)
 settings.load_profile("patient")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-if sys.platform == "win32":  # tests read and write UTF-8; tests/system checks that the package does not rely on this
+if (
+    sys.platform == "win32"
+):  # tests read and write UTF-8; tests/utils/system checks that the package does not rely on this
     os.environ["PYTHONUTF8"] = "1"
     io.text_encoding = lambda encoding, stacklevel=2: encoding or "utf-8"
 
@@ -144,7 +146,8 @@ def own_classes_are_forgotten() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def trials_are_short(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The trial of a small model takes as few steps as that of a large one, except in the tests of users' models."""
-    if not request.node.nodeid.startswith(("tests/ordinary/", "tests/tasks/", "tests/docs/")):
+    folders = ("ordinary", "tasks", "docs", "plugins/zoo", "plugins/tabular", "plugins/rl")
+    if not request.node.nodeid.startswith(tuple(f"tests/{folder}/" for folder in folders)):
         monkeypatch.setattr(behaviour, "STEPS", behaviour.FEW_STEPS)
 
 
@@ -162,7 +165,7 @@ def _present(name: str) -> bool:
 def emulation() -> None:
     """Skips a test where hosts cannot be emulated, and says why."""
     from manyhands.clusters.emulated_hosts.hosts import Hosts
-    from manyhands.errors import UserError
+    from manyhands.utils.errors import UserError
 
     try:
         with Hosts(2, 1e9 / 8):

@@ -19,11 +19,11 @@ from typing import Any
 import pytest
 import torch
 
-from manyhands.system.paging import is_paging
+from manyhands.learner.inspection.adoption import Adopted
+from manyhands.learner.inspection.examination import examine
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
-from manyhands.training.inspection.adoption import Adopted
-from manyhands.training.inspection.examination import examine
+from manyhands.utils.system.paging import is_paging
 
 OUR_CODE = ("manyhands", "toys", "scenarios")
 """packages and modules whose models remember nothing outside themselves"""
@@ -154,11 +154,11 @@ class SharedExaminations:
 @pytest.fixture(scope="session", autouse=True)
 def examinations_are_shared() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("manyhands.preparation.examine", SharedExaminations())
+        patch.setattr("manyhands.trainer.preparation.examine", SharedExaminations())
         yield
 
 
 @pytest.fixture
 def own_examinations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each run of the test examines its task, as it does for a user."""
-    monkeypatch.setattr("manyhands.preparation.examine", examine)
+    monkeypatch.setattr("manyhands.trainer.preparation.examine", examine)

@@ -1,6 +1,6 @@
 """Notes what a benchmark says of itself."""
 
-from manyhands.bench.results import Progress
+from manyhands.studies.bench.results import Progress
 
 
 class Noting(Progress):

@@ -55,7 +55,7 @@ def options(command: str) -> list[str]:
 
 def routes() -> list[str]:
     from manyhands.cli.ui import forms
-    from manyhands.ui.server import Application
+    from manyhands.report.live.server import Application
 
     with tempfile.TemporaryDirectory() as folder:
         found = Application(Path(folder), forms(), allow_launch=True).guarded("token", 1).routes
@@ -150,5 +150,5 @@ def extend(names: list[str]) -> None:
 
 if __name__ == "__main__":
     with suppress(ImportError):  # old names are pinned as their releases had them
-        importlib.import_module("manyhands._deprecated").uninstall()
+        importlib.import_module("manyhands._compat.names").uninstall()
     extend(sys.argv[1:])

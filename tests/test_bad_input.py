@@ -17,9 +17,9 @@ import pytest
 
 from briefed import without_briefing
 from manyhands.cli.main import main
+from manyhands.plugins.zoo.datasets.formats import write_idx
+from manyhands.plugins.zoo.datasets.registry import EMBEDDED
 from manyhands.runs.folder import RunFolder
-from manyhands.tasks.datasets.formats import write_idx
-from manyhands.tasks.datasets.registry import EMBEDDED
 
 TINY = ["--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--workers", "2", "--out", "out"]
 Refused = Callable[..., None]
@@ -553,7 +553,7 @@ def test_a_loss_that_is_no_number_stops_the_run_at_its_step(refused: Refused) ->
 
 @pytest.mark.slow
 def test_the_last_good_checkpoint_is_kept(refused: Refused, monkeypatch: pytest.MonkeyPatch) -> None:
-    from manyhands.training.learner import Learner
+    from manyhands.learner.learner import Learner
 
     whole = Learner.gradient
 

@@ -13,17 +13,17 @@ from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau, StepLR
 from briefed import briefing, without_briefing
 from manyhands import Processes, Specification, Task, compare, lab
 from manyhands.cli.main import main
-from manyhands.experiment.hardware import PLAIN_CPU
-from manyhands.experiment.understood import understood
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.optim.schedule import Cosine
+from manyhands.plugins.rl.environments import CartPole
+from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.briefing import Briefing, lines_of
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
-from manyhands.tasks.acting.environments import CartPole
-from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.partition import Dirichlet
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.hardware import PLAIN_CPU
+from manyhands.trainer.understood import understood
 
 INPUTS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.arange(40) % 3

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from packaging.tags import mac_platforms
 
-from manyhands.training.fallback import Unsupported
-from manyhands.training.fast import native
+from manyhands.learner.fallback import Unsupported
+from manyhands.plugins.kernels import native
 
 ROOT = Path(__file__).parents[1]
 

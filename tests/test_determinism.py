@@ -9,12 +9,12 @@ import torch
 from torch import nn
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_examinations")]
 

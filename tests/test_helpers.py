@@ -11,9 +11,9 @@ import torch
 import forked
 from examinations import SharedExaminations
 from manyhands import Task
+from manyhands.learner.inspection import behaviour
+from manyhands.learner.inspection.adoption import adopt
 from manyhands.tasks.registry import load_task
-from manyhands.training.inspection import behaviour
-from manyhands.training.inspection.adoption import adopt
 
 PROGRAM = """
 import os, sys

@@ -10,14 +10,14 @@ from torch import nn
 
 import manyhands
 from manyhands import lab
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.strategies import FedAvg, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
 
 FILES = {
     "run.json",

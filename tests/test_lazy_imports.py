@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
         "import manyhands.strategies",
         "import manyhands.report.page",
         "main(['ui', '--help'])",
-        "import manyhands.ui.server, manyhands.cli.ui",
+        "import manyhands.report.live.server, manyhands.cli.ui",
     ],
 )
 def test_torch_is_not_imported_before_it_is_needed(statement: str) -> None:

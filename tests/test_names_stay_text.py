@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from sklearn.metrics import precision_recall_fscore_support
 
-from manyhands.bench.results import ResultColumn, ResultTable
 from manyhands.cli.main import main
-from manyhands.config.csv_text import csv_text
+from manyhands.studies.bench.results import ResultColumn, ResultTable
+from manyhands.utils.config.csv_text import csv_text
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from manyhands.cli import doctor
-from manyhands.errors import UserError
 from manyhands.runs import environment
-from manyhands.system.packages import DISTRIBUTION, installed, optional
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.packages import DISTRIBUTION, installed, optional
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]

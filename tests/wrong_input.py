@@ -30,9 +30,9 @@ from unittest import mock
 
 from briefed import without_briefing
 from manyhands.cli import bench, flags, main
-from manyhands.config.options import alternatives
-from manyhands.config.values import is_value
 from manyhands.strategies import STRATEGIES
+from manyhands.utils.config.options import alternatives
+from manyhands.utils.config.values import is_value
 
 SMALL = ["--task", "mnist-mini/logistic", "--samples", "60", "--batch-size", "10", "--epochs", "1"]
 START: dict[str, list[str]] = {
@@ -57,12 +57,15 @@ START: dict[str, list[str]] = {
 """a valid command line for each command, to which one wrong option is added; commands that are not here need none"""
 WORK = (
     "manyhands.clusters.processes.pool.ProcessPool.__init__",
-    "manyhands.bench.results.bench_folder",
-    "manyhands.ui.server.serve",
-    "manyhands.tasks.datasets.registry.fetch",
+    "manyhands.studies.bench.results.bench_folder",
+    "manyhands.report.live.server.serve",
+    "manyhands.plugins.zoo.datasets.registry.fetch",
 )
 """what takes long: a command that gets there has accepted its options"""
-TRAINING = ("manyhands.clusters.simulated.simulation:Simulation.run", "manyhands.bench.noise_scale:train_reference")
+TRAINING = (
+    "manyhands.clusters.simulated.simulation:Simulation.run",
+    "manyhands.studies.bench.noise_scale:train_reference",
+)
 """as above, but the work begins, so that options are found that only seem valid"""
 PATIENCE = 30
 """seconds that a command may take to refuse its options"""

@@ -10,9 +10,9 @@ import numpy as np
 
 from manyhands import Specification, Task, train
 from manyhands.optim.optimizers import AdamW
+from manyhands.plugins.zoo.models import build
+from manyhands.plugins.zoo.models.text import gpt, next_character
 from manyhands.strategies import DiLoCo, FedAvg
-from manyhands.tasks.models import build
-from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.partition import Groups
 from torch_models import load_tensors
 from work import CHARACTERS, CLASSES, CONTEXT, HEADS, LAYERS, WEIGHT_DECAY, WIDTH, WORKS, Work, take_turns

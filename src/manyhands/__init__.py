@@ -3,7 +3,7 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from manyhands import _deprecated
+from manyhands._compat import names as _deprecated
 
 __version__ = "0.2.0"
 _deprecated.install()
@@ -12,67 +12,67 @@ if TYPE_CHECKING:
     from manyhands import strategies as strategies
     from manyhands.advice.advisor import advise as advise
     from manyhands.advice.folder import Advice as Advice
-    from manyhands.clusters.backend import Backend as Backend
-    from manyhands.clusters.sites.joining import join as join
-    from manyhands.comparison import Study as Study
-    from manyhands.comparison import compare as compare
-    from manyhands.errors import RunError as RunError
-    from manyhands.errors import UserError as UserError
-    from manyhands.experiment.cluster import Cluster as Cluster
-    from manyhands.experiment.cluster import Processes as Processes
-    from manyhands.experiment.cluster import Simulated as Simulated
-    from manyhands.experiment.cluster import Sites as Sites
-    from manyhands.experiment.specification import Specification as Specification
     from manyhands.lab import replay as replay
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
     from manyhands.nodes.node import Node as Node
     from manyhands.own_loop.run import DistributedRun as DistributedRun
     from manyhands.own_loop.run import distribute as distribute
+    from manyhands.plugins.inference.model import load_model as load_model
+    from manyhands.plugins.rl.environments import Environment as Environment
+    from manyhands.plugins.rl.task import acting_task as acting_task
+    from manyhands.plugins.sites.joining import join as join
     from manyhands.report.page import write_report as write_report
     from manyhands.report.paper import Picture as Picture
     from manyhands.report.paper import write_figure as write_figure
     from manyhands.runs.reading import RunPath as RunPath
     from manyhands.runs.reading import RunView as RunView
-    from manyhands.starting_point import StartingPoint as StartingPoint
     from manyhands.strategies.base import Strategy as Strategy
     from manyhands.strategies.base import register as register
-    from manyhands.tasks.acting.environments import Environment as Environment
-    from manyhands.tasks.acting.task import acting_task as acting_task
+    from manyhands.studies.comparison import Study as Study
+    from manyhands.studies.comparison import compare as compare
     from manyhands.tasks.registry import load_task as load_task
     from manyhands.tasks.schema import Schema as Schema
     from manyhands.tasks.task import Metric as Metric
     from manyhands.tasks.task import Task as Task
-    from manyhands.trained.model import load_model as load_model
+    from manyhands.trainer.backend import Backend as Backend
+    from manyhands.trainer.cluster import Cluster as Cluster
+    from manyhands.trainer.cluster import Processes as Processes
+    from manyhands.trainer.cluster import Simulated as Simulated
+    from manyhands.trainer.cluster import Sites as Sites
+    from manyhands.trainer.specification import Specification as Specification
+    from manyhands.trainer.starting_point import StartingPoint as StartingPoint
+    from manyhands.utils.errors import RunError as RunError
+    from manyhands.utils.errors import UserError as UserError
 
 _HOMES = {
     "Advice": "manyhands.advice.folder",
-    "Backend": "manyhands.clusters.backend",
-    "Cluster": "manyhands.experiment.cluster",
+    "Backend": "manyhands.trainer.backend",
+    "Cluster": "manyhands.trainer.cluster",
     "DistributedRun": "manyhands.own_loop.run",
-    "Environment": "manyhands.tasks.acting.environments",
+    "Environment": "manyhands.plugins.rl.environments",
     "Metric": "manyhands.tasks.task",
     "Node": "manyhands.nodes.node",
     "Picture": "manyhands.report.paper",
-    "Processes": "manyhands.experiment.cluster",
-    "RunError": "manyhands.errors",
+    "Processes": "manyhands.trainer.cluster",
+    "RunError": "manyhands.utils.errors",
     "RunPath": "manyhands.runs.reading",
     "RunView": "manyhands.runs.reading",
     "Schema": "manyhands.tasks.schema",
-    "Simulated": "manyhands.experiment.cluster",
-    "Sites": "manyhands.experiment.cluster",
-    "Specification": "manyhands.experiment.specification",
-    "StartingPoint": "manyhands.starting_point",
+    "Simulated": "manyhands.trainer.cluster",
+    "Sites": "manyhands.trainer.cluster",
+    "Specification": "manyhands.trainer.specification",
+    "StartingPoint": "manyhands.trainer.starting_point",
     "Strategy": "manyhands.strategies.base",
-    "Study": "manyhands.comparison",
+    "Study": "manyhands.studies.comparison",
     "Task": "manyhands.tasks.task",
-    "UserError": "manyhands.errors",
-    "acting_task": "manyhands.tasks.acting.task",
+    "UserError": "manyhands.utils.errors",
+    "acting_task": "manyhands.plugins.rl.task",
     "advise": "manyhands.advice.advisor",
-    "compare": "manyhands.comparison",
+    "compare": "manyhands.studies.comparison",
     "distribute": "manyhands.own_loop.run",
-    "join": "manyhands.clusters.sites.joining",
-    "load_model": "manyhands.trained.model",
+    "join": "manyhands.plugins.sites.joining",
+    "load_model": "manyhands.plugins.inference.model",
     "load_task": "manyhands.tasks.registry",
     "register": "manyhands.strategies.base",
     "replay": "manyhands.lab",

@@ -4,24 +4,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands._deprecated.warning import warn
-from manyhands.clusters.backend import Backend
+from manyhands._compat.names.warning import warn
 from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.clusters.simulated.outline import Outline
-from manyhands.errors import UserError
-from manyhands.evaluating import evaluate as evaluate
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.specification import Specification
-from manyhands.preparation import prepare as prepare
-from manyhands.preparation import prepare_as
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunPath
 from manyhands.tasks.task import Task
+from manyhands.trainer.backend import Backend
 from manyhands.trainer.callback import Observer
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.evaluating import evaluate as evaluate
+from manyhands.trainer.preparation import prepare as prepare
+from manyhands.trainer.preparation import prepare_as
 from manyhands.trainer.replay import Replay
 from manyhands.trainer.run_record import stored_specification
+from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.clusters.processes.pool import ProcessPool

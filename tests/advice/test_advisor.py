@@ -22,12 +22,12 @@ from manyhands.advice.step import measure_step
 from manyhands.advice.trials import Trial, Trials
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.errors import UserError
-from manyhands.predict.networks import parse_network
 from manyhands.report.advice import advice_sheet
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.targets import seconds_to_target
+from manyhands.studies.networks import parse_network
 from manyhands.trainer.trainer import Trainer
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.usefixtures("early")
 

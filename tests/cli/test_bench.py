@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.cli import bench as command
 from manyhands.cli.main import main
-from manyhands.errors import RunError
+from manyhands.utils.errors import RunError
 
 KINDS = ("communication", "batch-size", "scaling", "large-batch")
 SMALL = ["--task", "mnist-mini/logistic", "--samples", "400"]
@@ -28,7 +28,7 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def known_peak(monkeypatch: pytest.MonkeyPatch) -> None:
     """Measuring it takes seconds; the tests of the benchmark itself do that."""
-    monkeypatch.setattr("manyhands.bench.batch_size.measure_peak", lambda experiment: (512, 1e11))
+    monkeypatch.setattr("manyhands.studies.bench.batch_size.measure_peak", lambda experiment: (512, 1e11))
 
 
 def test_help_names_the_kinds(capsys: pytest.CaptureFixture[str]) -> None:
@@ -154,7 +154,7 @@ def test_bad_input_is_one_line_and_leaves_nothing(
 def test_a_benchmark_that_fails_shows_what_it_had(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    from manyhands.bench import scaling
+    from manyhands.studies.bench import scaling
 
     def fail(*_: object) -> None:
         raise RunError("node 1 died")

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from manyhands import Processes, Specification, lab
+from manyhands.advice.predict import calibrate, probes
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.predict import calibrate, probes
 
 
 @pytest.fixture(autouse=True)
@@ -48,7 +48,7 @@ def test_a_profile_is_written_shown_and_used(
     monkeypatch.setattr(calibrate, "REPEATS", 3)
     monkeypatch.setattr(probes, "BLOCK", 0.05)
     told: list[object] = []
-    monkeypatch.setattr("manyhands.progress.counting", lambda *_: nullcontext(told.append))
+    monkeypatch.setattr("manyhands.studies.progress.counting", lambda *_: nullcontext(told.append))
     monkeypatch.setattr(calibrate, "write_profile", write := Mock(wraps=calibrate.write_profile))
     assert main(["calibrate", "--batch-size", "8", "32", "--out", "profiles/mine.json"]) == 0
     assert told == calibrate.stages()

@@ -13,9 +13,9 @@ from briefed import without_briefing
 from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.flags import parse
 from manyhands.cli.main import main
-from manyhands.experiment.specification import Specification, Training
 from manyhands.report.numbers import duration
 from manyhands.strategies import STRATEGIES
+from manyhands.trainer.specification import Specification, Training
 
 TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--cluster", "simulated"]
 
@@ -242,7 +242,7 @@ def test_flags_change_a_file(study_file: Path, capsys: pytest.CaptureFixture[str
 def test_a_stopped_study_goes_on(
     study_file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from manyhands.experiment.recorder import Recorder
+    from manyhands.trainer.recorder import Recorder
 
     whole, rows = Recorder.record, []
 

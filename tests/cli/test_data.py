@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from manyhands.cli.main import main
-from manyhands.tasks.datasets.catalogue import CARDS
-from manyhands.tasks.datasets.registry import EMBEDDED
+from manyhands.plugins.zoo.datasets.catalogue import CARDS
+from manyhands.plugins.zoo.datasets.registry import EMBEDDED
 
 
 @pytest.mark.parametrize("argv", [["data"], ["data", "list"]])

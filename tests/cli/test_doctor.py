@@ -7,13 +7,13 @@ import pytest
 
 from manyhands.cli import doctor
 from manyhands.cli.main import main
-from manyhands.experiment.precision_choice import PRECISIONS
+from manyhands.trainer.precision_choice import PRECISIONS
 
 
 @pytest.fixture(autouse=True)
 def quick_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "MODELS", ("mnist-mini/lenet5",))
-    monkeypatch.setattr("manyhands.experiment.precision_choice.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("manyhands.trainer.precision_choice.PROBE_SECONDS", 0.05)
 
 
 @pytest.mark.slow

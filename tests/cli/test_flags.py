@@ -10,13 +10,13 @@ from hypothesis import strategies as st
 
 from manyhands.cli.flags import FLAT, POSITIONAL, parse
 from manyhands.cli.train import parse_specification
-from manyhands.config.options import field_docs, first_line, takes
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import LARS, OPTIMIZERS, SGD
 from manyhands.strategies import FedAvg, LocalSGD
 from manyhands.tasks.partition import Partition
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.options import field_docs, first_line, takes
+from manyhands.utils.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)

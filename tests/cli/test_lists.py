@@ -14,12 +14,12 @@ from manyhands.cli.main import main
 from manyhands.cli.predict import Predict
 from manyhands.cli.train import parse_specification
 from manyhands.cli.validate import Validate
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.strategies import FedAvg
 from manyhands.studies.grid import StudyPlan, labels
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 BASE = "--task mnist-mini/logistic --strategy fedavg --seed 0 --batch-size 16"
 

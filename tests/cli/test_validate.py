@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from manyhands.advice.predict import calibrate, probes, validate
 from manyhands.cli.main import main
-from manyhands.predict import calibrate, probes, validate
 
 SMALL = ["--task", "mnist-mini/logistic", "--batch-size", "8", "--strategy", "gossip", "--workers", "2"]
 

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 
 from manyhands.clusters.emulated_hosts.hosts import here
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import UserError
 from manyhands.nodes.node import Node
 from manyhands.strategies import LocalSGD
+from manyhands.utils.errors import UserError
 
 
 def whoami(place: ProcessRank, word: str) -> tuple[str, int, int, int]:

@@ -11,11 +11,11 @@ import torch
 from jobs import Slow, SlowToTrain
 
 from manyhands import lab
-from manyhands.experiment.cluster import Cluster, Processes, Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import LocalSGD, ParameterServer, Strategy
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Row, RunProgress
+from manyhands.trainer.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from manyhands.clusters.shipment import MOST_SHARED, Shipment
 from manyhands.clusters.simulated import helpers
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 
 
 def sent(value: Any) -> Any:

@@ -11,10 +11,10 @@ from table import Run, specify, task_of
 from toys import Dropped
 
 from manyhands import lab
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
-from manyhands.system.forks import fork
 from manyhands.tasks.task import Task
+from manyhands.trainer.specification import Specification
+from manyhands.utils.system.forks import fork
 
 OPERATIONS = ("open", "os.mkdir", "os.rename", "os.remove", "os.rmdir")
 

@@ -9,9 +9,9 @@ from table import Run
 
 from manyhands import lab
 from manyhands.clusters.processes import pool
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
 
 CLUSTER = Processes(threads=1)
 

@@ -10,21 +10,21 @@ import torch
 from table import ON_DATA, specify
 from torch import nn
 
-from manyhands.config.values import Family
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES
 from manyhands.nodes.faults import FAULTS
 from manyhands.optim.optimizers import OPTIMIZERS
+from manyhands.plugins.zoo.models.simple import Dropout
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.fedopt import SERVER_OPTIMIZERS
 from manyhands.strategies.parameter_server import CONSISTENCIES
-from manyhands.tasks.models.simple import Dropout
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.partition.features import FeatureSkew
 from manyhands.tasks.task import Augmentation, Task
+from manyhands.trainer.specification import Specification
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.privacy import PRIVACIES
+from manyhands.utils.config.values import Family
 
 BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}
 VALUES = {

@@ -4,8 +4,8 @@ from functools import partial
 
 import torch
 
-from manyhands.tasks.models.llama import llama
-from manyhands.tasks.models.text import next_character
+from manyhands.plugins.zoo.models.llama import llama
+from manyhands.plugins.zoo.models.text import next_character
 from manyhands.tasks.task import Task
 from manyhands.tasks.tokens import IGNORED
 

@@ -16,14 +16,14 @@ from torch.nn.utils import clip_grad_norm_
 from toys import Deep, DeepDropped, Dropped, Plain, Shallow, ShallowDropped, toy
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import STRATEGIES, Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
 
 EXTRA = {
     "ad-psgd": ["topology=star", "compression=int8"],

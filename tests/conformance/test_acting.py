@@ -10,17 +10,17 @@ from pool import ProcessPool
 from table import Interrupt, Run, distance, specify, train
 
 from manyhands import lab
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import AdamW
+from manyhands.plugins.rl.environments import CartPole, GridWorld
+from manyhands.plugins.rl.policy import mlp
+from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.strategies.base import DividedModel
-from manyhands.tasks.acting.environments import CartPole, GridWorld
-from manyhands.tasks.acting.policy import mlp
-from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 

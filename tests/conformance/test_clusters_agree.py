@@ -28,11 +28,11 @@ from table import (
 from toys import HALT, Halting, Normed, Spared, gated, toy
 
 from manyhands import lab
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Strategy
+from manyhands.trainer.specification import Specification
 
 STEPS = 20
 GetPool = Callable[[int], ProcessPool]

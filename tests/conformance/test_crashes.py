@@ -17,14 +17,14 @@ from torch import Tensor, nn
 from toys import toy
 
 from manyhands import lab
-from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -13,15 +13,15 @@ from toys import Deep, DeepDropped, toy
 
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import DryRun
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD, AdamW
+from manyhands.plugins.zoo.models.simple import Dropout
+from manyhands.plugins.zoo.models.text import gpt, next_character
 from manyhands.tasks.layers.shares import columns, rows
-from manyhands.tasks.models.simple import Dropout
-from manyhands.tasks.models.text import gpt, next_character
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import Simulated
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 

@@ -19,11 +19,11 @@ from torch.utils.checkpoint import checkpoint
 
 from manyhands import Specification, StartingPoint, Task, lab
 from manyhands._compat.revisions import IN_BLOCKS, REVISIONS
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.placement import Architecture
+from manyhands.learner.inspection import models
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD, AdamW
-from manyhands.training.inspection import models
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.placement import Architecture
+from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow
 

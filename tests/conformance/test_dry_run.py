@@ -8,10 +8,10 @@ from table import VARIANTS, Run, craft, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.tasks.partition import PARTITIONS
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 
 def uneven(variant: str) -> Specification:

@@ -6,8 +6,8 @@ import pytest
 from table import VARIANTS, specify, task_of, train
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

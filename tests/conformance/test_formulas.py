@@ -8,9 +8,9 @@ from table import VARIANTS, specify, task_of, train
 from toys import Normed
 
 from manyhands import lab
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import STRATEGIES, formula, parse_strategy
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Uncompressed
 
 WORKERS, BATCH, SAMPLES = 4, 8, 320

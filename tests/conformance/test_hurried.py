@@ -13,17 +13,17 @@ from table import Interrupt, Run, distance, specify, train
 from toys import AllDawdling, Dawdling, Dropped, Normed, toy
 
 from manyhands import lab
-from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.heterogeneity import LogNormal
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.heterogeneity import LogNormal
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import pytest
 from killed import differences, small, train
 
 from manyhands.runs.folder import RunFolder
-from manyhands.system.forks import why_no_fork
+from manyhands.utils.system.forks import why_no_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 

@@ -13,18 +13,18 @@ from toys import Dropped, Normed, Plain, Spared, toy
 
 from manyhands import lab
 from manyhands.clusters.simulated import executor, sharing, simulation
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
+from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS, Crash
 from manyhands.nodes.message import Tensors
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, FedAvg
-from manyhands.system import spill
 from manyhands.tasks.task import Task
-from manyhands.training.lora import Lora
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.utils.system import spill
 
 pytestmark = pytest.mark.slow
 

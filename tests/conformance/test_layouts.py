@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from emulated_gpu import emulated_gpu
 from manyhands import Specification, StartingPoint, Task, lab
-from manyhands.experiment.cluster import Simulated
+from manyhands.learner.mesh import Mesh
 from manyhands.nodes.ledger import Ledger
 from manyhands.tasks.tokens import IGNORED
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

@@ -11,14 +11,15 @@ import pytest
 from table import ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
 from toys import Normed, toy
 
-from manyhands import lab, seeds
+from manyhands import lab
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Use
+from manyhands.utils import seeds
 
 pytestmark = pytest.mark.slow
 

@@ -13,14 +13,14 @@ from torch import Tensor, nn
 from toys import Plain, toy
 
 from manyhands import StartingPoint, lab
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.specification import Specification
+from manyhands.learner.lora import Lora
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, FedOpt
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.training.lora import Lora
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow
 

@@ -15,12 +15,12 @@ from toys import Shallow, toy
 from emulated_gpu import emulated_gpu, faults, own_gpus, the_gpu
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.wire import add_up, nccl_group
-from manyhands.errors import RunError
-from manyhands.experiment.cluster import Processes
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.task import Task
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import Processes
+from manyhands.utils.errors import RunError
 
 pytestmark = pytest.mark.slow
 CLUSTER = Processes(threads=1)

@@ -24,14 +24,14 @@ from torch import Tensor, nn
 from toys import Normed, Plain, toy
 
 from manyhands import lab
-from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.layout import Layout
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.task import Task
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
 
 
 def test_every_variant_is_of_a_registered_strategy() -> None:

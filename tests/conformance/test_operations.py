@@ -13,13 +13,13 @@ from toys import Normed
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
 from manyhands.clusters.simulated.operations import record_operations
-from manyhands.config.units import bytes_per_second, nanoseconds
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
+from manyhands.plugins.rl.environments import CartPole
+from manyhands.plugins.rl.task import acting_task
 from manyhands.strategies import parse_strategy
-from manyhands.tasks.acting.environments import CartPole
-from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.units import bytes_per_second, nanoseconds
 
 pytestmark = pytest.mark.slow
 

@@ -17,12 +17,12 @@ from torch import Tensor, nn
 from toys import Plain, toy
 
 from manyhands import Specification, Task, lab
-from manyhands.errors import RunError
-from manyhands.experiment.runtime import Runtime
-from manyhands.tasks.models import build
-from manyhands.tasks.models.simple import Dropout
-from manyhands.training.mesh import Mesh
-from manyhands.training.parallel.recomputation import BlockCost, Recomputation, blocks_to_recompute
+from manyhands.learner.mesh import Mesh
+from manyhands.learner.parallel.recomputation import BlockCost, Recomputation, blocks_to_recompute
+from manyhands.plugins.zoo.models import build
+from manyhands.plugins.zoo.models.simple import Dropout
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import RunError
 
 
 class Block(nn.Module):

@@ -8,12 +8,12 @@ from table import VARIANTS, Interrupt, Run, craft, specify, task_of, train
 from toys import Dropped, toy
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS, Iid
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +59,7 @@ def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) 
 @pytest.mark.parametrize("cpus", [0.3, 1.0])
 @pytest.mark.parametrize("variant", ["gossip", "fedavg"])
 def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cpus: float, tmp_path: Path) -> None:
-    profile = Path(__file__).parents[1] / "predict" / "recorded" / "lenet5-profile.json"
+    profile = Path(__file__).parents[1] / "advice" / "predict" / "recorded" / "lenet5-profile.json"
     task = task_of(variant, Dropped, 120)
     specification = replace(harsh(variant), cluster=Simulated(profile=str(profile), cpus=cpus, bandwidth="10Mbit/s"))
     whole = train(specification, task, tmp_path / "whole")

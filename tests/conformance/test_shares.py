@@ -21,16 +21,16 @@ from toys import toy
 
 import emulated_gpu
 from manyhands import lab
-from manyhands.errors import RunError
+from manyhands.learner.inspection.examination import examine
+from manyhands.learner.lora import Lora
+from manyhands.learner.parallel import stage
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.zoo.models.llama import llama
+from manyhands.plugins.zoo.models.text import gpt
 from manyhands.runs.folder import EARLY, RunFolder
-from manyhands.system.paging import paged
-from manyhands.tasks.models.llama import llama
-from manyhands.tasks.models.text import gpt
 from manyhands.tasks.task import Task
-from manyhands.training.inspection.examination import examine
-from manyhands.training.lora import Lora
-from manyhands.training.parallel import stage
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.paging import paged
 
 pytestmark = pytest.mark.slow
 

@@ -11,9 +11,9 @@ from table import SYNCHRONOUS, VARIANTS, Interrupt, Run, distance, specify, task
 from toys import Dawdling, Normed, toy
 
 from manyhands import lab
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from pages import agree
 
-from manyhands.errors import UserError
 from manyhands.strategies import STRATEGIES, parse_strategy
+from manyhands.utils.errors import UserError
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = DOCS / "strategies"

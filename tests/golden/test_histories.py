@@ -12,14 +12,14 @@ import pytest
 import torch
 
 from manyhands import Specification, Task, train
-from manyhands.experiment.cluster import Simulated
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.rl.environments import CartPole
+from manyhands.plugins.rl.task import acting_task
+from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
-from manyhands.tasks.acting.environments import CartPole
-from manyhands.tasks.acting.task import acting_task
-from manyhands.tasks.models import build
 from manyhands.tasks.partition import PARTITIONS
+from manyhands.trainer.cluster import Simulated
 
 Result = tuple[float, float, int]
 

@@ -16,10 +16,6 @@ from torch import Tensor, nn
 
 from manyhands import lab
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import (
     FAULTS,
     Crash,
@@ -37,6 +33,10 @@ from manyhands.studies.grid import factors, label
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.sampler import Sampler
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 repeatable = settings(derandomize=True, deadline=None, max_examples=50)
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from manyhands.nodes.layout import Layout, Ranges
-from manyhands.tasks.models import build
+from manyhands.plugins.zoo.models import build
 
 
 def resnet() -> nn.Module:

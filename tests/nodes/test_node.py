@@ -15,13 +15,13 @@ from torch import Tensor
 
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.simulated.node import SimulatedNode
-from manyhands.errors import RunError
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import NOTHING, Message
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine, Plan
 from manyhands.tasks.sampler import Sampler
+from manyhands.utils.errors import RunError
 
 
 @dataclass(eq=False, kw_only=True)

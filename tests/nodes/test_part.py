@@ -7,12 +7,12 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Specification, lab
-from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.trainer.runtime import Runtime
 
 
 class Short(nn.Sequential):

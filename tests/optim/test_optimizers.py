@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from manyhands.errors import UserError
+from manyhands.learner.loss import Objective
 from manyhands.optim.optimizers import (
     LAMB,
     LARS,
@@ -23,8 +23,8 @@ from manyhands.optim.optimizers import (
     orthogonal,
     shapes_of,
 )
-from manyhands.tasks.models import build
-from manyhands.training.loss import Objective
+from manyhands.plugins.zoo.models import build
+from manyhands.utils.errors import UserError
 
 BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}
 SHAPES = ((7, 3), (7,), (2, 2, 3, 3), (2,), ())

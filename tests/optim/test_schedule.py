@@ -6,8 +6,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.errors import UserError
 from manyhands.optim.schedule import SCHEDULES, Constant, Cosine, LrScaling, OneCycle, Plan, Step, lr_scale, warm_up
+from manyhands.utils.errors import UserError
 
 PROGRESS = st.floats(0, 1)
 EXAMPLES = ["constant", "step:0.5", "step:0.3,0.6,0.9,gamma=0.2", "linear", "cosine", "one-cycle", "one-cycle:0.45"]

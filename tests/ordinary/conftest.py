@@ -25,4 +25,4 @@ def every_task_is_examined(own_examinations):
 @pytest.fixture(autouse=True)
 def items_are_read_here(monkeypatch):
     """Whether another process reads them depends on how long that takes."""
-    monkeypatch.setattr("manyhands.experiment.runtime.SLOW_RUN", float("inf"))
+    monkeypatch.setattr("manyhands.trainer.runtime.SLOW_RUN", float("inf"))

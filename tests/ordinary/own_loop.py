@@ -8,8 +8,9 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import nn
 
-from manyhands import Specification, StartingPoint, Task, seeds, train
+from manyhands import Specification, StartingPoint, Task, train
 from manyhands.strategies import parse_strategy
+from manyhands.utils import seeds
 
 _generator = torch.Generator().manual_seed(0)
 X = torch.randn(64, 6, generator=_generator)

@@ -10,11 +10,11 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from manyhands import Simulated, Task, lab, train
-from manyhands.experiment import fidelity
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.scheduler import SchedulerValues
 from manyhands.optim.schedule import Step
 from manyhands.tasks.sampler import Batch
-from manyhands.training.scheduler import SchedulerValues
+from manyhands.trainer import fidelity
+from manyhands.trainer.runtime import Runtime
 from own_loop import DATA, mlp, sgd, specify
 
 

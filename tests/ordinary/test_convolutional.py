@@ -10,12 +10,12 @@ from awkward import MODELS, Dense
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
+from manyhands.learner.fallback import Unsupported
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.kernels import native
 from manyhands.runs.folder import RunFolder
-from manyhands.system.device import torch_threads
-from manyhands.system.forks import fork, is_fork
-from manyhands.training.fallback import Unsupported
-from manyhands.training.fast import native
+from manyhands.utils.system.device import torch_threads
+from manyhands.utils.system.forks import fork, is_fork
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 
 pytestmark = pytest.mark.slow
@@ -29,7 +29,7 @@ def every_model_is_large(monkeypatch):
         native.library()
     except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
-    monkeypatch.setattr("manyhands.training.fast.choice.FEWEST_IMAGE_FLOPS", 0)
+    monkeypatch.setattr("manyhands.plugins.kernels.choice.FEWEST_IMAGE_FLOPS", 0)
 
 
 class Net(nn.Module):
@@ -98,7 +98,7 @@ def test_the_kernels_take_the_steps_of_sgd(tmp_path):
 def test_a_stored_run_keeps_its_kernels(tmp_path, monkeypatch):
     whole = trained(specify(kernels="torch"), TASK, tmp_path / "whole")
     with monkeypatch.context() as patch:
-        patch.setattr("manyhands.training.fast.choice.FEWEST_IMAGE_FLOPS", 10**20)
+        patch.setattr("manyhands.plugins.kernels.choice.FEWEST_IMAGE_FLOPS", 10**20)
         with pytest.raises(KeyboardInterrupt):
             lab.train(specify(), task=TASK, out=tmp_path / "run", observer=stop_after(1))
     assert_same(trained(specify(), TASK, tmp_path / "run"), whole, tolerance=0)

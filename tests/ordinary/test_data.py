@@ -17,11 +17,11 @@ from torch.utils import data as loading
 
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.clusters.shipment import Shipment
-from manyhands.errors import UserError
-from manyhands.experiment import runtime
-from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
+from manyhands.trainer import runtime
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
 from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
 
 

@@ -9,10 +9,10 @@ import torch.nn.functional as F
 from torch import nn
 
 from manyhands import RunView, Task, lab, train
-from manyhands.errors import UserError
-from manyhands.predict.plan.tracing import model_of_task
+from manyhands.advice.plan.tracing import model_of_task
+from manyhands.learner.precision import FP32
 from manyhands.tasks.profile import Feature
-from manyhands.training.precision import FP32
+from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
 
 pytestmark = pytest.mark.slow
@@ -91,7 +91,7 @@ def test_both_sides_of_a_threshold_have_the_same_run_and_prediction(name, kind, 
         last, dry = RunView.read(tmp_path / side).history[-1], lab.dry_run(specification, task=task)
         memory = lab.outline(specification, task).activations
         found.append((last["seconds"], last["bytes"], dry.seconds, dry.rows[-1].bytes_sent, memory))
-        monkeypatch.setattr(f"manyhands.training.inspection.{threshold}", 0)
+        monkeypatch.setattr(f"manyhands.learner.inspection.{threshold}", 0)
     assert found[0] == found[1]
     assert found[0][:2] == found[0][2:4]
 

@@ -14,8 +14,8 @@ from torch import nn
 
 from emulated_gpu import emulated_gpu
 from manyhands import Processes, Simulated, Task, train
-from manyhands.training.fallback import Unsupported
-from manyhands.training.fast import compiled, native
+from manyhands.learner.fallback import Unsupported
+from manyhands.plugins.kernels import compiled, native
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 
 pytestmark = pytest.mark.slow
@@ -43,7 +43,7 @@ def every_path_is_worth_it(monkeypatch):
         native.library()
     except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
-    monkeypatch.setattr("manyhands.training.fast.choice.FEWEST_TRANSFORMER_STEPS", 0)
+    monkeypatch.setattr("manyhands.plugins.kernels.choice.FEWEST_TRANSFORMER_STEPS", 0)
     monkeypatch.setattr(compiled, "_COMPILED", {})
     monkeypatch.setattr(torch, "compile", lambda graph, **_: graph)
 

@@ -9,11 +9,11 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 
 from manyhands import StartingPoint, Task, resume, train
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Processes
 from manyhands.optim import loss_scaling
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
+from manyhands.trainer.cluster import Processes
+from manyhands.utils.errors import RunError, UserError
 from own_loop import DATA, assert_same, mlp, specify, stop_after, trained
 
 pytestmark = pytest.mark.slow

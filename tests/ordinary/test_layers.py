@@ -6,8 +6,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from manyhands import Processes, RunView, StartingPoint, Task, lab
-from manyhands.errors import UserError
-from manyhands.system.tensors import training_mode
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import training_mode
 from own_loop import DATA, assert_same, sgd, specify, trained
 
 

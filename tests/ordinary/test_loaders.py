@@ -9,9 +9,9 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, TensorDataset, WeightedRandomSampler
 
 from manyhands import RunView, StartingPoint, Task, lab, train
-from manyhands.errors import UserError
-from manyhands.experiment.fidelity import warnings
-from manyhands.experiment.runtime import Runtime
+from manyhands.trainer.fidelity import warnings
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, specify, stop_after, trained
 
 
@@ -111,7 +111,7 @@ def test_a_loader_that_cannot_work_is_refused(loader, message):
 @pytest.mark.linux
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")
 def test_num_workers_processes_read_the_same_batches(tmp_path, monkeypatch):
-    from manyhands.training import reader
+    from manyhands.learner import reader
 
     def collate(items):
         (tmp_path / f"read by {os.getpid()}").touch()

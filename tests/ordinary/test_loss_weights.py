@@ -8,11 +8,11 @@ import torch.nn.functional as F
 from torch import nn
 
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
-from manyhands.errors import UserError
-from manyhands.experiment import fidelity
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
-from manyhands.training.mesh import Mesh
+from manyhands.trainer import fidelity
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, specify, trained
 
 pytestmark = pytest.mark.slow

@@ -9,10 +9,10 @@ from torch import nn, optim
 from torch.optim import lr_scheduler
 
 from manyhands import Processes, RunView, StartingPoint, Task, lab, train
-from manyhands.errors import UserError
+from manyhands.learner.lora import Lora
 from manyhands.optim.optimizers import SGD, FromTask
 from manyhands.strategies import STRATEGIES
-from manyhands.training.lora import Lora
+from manyhands.utils.errors import UserError
 from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, sgd, specify, stop_after, trained
 
 

@@ -12,10 +12,10 @@ from torch import nn
 
 from manyhands import Processes, RunView, Simulated, Task, lab, train
 from manyhands.clusters.shipment import Shipment
-from manyhands.errors import UserError
-from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import AdamW
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
 from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
 
 
@@ -78,7 +78,7 @@ def test_another_model_object_is_another_run(tmp_path):
 
 @pytest.mark.slow
 def test_a_prediction_without_weights_knows_which_buffers_are_constant(monkeypatch):
-    monkeypatch.setattr("manyhands.training.inspection.models.LARGE", 10)
+    monkeypatch.setattr("manyhands.learner.inspection.models.LARGE", 10)
     task = Task(model=partial(of_parts, [Masked]), **DATA)
     assert [
         Layout.of(make(specify(), task).architecture.meta_module).buffers for make in (lab.prepare, lab.outline)

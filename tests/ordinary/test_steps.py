@@ -11,9 +11,9 @@ from sklearn.metrics import f1_score, roc_auc_score
 from torch import nn
 
 from manyhands import Metric, Processes, RunView, StartingPoint, Task, lab, train
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.runtime import Runtime
 from manyhands.nodes.layout import Layout
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import RunError, UserError
 from own_loop import DATA, WAYS, X, Y, assert_same, classify, mlp, own_loop, specify, trained
 
 pytestmark = pytest.mark.slow
@@ -112,7 +112,7 @@ CASES = {
 def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, way, tmp_path, monkeypatch):
     build, step, fields = CASES[case]
     task = Task(model=build, **fields)
-    monkeypatch.setattr("manyhands.experiment.evaluator.AT_ONCE", 5)
+    monkeypatch.setattr("manyhands.trainer.evaluator.AT_ONCE", 5)
     found = trained(specify(way, batch_size=1, accumulate=12), task, tmp_path / "run")
     assert_same(found, own_loop(specify(way, batch_size=12), task, build, step))
     saved = build()
@@ -260,7 +260,7 @@ def test_torchmetrics_agree_with_scikit_learn(tmp_path):
 
 
 def test_evaluation_takes_batches_that_fit(monkeypatch):
-    monkeypatch.setattr("manyhands.training.inspection.outputs.EVALUATED_BYTES", 3 * 4 * 7 * 10)
+    monkeypatch.setattr("manyhands.learner.inspection.outputs.EVALUATED_BYTES", 3 * 4 * 7 * 10)
     experiment, sizes = lab.prepare(specify(), Task(model=tagger, **TEXT)), []
     learner = Runtime(experiment).make_learner()
     learner.module.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))

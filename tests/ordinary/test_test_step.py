@@ -11,8 +11,8 @@ from torchmetrics.classification import BinaryAUROC
 
 from manyhands import Metric, RunView, Task, lab
 from manyhands.cli.main import main
-from manyhands.errors import UserError
 from manyhands.tasks.partition import Dirichlet
+from manyhands.utils.errors import UserError
 from own_loop import DATA, WAYS, X, Y, mlp, specify, trained
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from manyhands import RunView, Task, lab, train
 from manyhands._compat.revisions import revised
-from manyhands.experiment.source import own_changes, source_of
+from manyhands.trainer.source import own_changes, source_of
 from own_loop import DATA, mlp, sgd, specify
 
 pytestmark = pytest.mark.slow

@@ -14,14 +14,14 @@ from torch.utils.data import DataLoader, default_collate
 from torchmetrics import MeanAbsoluteError
 
 from manyhands import Metric, RunView, Task, lab, load_model, train
-from manyhands.errors import UserError
-from manyhands.evaluating import final_state
-from manyhands.measures import LOSS
+from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.metrics import as_measures
 from manyhands.tasks.partition import Dirichlet
-from manyhands.training.lora import Lora
+from manyhands.trainer.evaluating import final_state
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import LOSS
 from own_loop import DATA, X, Y, mlp, specify, stop_after
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ import torch.nn.functional as F
 from torch import nn, optim
 
 from manyhands import Processes, RunView, Task, lab, train
-from manyhands.errors import RunError, UserError
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
 from manyhands.strategies import STRATEGIES, FedAvg
+from manyhands.utils.errors import RunError, UserError
 from own_loop import DATA, X, Y, assert_same, loop_of_updates, mlp, sgd, specify, stop_after, trained
 
 EXAMPLES = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "local_steps.py"))

@@ -5,10 +5,10 @@ import torch.nn.functional as F
 
 from manyhands import RunView, Task, lab, train
 from manyhands.cli.main import main
-from manyhands.errors import UserError
-from manyhands.measures import LOSS
 from manyhands.runs import reading
 from manyhands.runs.targets import seconds_to_target
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import LOSS
 from own_loop import DATA, WAYS, X, Y, assert_same, mlp, specify, stop_after, trained
 
 pytestmark = pytest.mark.slow

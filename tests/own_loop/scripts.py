@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from manyhands import Strategy, distribute
 from manyhands.clusters.processes import heartbeat, meeting
-from manyhands.errors import UserError
 from manyhands.strategies import parse_strategy
+from manyhands.utils.errors import UserError
 
 RANK = int(os.environ.get("RANK", os.environ.get("SLURM_PROCID", 0)))
 EPOCHS, STEPS = 3, 4

@@ -15,14 +15,14 @@ from torch.testing import assert_close
 from manyhands import RunView, Strategy, distribute
 from manyhands.cli.main import main
 from manyhands.clusters.processes.peers import Ending
-from manyhands.errors import RunError, UserError
 from manyhands.own_loop import job as job_module
 from manyhands.own_loop import run as run_module
 from manyhands.own_loop.checks import obstacle
 from manyhands.own_loop.job import Job
+from manyhands.report.live.index import Index
+from manyhands.report.live.views import Views
 from manyhands.strategies import STRATEGIES
-from manyhands.ui.index import Index
-from manyhands.ui.views import Views
+from manyhands.utils.errors import RunError, UserError
 
 from .scripts import STEPS, Lookahead, batch, loop, normed, sgd, start, step
 

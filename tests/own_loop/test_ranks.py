@@ -15,8 +15,8 @@ from manyhands import RunView, Specification, Task, lab, load_task
 from manyhands.own_loop.checks import obstacle
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES
-from manyhands.system.network import loopback_interface
 from manyhands.tasks.sampler import Sampler
+from manyhands.utils.system.network import loopback_interface
 
 from . import scripts
 from .scripts import BESIDE_DDP, CASES, EPOCHS, STEPS

@@ -21,16 +21,16 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from manyhands import Simulated, Specification, StartingPoint, Task, train
-from manyhands.config.values import Value
-from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import SGD, AdamW, SignSGD
 from manyhands.optim.schedule import Cosine, Step
+from manyhands.plugins.rl.environments import CartPole, GridWorld
+from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
-from manyhands.tasks.acting.environments import CartPole, GridWorld
-from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.partition import PARTITIONS
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.utils.config.values import Value
 
 REFERENCES = Path(__file__).parents[2] / "references"
 DIFFERENCES = REFERENCES / "differences.json"

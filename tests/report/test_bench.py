@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from manyhands.errors import UserError
 from manyhands.report.bench import BenchView, bench_sheet, is_bench, terminal_tables
 from manyhands.report.charts.bench import bench_figures
 from manyhands.report.charts.figure import Figure
@@ -17,6 +16,7 @@ from manyhands.report.contents import Contents
 from manyhands.report.export import texts_of
 from manyhands.report.numbers import cell_text
 from manyhands.report.page import write_sheet
+from manyhands.utils.errors import UserError
 
 SPREAD = {"value": 0.0123, "low": 0.0119, "high": 0.0127, "n": 5}
 

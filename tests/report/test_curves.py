@@ -10,16 +10,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from manyhands.comparison import Study
-from manyhands.errors import UserError
 from manyhands.report import paper
 from manyhands.report.charts.figure import Figure
 from manyhands.report.contents import Contents
 from manyhands.report.export import texts_of
+from manyhands.report.live.index import Index
+from manyhands.report.live.views import Views
 from manyhands.report.paper import figures_of
 from manyhands.report.series import Bands
-from manyhands.ui.index import Index
-from manyhands.ui.views import Views
+from manyhands.studies.comparison import Study
+from manyhands.utils.errors import UserError
 
 Json = dict[str, Any]
 

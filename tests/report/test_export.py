@@ -9,10 +9,10 @@ from types import ModuleType
 
 import pytest
 
-from manyhands.errors import UserError
 from manyhands.report.contents import Contents
 from manyhands.report.export import texts_of, to_csv, to_latex, to_markdown, write_file, write_texts
 from manyhands.report.tables import Table
+from manyhands.utils.errors import UserError
 
 EVIL = 'a|b & 50 % <i>_x_</i> \\end{tabular} "q"\nc'
 

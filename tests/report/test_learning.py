@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.measures import LOSS
 from manyhands.report.charts.axes import log_ticks, spread
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.learning import ACCURACY, EPOCH, MOST_POINTS, TIME, curves, learning_figures
 from manyhands.report.series import Series
 from manyhands.report.tables import Row
+from manyhands.utils.measures import LOSS
 
 RowsOf = Callable[[Path], list[Row]]
 

@@ -6,12 +6,12 @@ from types import ModuleType
 
 import pytest
 
-from manyhands.config.json_files import read_json
 from manyhands.report.charts import run_figures, study_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.run_section import ledger_tables
 from manyhands.report.tables import Row
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import read_json
 
 RowsOf = Callable[[Path], list[Row]]
 MESH = "data=2,pipeline=2,tensor=2"

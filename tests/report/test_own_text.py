@@ -7,8 +7,8 @@ import pytest
 from pypdf import PdfReader
 
 from manyhands.cli.main import main
-from manyhands.errors import UserError
 from manyhands.report.own_text import read_own_text
+from manyhands.utils.errors import UserError
 
 
 def span(text: str, *styles: str) -> dict[str, object]:

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from manyhands.errors import UserError
 from manyhands.nodes.trace import Trace, encode
 from manyhands.report.page import json_for_script, write_report
+from manyhands.utils.errors import UserError
 
 EVIL = '</script><img src=x onerror="alert(1)">'
 

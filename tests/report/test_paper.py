@@ -7,12 +7,12 @@ from types import ModuleType
 import pytest
 
 import manyhands
-from manyhands.errors import UserError
 from manyhands.report import paper
 from manyhands.report.charts.coursework import COURSEWORK
 from manyhands.report.charts.figure import Figure
 from manyhands.report.contents import Contents
 from manyhands.report.paper import NAMES, choose, draw, name_of, read_width, write_charts, write_figure
+from manyhands.utils.errors import UserError
 
 
 @pytest.fixture(scope="module")

@@ -7,10 +7,10 @@ from types import ModuleType
 import pytest
 from pypdf import PdfReader
 
-from manyhands.errors import UserError
 from manyhands.report.contents import Contents
 from manyhands.report.paper import choose
 from manyhands.report.pdf import usual_figures, write_pdf
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.report.page import write_report
 from manyhands.report.play import NOT_RECORDED, playable
 from manyhands.report.tables import Row
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

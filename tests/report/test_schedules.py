@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from manyhands.errors import UserError
 from manyhands.report.charts.figure import Figure
 from manyhands.report.schedules import figure_of, in_terminal, write_schedules
 from manyhands.strategies.pipeline_schedules import GPipe, Interleaved, PipelineSchedule, ZeroBubble
 from manyhands.strategies.pipeline_timeline import Durations, PipelineTimeline, timeline
+from manyhands.utils.errors import UserError
 
 
 def drawn(*schedules: PipelineSchedule, stages: int = 2, parts: int = 3, **times: float) -> list[PipelineTimeline]:

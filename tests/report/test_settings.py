@@ -10,13 +10,13 @@ import pytest
 from manyhands import Simulated, Specification, train
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.learner.loss import CrossEntropy
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.report.contents import read_run
 from manyhands.report.series import collect_series
 from manyhands.report.settings import DEVICES, command, settings
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.training.loss import CrossEntropy
 
 SMALL = Specification(task="mnist-mini/logistic", workers=2, epochs=1, samples=96, test_samples=20)
 

@@ -8,10 +8,10 @@ from types import ModuleType
 import pytest
 from rich.console import Console, Group
 
-from manyhands.measures import ACCURACY
 from manyhands.report.answers import find_answers
 from manyhands.report.tables import Row, columns, columns_of, summary_rows, summary_table, terminal_table
 from manyhands.runs.reading import OWN_MODELS, RunView
+from manyhands.utils.measures import ACCURACY
 
 RowsOf = Callable[[Path], list[Row]]
 

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.errors import UserError
 from manyhands.report.series import find_baseline
 from manyhands.runs import reading
 from manyhands.runs.reading import RunView, StudyView, find_runs
 from manyhands.runs.targets import Crossing, crossing, seconds_to_target
+from manyhands.utils.errors import UserError
 
 ROWS = [
     {"seconds": 10.0 * epoch, "epoch": epoch, "test_loss": 2.3 - epoch, "test_accuracy": 0.1 + 0.4 * epoch}

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from manyhands import lab
-from manyhands.experiment.specification import Specification
+from manyhands.plugins.rl.environments import CartPole
+from manyhands.plugins.rl.task import acting_task
 from manyhands.strategies import STRATEGIES, parse_strategy
-from manyhands.tasks.acting.environments import CartPole
-from manyhands.tasks.acting.task import acting_task
 from manyhands.tasks.partition import Dirichlet
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

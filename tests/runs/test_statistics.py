@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from manyhands.errors import UserError
 from manyhands.runs.statistics import (
     LEVEL,
     Estimate,
@@ -21,6 +20,7 @@ from manyhands.runs.statistics import (
     worst_decile,
     worst_decile_by_chance,
 )
+from manyhands.utils.errors import UserError
 
 SAMPLES = st.lists(st.floats(0, 1), min_size=2, max_size=12).filter(lambda values: max(values) - min(values) > 1e-3)
 

@@ -8,11 +8,11 @@ import torch
 from safetensors.torch import load_file, save
 from torch import Tensor
 
-from manyhands.errors import RunError
-from manyhands.experiment.checkpoint import Checkpoint
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.tensor_file import TYPES, WORTH_COMPARING, TensorFile, pieces, repeated
-from manyhands.system.tensors import bytes_of
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.tensors import bytes_of
 
 LARGE = WORTH_COMPARING // 4
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from manyhands import lab
-from manyhands.experiment.cluster import Cluster, Processes, Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.runs.files import accounts_so_far, last_row
 from manyhands.runs.reading import RunView
 from manyhands.strategies import Gossip
+from manyhands.trainer.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.specification import Specification
 
 
 @pytest.mark.slow

@@ -24,8 +24,8 @@ from loopback import OWN_TASKS, SITES, joined
 import manyhands
 from manyhands import Sites, Specification, train
 from manyhands.cli.main import main
-from manyhands.errors import UserError
 from manyhands.strategies import STRATEGIES, Scaffold
+from manyhands.utils.errors import UserError
 
 TASK = "mnist-mini/resnet18:depths=1,width=2,norm=group"
 BASE = {"task": TASK, "workers": 2, "samples": 32, "batch_size": 4, "epochs": 3}

@@ -13,12 +13,9 @@ import pytest
 import torch
 
 from manyhands import RunView, Specification, lab
+from manyhands.advice.predict.calibrate import write_profile
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.errors import UserError
-from manyhands.experiment.specification import read_specification
-from manyhands.predict.calibrate import write_profile
-from manyhands.predict.retime import retime
 from manyhands.report.bench import BenchView
 from manyhands.report.contents import read_run
 from manyhands.report.prediction import read_prediction
@@ -28,6 +25,9 @@ from manyhands.runs.format import FORMAT
 from manyhands.runs.migrations import migrated_specification
 from manyhands.runs.reading import StudyView
 from manyhands.strategies import FedAsync, Gossip, parse_strategy
+from manyhands.studies.retime import retime
+from manyhands.trainer.specification import read_specification
+from manyhands.utils.errors import UserError
 from stored.loopback import OWN_TASKS, SITES, joined, started
 from waiting import until
 

@@ -13,14 +13,14 @@ from numpy.typing import NDArray
 from torch import nn
 
 from manyhands import lab
-from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
 
 FEATURES, CLASSES, SAMPLES = 5, 3, 90
 LR = 0.2

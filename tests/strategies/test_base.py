@@ -3,8 +3,6 @@ from dataclasses import dataclass
 import pytest
 
 import manyhands.strategies
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import (
     STRATEGIES,
     AllReduce,
@@ -25,7 +23,9 @@ from manyhands.strategies.fedopt import ServerAdam
 from manyhands.strategies.graphs import RandomRegular
 from manyhands.strategies.parameter_server import Async
 from manyhands.strategies.topology import Complete
+from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import TopK
+from manyhands.utils.errors import UserError
 
 WRITTEN = {
     "single": Single(),

@@ -8,9 +8,6 @@ import numpy as np
 import pytest
 from reference import CLASSES, FEATURES, LR, World, specify, state, trained
 
-from manyhands import seeds
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import (
@@ -35,7 +32,10 @@ from manyhands.strategies.asynchronous import (
 )
 from manyhands.strategies.fedopt import ServerAdagrad, ServerAdam, ServerSGD
 from manyhands.tasks.partition import Iid
+from manyhands.trainer.cluster import Simulated
 from manyhands.updates.aggregation import Median
+from manyhands.utils import seeds
+from manyhands.utils.errors import UserError
 
 HALF = 2
 """the size of a cohort with half of the clients"""

@@ -9,8 +9,8 @@ from typing import Any
 import networkx
 import pytest
 
-from manyhands.errors import UserError
 from manyhands.strategies.graph_generators import EDGES, NODES, generate, generators, size_of
+from manyhands.utils.errors import UserError
 
 SHARES = {"p", "p1", "p2", "q", "p_in", "p_out", "radius", "theta", "alpha"}
 
@@ -81,7 +81,7 @@ def test_no_generator_builds_a_huge_graph() -> None:
 def test_a_generator_that_never_succeeds_is_stopped(
     name: str, arguments: tuple[Any, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("manyhands.limits.calls_for_a_graph", lambda workers: 10_000)
+    monkeypatch.setattr("manyhands.utils.limits.calls_for_a_graph", lambda workers: 10_000)
     tracer = sys.gettrace()
     with pytest.raises(UserError, match="found no graph for 8 workers in time"):
         generate(name, arguments, 0, 8, name)

@@ -9,13 +9,13 @@ import torch
 from torch import nn
 
 from manyhands import lab
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, Gossip, LocalSGD, ParameterServer, Single, Strategy, parse_strategy
 from manyhands.strategies.parameter_server import Async
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,6 @@ from itertools import pairwise
 
 import pytest
 
-from manyhands.errors import UserError
 from manyhands.strategies.pipeline_schedules import (
     PIPELINE_SCHEDULES,
     GPipe,
@@ -16,6 +15,7 @@ from manyhands.strategies.pipeline_schedules import (
     ZeroBubble,
 )
 from manyhands.strategies.pipeline_timeline import Durations, PipelineTimeline, timeline
+from manyhands.utils.errors import UserError
 
 SIZES = [(p, m) for p in (1, 2, 3, 4, 8) for m in (1, 2, 3, 4, 7, 8, 9, 16)]
 USUAL = Durations()

@@ -8,7 +8,6 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from manyhands.errors import UserError
 from manyhands.strategies.graphs import Edges, Networkx, RandomRegular
 from manyhands.strategies.topology import (
     TOPOLOGIES,
@@ -22,6 +21,7 @@ from manyhands.strategies.topology import (
     Topology,
     Torus,
 )
+from manyhands.utils.errors import UserError
 
 everywhere_the_same = settings(derandomize=True, deadline=None)
 ALWAYS = [

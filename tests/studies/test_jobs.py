@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from manyhands.errors import RunError
 from manyhands.studies.jobs import _Helper, side_by_side
-from manyhands.system.forks import why_no_fork
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.forks import why_no_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 

@@ -12,7 +12,7 @@ pytest.importorskip("ray", reason="Ray is not installed")
 pytestmark = pytest.mark.slow
 
 STUDY = """
-from manyhands.experiment.specification import Specification
+from manyhands.trainer.specification import Specification
 
 NAME = "mine"
 

@@ -16,9 +16,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import (
@@ -53,6 +50,9 @@ from manyhands.studies.study import run_study
 from manyhands.tasks.partition import Dirichlet, Iid
 from manyhands.tasks.task import Samples, Task
 from manyhands.trainer.callback import Observer
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
 from waiting import until
 
 BASE = Specification(epochs=2)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import AllReduce, FedAvg, Gossip, LocalSGD, Single
 from manyhands.studies.grid import StudyPlan, distinct, load_study, title, with_rounds, with_seeds
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 GOOD = """\
 from manyhands import Specification

@@ -8,10 +8,10 @@ import pytest
 from manyhands import Specification
 from manyhands import compare as compare_runs
 from manyhands.cli.main import main
-from manyhands.errors import UserError
 from manyhands.report.contents import Contents
 from manyhands.strategies import FedAvg, FedProx, LocalSGD
 from manyhands.studies.search import search
+from manyhands.utils.errors import UserError
 
 STUDY = """\
 from dataclasses import replace

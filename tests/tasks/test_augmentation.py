@@ -5,8 +5,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from manyhands.errors import UserError
 from manyhands.tasks.task import Augmentation
+from manyhands.utils.errors import UserError
 
 
 def generator(seed: int = 0) -> torch.Generator:

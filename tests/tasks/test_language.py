@@ -11,15 +11,15 @@ from safetensors.torch import save_file
 from briefed import without_briefing
 from manyhands import RunView, Specification, load_task, train
 from manyhands.cli.main import main
-from manyhands.errors import UserError
-from manyhands.measures import ACCURACY, LOSS
 from manyhands.optim.optimizers import AdamW
+from manyhands.plugins.zoo.datasets.catalogue import TEXTS
+from manyhands.plugins.zoo.datasets.registry import data_folder
+from manyhands.plugins.zoo.models import TEXT, build
+from manyhands.plugins.zoo.models.text import all_right, continue_text, next_character
 from manyhands.strategies import AllReduce
-from manyhands.tasks.datasets.catalogue import TEXTS
-from manyhands.tasks.datasets.registry import data_folder
-from manyhands.tasks.models import TEXT, build
-from manyhands.tasks.models.text import all_right, continue_text, next_character
 from manyhands.tasks.registry import outline_task
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, LOSS
 
 SMALL = "addition/gpt:layers=1,width=16"
 

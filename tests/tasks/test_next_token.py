@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch.profiler import ProfilerActivity, profile
 
-from manyhands.predict.plan.model import LOSS_KEEPS
+from manyhands.advice.plan.model import LOSS_KEEPS
 from manyhands.tasks import next_token
 from manyhands.tasks.layers.vocabulary import HeadShare
 from manyhands.tasks.next_token import next_character, next_token_of_shares

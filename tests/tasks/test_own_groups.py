@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from manyhands import Task, lab
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
 from manyhands.strategies.fedavg import FedAvg
 from manyhands.tasks.partition import Groups
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 DATA = torch.zeros(9, 2), torch.arange(9) % 2
 TASK = Task(

@@ -14,14 +14,14 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from manyhands import Metric, Processes, RunView, Simulated, Specification, StartingPoint, Task, lab, train
-from manyhands.errors import UserError
-from manyhands.experiment.source import source_of
-from manyhands.measures import ACCURACY, LOSS
+from manyhands.learner.loss import CrossEntropy
 from manyhands.report.page import write_report
 from manyhands.runs.targets import seconds_to_target
 from manyhands.strategies import FedAvg, Gossip, Single, Strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.training.loss import CrossEntropy
+from manyhands.trainer.source import source_of
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, LOSS
 from regression import Net, largest, squared
 
 INPUTS = torch.randn(300, 5, generator=torch.Generator().manual_seed(0))

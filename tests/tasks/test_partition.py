@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.errors import UserError
 from manyhands.tasks.partition import PARTITIONS, Partition, class_counts
+from manyhands.utils.errors import UserError
 
 # How to draw a member that can succeed for `workers`; a partition without an entry fails the tests below.
 MEMBERS = {

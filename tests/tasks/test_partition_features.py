@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from scipy import ndimage, stats
 from torch import Tensor
 
-from manyhands.errors import UserError
 from manyhands.tasks.images import sample_images
 from manyhands.tasks.partition import PARTITIONS, FeatureSkew, Mixed, skewed
+from manyhands.utils.errors import UserError
 
 GREY = torch.full((4_000, 1, 5, 6), 128, dtype=torch.uint8)
 PARTS = [np.arange(0, 2_300), np.arange(2_300, 2_400), np.arange(2_400, 4_000)]  # some are changed in several portions

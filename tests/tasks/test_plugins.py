@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.tasks.registry import KINDS
 
-TABLES, ENVIRONMENTS, DATASETS = "manyhands.tasks.tables", "manyhands.tasks.acting", "manyhands.tasks.datasets"
+TABLES, ENVIRONMENTS, DATASETS = "manyhands.plugins.tabular", "manyhands.plugins.rl", "manyhands.plugins.zoo.datasets"
 
 PROGRAM = """
 import sys

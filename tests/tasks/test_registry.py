@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from manyhands.errors import UserError
-from manyhands.tasks.datasets.catalogue import CARDS
-from manyhands.tasks.models import MODEL_NAMES
+from manyhands.plugins.zoo.datasets.catalogue import CARDS
+from manyhands.plugins.zoo.models import MODEL_NAMES
 from manyhands.tasks.names import parse_name, plain_name
 from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Augmentation, Task
+from manyhands.utils.errors import UserError
 
 
 def test_a_task_by_name() -> None:
@@ -99,7 +99,7 @@ def test_names_are_parsed(dataset: str, model: str) -> None:
 
 @pytest.mark.slow
 def test_names_need_no_torch() -> None:
-    modules = "manyhands.tasks.datasets.registry, manyhands.tasks.partition, manyhands.tasks.registry"
+    modules = "manyhands.plugins.zoo.datasets.registry, manyhands.tasks.partition, manyhands.tasks.registry"
     command = f"import sys, {modules}; assert 'torch' not in sys.modules"
     subprocess.run([sys.executable, "-c", command], check=True)
 
@@ -117,7 +117,7 @@ def test_tasks_of_the_real_sets(name: str, shape: tuple[int, ...]) -> None:
 
 
 def test_an_outline_has_the_shapes_and_no_data(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("manyhands.tasks.datasets.registry.load", None)  # nothing is read
+    monkeypatch.setattr("manyhands.plugins.zoo.datasets.registry.load", None)  # nothing is read
     outline = outline_task("mnist-mini/lenet5")
     monkeypatch.undo()
     whole = load_task("mnist-mini/lenet5")

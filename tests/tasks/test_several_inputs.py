@@ -10,12 +10,12 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from manyhands import RunView, Simulated, Specification, StartingPoint, Task, lab, train
-from manyhands.errors import UserError
-from manyhands.experiment.runtime import Runtime
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, DataParallel, FedAvg, Moon, Single, Strategy
 from manyhands.tasks.partition import Iid, Noise
 from manyhands.tasks.task import Augmentation, Samples
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
 from measured import measure_cost
 
 GENERATOR = torch.Generator().manual_seed(0)

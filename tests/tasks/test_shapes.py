@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from manyhands.nodes.layout import Layout
-from manyhands.tasks.models import build
+from manyhands.plugins.zoo.models import build
 from manyhands.tasks.shapes import without_weights
 
 

@@ -4,8 +4,8 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, TensorDataset
 
-from manyhands.errors import UserError
 from manyhands.tasks.task import Samples, Task
+from manyhands.utils.errors import UserError
 
 IMAGES = torch.arange(2 * 3 * 4 * 4, dtype=torch.uint8).view(2, 3, 4, 4)
 LABELS = torch.tensor([0, 2])

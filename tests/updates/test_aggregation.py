@@ -14,10 +14,10 @@ from scipy.optimize import minimize
 from torch import Tensor
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.errors import UserError
 from manyhands.nodes.node import Node
 from manyhands.updates import aggregation
 from manyhands.updates.aggregation import AGGREGATIONS, Aggregation, GeometricMedian, TrimmedMean
+from manyhands.utils.errors import UserError
 
 repeatable = settings(derandomize=True, deadline=None, max_examples=20)
 

@@ -5,9 +5,9 @@ import pytest
 import torch
 from scipy.fft import dctn, idctn
 
-from manyhands.errors import UserError
 from manyhands.strategies import parse_strategy
 from manyhands.updates.compression import COMPRESSIONS, Coder
+from manyhands.utils.errors import UserError
 
 SHAPES = ((70, 130), (5,), (3, 2, 2))
 SIZE = 70 * 130 + 5 + 12

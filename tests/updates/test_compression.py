@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, Coder
+from manyhands.utils.errors import UserError
 
 everywhere_the_same = settings(derandomize=True, deadline=None, max_examples=20)
 

@@ -14,8 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.errors import UserError
 from manyhands.updates.privacy import LEAST, MOST, PRIVACIES, DifferentialPrivacy, NoPrivacy, epsilon
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 

@@ -8,15 +8,15 @@ import torch
 from torch import nn
 
 from manyhands import Specification, Task, lab
-from manyhands.errors import UserError
-from manyhands.experiment.record_privacy import planned_steps
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.private_learner import Mechanism, SeededChance
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.sampler import Batch
-from manyhands.training.private_learner import Mechanism, SeededChance
+from manyhands.trainer.record_privacy import planned_steps
+from manyhands.trainer.runtime import Runtime
 from manyhands.updates.dp_sgd import RecordPrivacy, opacus
 from manyhands.updates.privacy import epsilon
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from manyhands.tasks.models.resnet import resnet
+from manyhands.plugins.zoo.models.resnet import resnet
 from manyhands.updates.compression import COMPRESSIONS
 
 everywhere_the_same = settings(derandomize=True, deadline=None, max_examples=20)

@@ -5,9 +5,9 @@ import pytest
 import torch
 from scipy import stats
 
-from manyhands import seeds
 from manyhands.updates import secret_noise
 from manyhands.updates.secret_noise import PIECE, uniform, with_noise
+from manyhands.utils import seeds
 
 
 def test_the_noise_is_gaussian_around_the_vector() -> None:

@@ -10,16 +10,16 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from manyhands import RunView, Specification, Task, lab
-from manyhands.errors import UserError
+from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS
 from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
-from manyhands.training.lora import Lora
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import Coder, TopK
 from manyhands.updates.privacy import Reply, SecureAggregation
 from manyhands.updates.statistics import attach, detach
+from manyhands.utils.errors import UserError
 
 STATISTICS = 5
 

@@ -14,10 +14,10 @@ from typing import Any
 
 from torch import nn
 
+from manyhands.learner.inspection.scaling import SCALED
+from manyhands.learner.known_layers import codes_of, is_known
+from manyhands.learner.state import untrained
 from manyhands.tasks.task import Task
-from manyhands.training.inspection.scaling import SCALED
-from manyhands.training.known_layers import codes_of, is_known
-from manyhands.training.state import untrained
 
 
 def names_in(functions: Iterable[object]) -> set[str]:

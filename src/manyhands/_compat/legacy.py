@@ -11,19 +11,19 @@ from torch.utils.data import Subset
 from manyhands._compat import revisions
 from manyhands._compat.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands._compat.stored_tables import stored_table, with_stored_columns
-from manyhands.config.json_files import Json
-from manyhands.config.own_code import file_of
-from manyhands.errors import UserError
-from manyhands.experiment.beginning import Beginning
-from manyhands.experiment.cluster import Sites
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.source import data_digest
-from manyhands.experiment.specification import Specification
-from manyhands.measures import LOSS, headline_of
-from manyhands.system import terminal
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Guess, Metric, Task
+from manyhands.trainer.beginning import Beginning
+from manyhands.trainer.cluster import Sites
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.source import data_digest
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.own_code import file_of
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import LOSS, headline_of
+from manyhands.utils.system import terminal
 
 
 @dataclass(frozen=True)

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
-from manyhands.measures import headline_of
 from manyhands.nodes.faults import Crash
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
-from manyhands.system.terminal import silenced
 from manyhands.tasks.partition.features import Groups, read_groups
+from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import headline_of
+from manyhands.utils.system.terminal import silenced
 
 if TYPE_CHECKING:
     from torch import nn
@@ -93,10 +93,10 @@ def _miscounted_operations(specification: Specification, task: "Task", model: "n
 def _differed_from_a_plain_loop(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from torch import nn
 
-    from manyhands.system.tensors import CALLED, floating
+    from manyhands.learner.inspection.adoption import WAS_EVALUATING
     from manyhands.tasks.profile import Feature
     from manyhands.tasks.sources import Items
-    from manyhands.training.inspection.adoption import WAS_EVALUATING
+    from manyhands.utils.system.tensors import CALLED, floating
 
     if isinstance(task.train, Items) and task.train.is_random:
         return True
@@ -122,8 +122,8 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
 
 
 def _was_one_block(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.learner.inspection.blocks import lists_of
     from manyhands.tasks.shapes import blocks_of
-    from manyhands.training.inspection.blocks import lists_of
 
     return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
 
@@ -149,10 +149,10 @@ def _misread_groups(specification: Specification, task: "Task", model: "nn.Modul
 
 def _split_changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Shares lacked the hooks of parameters, and all changes to the blocks of ``gpt``."""
+    from manyhands.learner.known_layers import hooks_of
+    from manyhands.learner.parallel.splitting import can_split
     from manyhands.tasks.layers.protocols import Shareable
     from manyhands.tasks.shapes import blocks_of
-    from manyhands.training.known_layers import hooks_of
-    from manyhands.training.parallel.splitting import can_split
 
     mesh = specification.mesh
     if not (mesh.tensor > 1 if mesh else specification.strategy.divided_axis == "tensor"):
@@ -185,8 +185,8 @@ def _guessed_buffers(specification: Specification, task: "Task", model: "nn.Modu
 
 def _skipped_known_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Models of known layers were not watched for counters, unused parameters, or frozen ones that change."""
+    from manyhands.learner.known_layers import is_known, is_ordinary
     from manyhands.tasks.profile import Feature
-    from manyhands.training.known_layers import is_known, is_ordinary
 
     if task.profile is None or not (task.profile.traits.direct and (task.loss is None or is_known(task.loss))):
         return False
@@ -217,8 +217,8 @@ def _tested_first_clients(specification: Specification, task: "Task", model: "nn
 
 def _averaged_metrics(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Validations of personal models also skipped the clients without test samples."""
+    from manyhands.learner.tally import whole_metrics
     from manyhands.nodes.layout import Layout
-    from manyhands.training.tally import whole_metrics
 
     if not task.has_data:  # the server of sites
         return bool(whole_metrics(task))
@@ -248,7 +248,7 @@ def _ignored_sampling(specification: Specification, task: "Task", model: "nn.Mod
 def _changed_layers(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from torch import nn
 
-    from manyhands.system.tensors import left_evaluating
+    from manyhands.utils.system.tensors import left_evaluating
 
     if specification.size > 1 and any(isinstance(layer, nn.SyncBatchNorm) for layer in model.modules()):
         return True
@@ -264,7 +264,7 @@ def _weighed_by_samples(specification: Specification, task: "Task", model: "nn.M
 
 def _counted_own_steps(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """That was right if all workers take every step."""
-    from manyhands.training.lightning import is_lightning
+    from manyhands.learner.lightning import is_lightning
 
     strategy = specification.strategy
     counts = (task.scheduler and task.scheduler_interval == "step") or is_lightning(model)

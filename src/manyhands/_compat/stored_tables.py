@@ -4,12 +4,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
-from manyhands.system.terminal import warn
 from manyhands.tasks.names import is_table
 from manyhands.tasks.schema import Schema
 from manyhands.tasks.task import Samples, Task
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.terminal import warn
 
 _FROM_A_TABLE = ("model", "schema", "encoding", "classes", "train", "test", "groups", "test_groups")
 
@@ -24,8 +24,8 @@ def stored_table(record: Json, name: str) -> Task | None:
     """The task with this name as the run of a ``run.json`` has read it; None unless it is that run's table."""
     if name != record["specification"].get("task") or not is_table(name):
         return None
-    from manyhands.tasks.tables.earlier import earlier_task
-    from manyhands.tasks.tables.task import given_schema, table_task
+    from manyhands._compat.earlier_tables import earlier_task
+    from manyhands.plugins.tabular.task import given_schema, table_task
 
     if not (schema := stored_schema(record)):
         return earlier_task(name)
@@ -39,7 +39,7 @@ def with_stored_columns(record: Json, task: Task) -> Task:
     """The task for a stored run. A release without schemas has taken the columns of DataFrames by position."""
     if not task.encoding or stored_schema(record):
         return task
-    from manyhands.tasks.tables.model import TableModel
+    from manyhands.plugins.tabular.model import TableModel
 
     if isinstance(task.original_model, TableModel):
         if task.encoding.corrected and (stored := stored_table(record, task.name)):

@@ -14,29 +14,29 @@ from manyhands.advice.answer import FEW_STEPS, Answer
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.folder import Advice, AdviceFolder
 from manyhands.advice.paces import Paces
+from manyhands.advice.predict.predictor import check_profile
 from manyhands.advice.question import Device, Question
 from manyhands.advice.race import Race
 from manyhands.advice.step import Step, measure_step
 from manyhands.advice.target import Curve
 from manyhands.advice.trials import Outcome, Trial, Trials, signed
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.config.json_files import Json
-from manyhands.config.values import accept
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import Optimizer
-from manyhands.predict.networks import parse_network
-from manyhands.predict.predictor import check_profile
 from manyhands.report import numbers
 from manyhands.report.target import aim
 from manyhands.strategies import Strategy
+from manyhands.studies.networks import parse_network
 from manyhands.studies.tuning import SEED
-from manyhands.system import terminal
-from manyhands.system.jupyter import interruptible
 from manyhands.tasks.names import plain_name
 from manyhands.tasks.partition import Partition
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.values import accept
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.jupyter import interruptible
 
 LEAST, AMPLE = 10, 35
 """how many trainings of one worker an advice costs: at least, and if it is not to hurry"""

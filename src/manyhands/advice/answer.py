@@ -13,11 +13,11 @@ from manyhands.advice.settings import Setting
 from manyhands.advice.target import Curve
 from manyhands.advice.trials import Outcome, Trials, signed
 from manyhands.advice.verdict import BANDWIDTHS, Verdict, mean_seconds, ranked
-from manyhands.config.json_files import Json
-from manyhands.config.units import format_rate
 from manyhands.report import numbers
 from manyhands.report.target import aim
 from manyhands.tasks.partition import Iid
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.units import format_rate
 
 FEW_SEEDS, FEW_STEPS = 3, 20
 """below which an answer says that it is uncertain"""

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from math import ceil, inf
 
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 
 _UNITS = {"s": 1, "m": 60, "min": 60, "h": 3600}
 _TIME = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(s|m|min|h)\s*")

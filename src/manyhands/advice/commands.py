@@ -3,13 +3,13 @@
 import json
 
 from manyhands.advice.question import Question
-from manyhands.config.json_files import Json
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import FromTask
 from manyhands.own_loop.checks import obstacle
-from manyhands.system import shell
 from manyhands.tasks.partition import Iid
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.system import shell
 
 UNNAMED = "FILE.py:NAME"
 """stands for a task that exists only as an object"""

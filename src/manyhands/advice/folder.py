@@ -11,15 +11,15 @@ from manyhands.advice.question import Device, Question
 from manyhands.advice.race import Race
 from manyhands.advice.trials import FEW_TESTS, signed
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
 from manyhands.report.advice import ADVICE, advice_sheet, advice_text, read_advice
 from manyhands.report.page import write_sheet
 from manyhands.report.sheets import as_table
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import TrialRecord, timestamp
 from manyhands.runs.migrations import NewerFormatError, stamped
-from manyhands.system import terminal
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import numpy as np
 
+from manyhands.advice.predict.predictor import EpochPredictor
 from manyhands.advice.question import Device, Question
 from manyhands.advice.settings import Setting
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
-from manyhands.config.units import bytes_per_second
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
-from manyhands.predict.predictor import EpochPredictor
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.units import bytes_per_second
+from manyhands.utils.errors import RunError, UserError
 
 FEWEST_STEPS = 4
 """of a dry run"""

@@ -6,23 +6,23 @@ from pathlib import Path
 
 from manyhands.advice.settings import Setting, usual_strategies
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.source import fingerprint_of, source_of
-from manyhands.experiment.specification import Specification
-from manyhands.measures import Measure
+from manyhands.learner.optimizer_state import groups_of
+from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.optim.schedule import Constant
-from manyhands.predict.networks import NetworkKind, in_hosts, link_inside
-from manyhands.preparation import Preparations
 from manyhands.runs.format import identity
 from manyhands.strategies import AllReduce, Single, Strategy
+from manyhands.studies.networks import NetworkKind, in_hosts, link_inside
 from manyhands.tasks.metrics import require_direction
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
-from manyhands.training.optimizer_state import groups_of
-from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.preparation import Preparations
+from manyhands.trainer.source import fingerprint_of, source_of
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import Measure
 
 VALIDATION_SHARE, VALIDATION_SAMPLES = 0.2, 1000
 """the most that is held out of the training samples, if the task has no validation data"""

@@ -13,18 +13,18 @@ from torch import Tensor
 from manyhands.advice.budget import Budget
 from manyhands.clusters.simulated.gpus import PAYLOAD
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile, TransferCosts
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import choose_hardware
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.inspection.examination import profile_of
+from manyhands.learner.learner import Learner
+from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.ledger import HEADERS, SEGMENT
 from manyhands.nodes.node import Node
 from manyhands.runs.environment import hardware
-from manyhands.system.cores import processor_seconds
-from manyhands.system.device import repeatable, synchronize, torch_threads
 from manyhands.tasks.sampler import Batch
-from manyhands.training.inspection.examination import profile_of
-from manyhands.training.learner import Learner
-from manyhands.training.loss import Contrast, Objective
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.system.cores import processor_seconds
+from manyhands.utils.system.device import repeatable, synchronize, torch_threads
 
 SECONDS, MOST_STEPS = 0.5, 200
 """for which each batch size is measured, at most"""

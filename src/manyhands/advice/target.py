@@ -12,10 +12,10 @@ import numpy as np
 import torch
 
 from manyhands.advice.trials import signed
-from manyhands.measures import ACCURACY, LOSS
 from manyhands.tasks.metrics import Metric, accumulates
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
+from manyhands.utils.measures import ACCURACY, LOSS
 
 CLEAR = 0.03
 """the least distance from the plateau, as a share of what the training has gained"""

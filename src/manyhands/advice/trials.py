@@ -8,19 +8,19 @@ from pathlib import Path
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.question import Device, Question, digest_of
 from manyhands.advice.settings import Setting
-from manyhands.config.json_files import Json
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.specification import Specification
-from manyhands.measures import Measure
 from manyhands.runs.folder import TUNING, RunFolder, free_path
 from manyhands.runs.migrations import NewerFormatError
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
-from manyhands.system import terminal
 from manyhands.tasks.names import plain_name
 from manyhands.trainer.callback import Callback, Row
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.measures import Measure
+from manyhands.utils.system import terminal
 
 FEW_TESTS = 64
 """test samples of a run: it must have some, but they select nothing"""

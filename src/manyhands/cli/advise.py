@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Literal
 
 from manyhands.advice.budget import Budget
-from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import (
     FLAT,
@@ -21,10 +20,11 @@ from manyhands.cli.flags import (
     parse,
 )
 from manyhands.cli.predict import Predict, configurations_of, predictions_of
-from manyhands.errors import UserError
 from manyhands.optim.optimizers import Optimizer
-from manyhands.system import terminal
 from manyhands.tasks.partition import Iid, Partition
+from manyhands.utils.bounds import Count, Finite, Positive, Whole
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 DESCRIPTION = """Find the fastest way to train your model on your network.
 
@@ -134,16 +134,16 @@ def _recommend(options: Advise, budget: Budget) -> int:
 
 
 def _estimate(options: Advise) -> int:
-    from manyhands.bench.noise_scale import train_reference
-    from manyhands.experiment.specification import Specification
-    from manyhands.predict.advise import Advice, rank
+    from manyhands.advice.predict.advise import Advice, rank
     from manyhands.report.numbers import measured
     from manyhands.report.prediction import estimate_sentence, terminal_advice
     from manyhands.runs.folder import RunFolder, new_run_path
     from manyhands.runs.migrations import stamped
     from manyhands.strategies import Single
+    from manyhands.studies.bench.noise_scale import train_reference
     from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
+    from manyhands.trainer.specification import Specification
 
     output, several = options.output, tuple(count for count in options.workers if count > 1)
     base = Specification(

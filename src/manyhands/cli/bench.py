@@ -8,18 +8,18 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from manyhands.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
 from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, parse
-from manyhands.config.unstated import unstated
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Cluster, Processes
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import LrScaling
-from manyhands.system import terminal
+from manyhands.trainer.cluster import Cluster, Processes
+from manyhands.trainer.specification import Specification
+from manyhands.utils.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
+from manyhands.utils.config.unstated import unstated
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
-    from manyhands.bench.results import BenchFolder, Progress
+    from manyhands.studies.bench.results import BenchFolder, Progress
 
 Operation = Literal["all-reduce", "all-gather", "reduce-scatter", "broadcast", "send/receive"]
 Part = Literal["strong", "weak", "overlap", "load", "accuracy"]
@@ -212,9 +212,9 @@ def _communication(argv: Sequence[str]) -> int:
     if options.cluster.clock == "simulated":
         raise UserError("communication is measured between processes: remove --cluster simulated")
 
-    from manyhands.bench import communication as measure
-    from manyhands.system.capacity import check_processes
-    from manyhands.system.machine_memory import check_memory
+    from manyhands.studies.bench import communication as measure
+    from manyhands.utils.system.capacity import check_processes
+    from manyhands.utils.system.machine_memory import check_memory
 
     cluster = options.cluster.require(Processes, "this benchmark")
     processes = options.workers or max(2, cluster.hosts)
@@ -233,7 +233,7 @@ def _communication(argv: Sequence[str]) -> int:
 def _batch_size(argv: Sequence[str]) -> int:
     options = parse(BatchSize, argv, "manyhands bench batch-size", BATCH_SIZE)
 
-    from manyhands.bench import batch_size as measure
+    from manyhands.studies.bench import batch_size as measure
 
     specification = Specification(
         task=options.task,
@@ -257,10 +257,10 @@ def _scaling(argv: Sequence[str]) -> int:
     options = parse(Scaling, argv, "manyhands bench scaling", SCALING)
 
     from manyhands import lab
-    from manyhands.bench import scaling as measure
+    from manyhands.studies.bench import scaling as measure
     from manyhands.studies.grid import resolve_strategies
-    from manyhands.system.cores import available_cores
     from manyhands.tasks.registry import load_task
+    from manyhands.utils.system.cores import available_cores
 
     cluster = options.cluster
     strategies = tuple(one for one in resolve_strategies(options.strategy, options.task) if one.name != "single")
@@ -314,8 +314,8 @@ def _scaling(argv: Sequence[str]) -> int:
 def _large_batch(argv: Sequence[str]) -> int:
     options = parse(LargeBatch, argv, "manyhands bench large-batch", LARGE_BATCH)
 
-    from manyhands.bench import large_batch as measure
-    from manyhands.progress import watching
+    from manyhands.studies.bench import large_batch as measure
+    from manyhands.studies.progress import watching
 
     base = Specification(
         task=options.task,
@@ -367,12 +367,12 @@ def benchmark(
 
     ``argv`` are the options that it was given. A benchmark that stops or fails shows what it has measured until then.
     """
-    from manyhands.bench.results import Result, bench_folder
-    from manyhands.progress import Saying
     from manyhands.report.bench import PAGE, bench_sheet
     from manyhands.report.page import write_sheet
     from manyhands.report.paper import write_charts
     from manyhands.runs.folder import new_run_path
+    from manyhands.studies.bench.results import Result, bench_folder
+    from manyhands.studies.progress import Saying
 
     words = ["bench", kind] if kind in KINDS else [kind]
     path = output.out or new_run_path(Path("runs"), "-".join(words))

@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count, NotNegative, Positive, Threads, Whole
 from manyhands.cli.clusters import rate_of
 from manyhands.cli.flags import DataDir, TaskName, parse
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
-from manyhands.system import launcher, shell, terminal
 from manyhands.tasks.names import plain_name
+from manyhands.trainer.cluster import Processes
+from manyhands.utils.bounds import Count, NotNegative, Positive, Threads, Whole
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import launcher, shell, terminal
 
 if TYPE_CHECKING:
     from manyhands.clusters.simulated.profile import DeviceProfile
@@ -73,8 +73,8 @@ def run(argv: Sequence[str]) -> int:
 
 def _measure_network(options: Calibrate, cluster: Processes) -> None:
     """Each host shows the progress in its own log. Only rank 0 writes the file and prints the result."""
+    from manyhands.advice.predict import links
     from manyhands.clusters.processes.worker_process import ProcessRank
-    from manyhands.predict import links
     from manyhands.report.export import write_file
     from manyhands.runs.migrations import stamped
 
@@ -137,8 +137,8 @@ def _measure_machine(options: Calibrate, cluster: Processes) -> None:
     if options.hosts not in (0, 2):
         raise UserError(f"--hosts must be 2 (emulated hosts) or 0 (this machine), not {options.hosts}")
 
-    from manyhands.predict.calibrate import calibrate, stages, write_profile
-    from manyhands.progress import counting
+    from manyhands.advice.predict.calibrate import calibrate, stages, write_profile
+    from manyhands.studies.progress import counting
 
     if options.hosts:
         network = rate_of(options.network, "--network")
@@ -165,7 +165,7 @@ def _measure_machine(options: Calibrate, cluster: Processes) -> None:
 def _show(profile: "DeviceProfile") -> None:
     from rich.table import Table
 
-    from manyhands.config.units import format_seconds
+    from manyhands.utils.config.units import format_seconds
 
     console = terminal.console()
     headings = ("batch", "measured step", "± 95 %", "forward", "backward", "optimizer")

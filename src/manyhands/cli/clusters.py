@@ -1,8 +1,8 @@
 """The words for networks and slow workers, which are the same in every command and for every kind of cluster."""
 
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import slow_nodes as slow_nodes
-from manyhands.experiment.networks import network_options as network_options
+from manyhands.trainer.cluster import slow_nodes as slow_nodes
+from manyhands.trainer.networks import network_options as network_options
+from manyhands.utils.errors import UserError
 
 NETWORK = "a name (1G, 10G, wan, 4g …), a bandwidth with or without a latency (300Mbit/s,1ms), or a file from calibrate"
 """the help of ``--network``"""

@@ -7,20 +7,15 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from manyhands.bounds import Count, Finite, Positive, Whole
 from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import FLAT, BatchSizes, Output, StrategyTexts, TaskName, parse
 from manyhands.cli.list_reader import values_of
 from manyhands.cli.startup import hide_gpus, import_torch
-from manyhands.config.lists import Lists, changed, check_combinations, combinations, names_of
-from manyhands.config.own_code import split_name
-from manyhands.config.unstated import unstated
-from manyhands.config.values import Component
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated
-from manyhands.experiment.specification import Specification, Training, usual_optimizer
-from manyhands.export import Tool, check_tools
+from manyhands.learner.lora import Lora
+from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash
+from manyhands.plugins.ray.connection import why_no_ray
+from manyhands.report.trackers import Tool, check_tools
 from manyhands.strategies import STRATEGIES, Single
 from manyhands.studies.grid import (
     FIRST,
@@ -39,17 +34,22 @@ from manyhands.studies.grid import (
 )
 from manyhands.studies.schedulers import Scheduler, job_file
 from manyhands.studies.search import is_tunable, search
-from manyhands.system import shell, terminal
-from manyhands.system.ray_cluster import why_no_ray
 from manyhands.tasks.partition import Dirichlet, Partition
 from manyhands.tasks.recipes import recipe_of
-from manyhands.training.lora import Lora
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated
+from manyhands.trainer.specification import Specification, Training, usual_optimizer
+from manyhands.utils.bounds import Count, Finite, Positive, Whole
+from manyhands.utils.config.lists import Lists, changed, check_combinations, combinations, names_of
+from manyhands.utils.config.own_code import split_name
+from manyhands.utils.config.unstated import unstated
+from manyhands.utils.config.values import Component
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import shell, terminal
 
 if TYPE_CHECKING:
-    from manyhands.comparison import Study
     from manyhands.report.contents import Contents
     from manyhands.report.tables import Row
+    from manyhands.studies.comparison import Study
 
 C = TypeVar("C", bound=Component)
 
@@ -201,7 +201,7 @@ def run(argv: Sequence[str]) -> int:
 def train_and_show(plan: StudyPlan, options: Compare, command: str) -> None:
     """Compute what is missing of a study, and print its results."""
     from manyhands.cli.export import export
-    from manyhands.comparison import run_and_report
+    from manyhands.studies.comparison import run_and_report
 
     out, output = _folder(options), options.output
     try:
@@ -291,7 +291,7 @@ def study_of(options: Compare, argv: Sequence[str]) -> StudyPlan:
 
 def _on_network(runs: Sequence[Specification], networks: Sequence[str]) -> tuple[Specification, ...]:
     """The runs on the network that ``--network`` names, in the simulation and between emulated hosts."""
-    from manyhands.predict.networks import on_named_network
+    from manyhands.studies.networks import on_named_network
 
     return tuple(
         replace(run, cluster=_changed(run.cluster, "cluster", {"cluster.network": networks[0]}))

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
 from manyhands.cli.flags import POSITIONAL, AsJson, DataDir, parse
-from manyhands.errors import UserError
-from manyhands.system import terminal
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
-    from manyhands.tasks.datasets.catalogue import Card
+    from manyhands.plugins.zoo.datasets.catalogue import Card
 
 DESCRIPTION = "List, download, check and show datasets."
 
@@ -45,7 +45,7 @@ def _list(options: Data) -> int:
     from rich import box
     from rich.table import Table
 
-    from manyhands.tasks.datasets.registry import data_folder, inventory
+    from manyhands.plugins.zoo.datasets.registry import data_folder, inventory
 
     found = inventory(options.data_dir)
     if options.json:
@@ -74,7 +74,7 @@ def _list(options: Data) -> int:
 
 
 def _fetch(options: Data) -> int:
-    from manyhands.tasks.datasets.registry import fetch
+    from manyhands.plugins.zoo.datasets.registry import fetch
 
     folder = fetch(options.name, options.data_dir)
     print(json.dumps({"name": options.name, "folder": str(folder)}) if options.json else folder)
@@ -83,7 +83,7 @@ def _fetch(options: Data) -> int:
 
 def _check(options: Data) -> int:
     """Print the state of each file; raises UserError if one is missing or damaged."""
-    from manyhands.tasks.datasets.registry import check
+    from manyhands.plugins.zoo.datasets.registry import check
 
     verdicts = check(options.name, options.data_dir)
     if options.json:
@@ -99,7 +99,7 @@ def _check(options: Data) -> int:
 
 
 def _show(options: Data) -> int:
-    from manyhands.tasks.datasets.registry import show
+    from manyhands.plugins.zoo.datasets.registry import show
 
     summary = show(options.name, options.data_dir)
     card = summary.card

@@ -12,8 +12,8 @@ from shutil import which
 from typing import Any
 
 from manyhands.cli.flags import AsJson, DataDir, parse
-from manyhands.system.packages import DISTRIBUTION, EARLIER, installed
-from manyhands.system.terminal import wrapped
+from manyhands.utils.system.packages import DISTRIBUTION, EARLIER, installed
+from manyhands.utils.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
 
@@ -59,9 +59,9 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
     """All findings; each line of ``missing`` names one thing and says what to do."""
     import torch
 
-    from manyhands.experiment.precision_choice import has_bf16
+    from manyhands.plugins.zoo.datasets.registry import inventory
     from manyhands.runs.environment import backends, hardware, versions
-    from manyhands.tasks.datasets.registry import inventory
+    from manyhands.trainer.precision_choice import has_bf16
 
     findings: dict[str, Any] = {
         "hardware": hardware() | {"bfloat16": has_bf16(torch.device("cpu"))},
@@ -75,8 +75,8 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
 
 def _has_kernels() -> bool | None:
     """Whether the kernels for small models are compiled; None if they do not suit this processor."""
-    from manyhands.training.fallback import Unsupported
-    from manyhands.training.fast.native import library_file
+    from manyhands.learner.fallback import Unsupported
+    from manyhands.plugins.kernels.native import library_file
 
     try:
         return library_file().exists()
@@ -107,7 +107,7 @@ def _version(package: str) -> str | None:
 
 def _choices() -> dict[str, dict[str, dict[str, str]]]:
     """What ``auto`` chooses for each model: devices of simulations and processes, the precision and the kernels."""
-    from manyhands.progress import counting
+    from manyhands.studies.progress import counting
 
     chosen: dict[str, dict[str, dict[str, str]]] = {
         part: {} for part in ("simulations", "processes", "precision", "kernels")
@@ -124,15 +124,15 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     """The choices for one model, measured on noise; processes are as many as by default."""
     import torch
 
-    from manyhands.experiment.cluster import Processes
-    from manyhands.experiment.experiment import Experiment
-    from manyhands.experiment.hardware import choose_hardware
-    from manyhands.experiment.specification import Specification
-    from manyhands.system.cores import available_cores
-    from manyhands.tasks.datasets.catalogue import CARDS
-    from manyhands.tasks.models import build
+    from manyhands.learner.inspection.examination import examine
+    from manyhands.plugins.zoo.datasets.catalogue import CARDS
+    from manyhands.plugins.zoo.models import build
     from manyhands.tasks.task import Samples, Task
-    from manyhands.training.inspection.examination import examine
+    from manyhands.trainer.cluster import Processes
+    from manyhands.trainer.experiment import Experiment
+    from manyhands.trainer.hardware import choose_hardware
+    from manyhands.trainer.specification import Specification
+    from manyhands.utils.system.cores import available_cores
 
     dataset, _, name = model.partition("/")
     card = CARDS[dataset]

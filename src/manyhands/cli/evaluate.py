@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.cli.flags import AsJson, DataDir, parse
-from manyhands.errors import UserError
-from manyhands.system import terminal
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from manyhands.training.evaluation import Evaluation
+    from manyhands.learner.evaluation import Evaluation
 
 DESCRIPTION = """Evaluate the final model of a run on the test set again, or on new --data.
 
@@ -68,8 +68,8 @@ def _samples(count: int) -> str:
 
 
 def _of_test(options: Evaluate) -> "Evaluation":
-    from manyhands.evaluating import evaluate
     from manyhands.tasks.registry import load_task
+    from manyhands.trainer.evaluating import evaluate
 
     if not options.task and _lacks_test(options.run):
         raise UserError(f"{options.run} has no test set: name the samples with --data FILE")
@@ -87,7 +87,7 @@ def _of_test(options: Evaluate) -> "Evaluation":
 
 def _lacks_test(folder: Path) -> bool:
     """Whether it is the folder of a site, or of a server that had no table."""
-    from manyhands.clusters.sites.site_folder import SENT
+    from manyhands.plugins.sites.site_folder import SENT
     from manyhands.runs.folder import RunFolder
     from manyhands.tasks.names import NO_TABLE
 
@@ -99,7 +99,7 @@ def _lacks_test(folder: Path) -> bool:
 
 def _of_new_data(options: Evaluate) -> "tuple[Evaluation | None, dict[str, int]]":
     """The evaluation of the samples with labels, and what else ``--json`` prints."""
-    from manyhands.trained.model import load_model
+    from manyhands.plugins.inference.model import load_model
 
     model = load_model(options.run, client=options.client or None, task=options.task or None, trust=options.trust)
     found = model.predict(options.data)

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manyhands.cli.flags import AsJson, parse
-from manyhands.export import Tool
-from manyhands.system import terminal
+from manyhands.report.trackers import Tool
+from manyhands.utils.system import terminal
 
 DESCRIPTION = """Write finished runs for TensorBoard or MLflow, and print how to view them.
 
@@ -53,7 +53,7 @@ def _place(path: Path) -> Path:
 
 def export(runs: Sequence[Path], tools: Sequence[Tool], beside: Path) -> dict[str, str]:
     """Write the runs for each of the tools; the commands or addresses of their viewers."""
-    from manyhands.export import export_runs
+    from manyhands.report.trackers import export_runs
 
     viewers: dict[str, str] = {}
     for tool in dict.fromkeys(tools):

@@ -11,12 +11,12 @@ from typing import Annotated, TypeVar
 
 from rich_argparse.contrib import ParagraphRichHelpFormatter
 
-from manyhands.bounds import Count, check_bounds
 from manyhands.cli.list_reader import ListReader, listed_fields
 from manyhands.cli.reader import Reader, with_hyphens
-from manyhands.config.values import Component
-from manyhands.errors import UserError
-from manyhands.system import terminal
+from manyhands.utils.bounds import Count, check_bounds
+from manyhands.utils.config.values import Component
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 T = TypeVar("T")
 FLAT = {"flat": True}

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.bounds import Count, NotNegative, Whole
 from manyhands.cli.flags import AsJson, parse
-from manyhands.errors import UserError
-from manyhands.system import terminal
+from manyhands.utils.bounds import Count, NotNegative, Whole
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 DESCRIPTION = """Write text with the language model of a run, one character after another.
 
@@ -38,9 +38,9 @@ class Generate:
 def run(argv: Sequence[str]) -> int:
     options = parse(Generate, argv, "manyhands generate", DESCRIPTION)
 
+    from manyhands.plugins.zoo.datasets.built_in import card_of
+    from manyhands.plugins.zoo.datasets.catalogue import TEXTS
     from manyhands.runs.folder import RunFolder
-    from manyhands.tasks.datasets.built_in import card_of
-    from manyhands.tasks.datasets.catalogue import TEXTS
 
     folder = RunFolder(options.run)
     name = str(folder.read_run()["specification"]["task"])
@@ -60,9 +60,9 @@ def run(argv: Sequence[str]) -> int:
 
     import torch
 
+    from manyhands.plugins.zoo.datasets.texts import encode
+    from manyhands.plugins.zoo.models.text import continue_text
     from manyhands.runs.client_models import has_own_models, only_shared
-    from manyhands.tasks.datasets.texts import encode
-    from manyhands.tasks.models.text import continue_text
     from manyhands.tasks.registry import outline_task
 
     module = outline_task(name).model()

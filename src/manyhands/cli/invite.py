@@ -7,14 +7,14 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands.bounds import Bounds
 from manyhands.cli.flags import POSITIONAL, AsJson, parse
-from manyhands.clusters.sites.transport import require_libraries
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Sites
+from manyhands.plugins.sites.transport import require_libraries
+from manyhands.trainer.cluster import Sites
+from manyhands.utils.bounds import Bounds
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from manyhands.clusters.sites.invitations import Address, Keys
+    from manyhands.plugins.sites.invitations import Address, Keys
 
 PORT = 8473
 DESCRIPTION = """Write an invitation for each site, NAME.invite. Without names, list the sites that are invited.
@@ -49,7 +49,7 @@ class Invite:
 def run(argv: Sequence[str]) -> int:
     options = parse(Invite, argv, "manyhands invite", DESCRIPTION)
     require_libraries("manyhands invite")
-    from manyhands.clusters.sites.invitations import Keys
+    from manyhands.plugins.sites.invitations import Keys
 
     keys, names = Keys(options.keys), list(dict.fromkeys(options.names))
     if options.revoke:
@@ -69,7 +69,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _invite(keys: "Keys", names: Sequence[str], options: Invite) -> list[str]:
-    from manyhands.clusters.sites.invitations import check_name
+    from manyhands.plugins.sites.invitations import check_name
 
     for name in names:
         check_name(name)

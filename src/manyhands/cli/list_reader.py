@@ -8,18 +8,18 @@ from typing import Any
 
 from manyhands.cli.clusters import NETWORK
 from manyhands.cli.reader import Build, Reader, arguments_for, with_hyphens
-from manyhands.config.lists import read_value
-from manyhands.config.options import Option, first_line, options_of, read_texts
-from manyhands.config.own_code import split_name
-from manyhands.config.values import Family, is_list
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import CLUSTERS, Processes, Simulated
+from manyhands.trainer.cluster import CLUSTERS, Processes, Simulated
+from manyhands.utils.config.lists import read_value
+from manyhands.utils.config.options import Option, first_line, options_of, read_texts
+from manyhands.utils.config.own_code import split_name
+from manyhands.utils.config.values import Family, is_list
+from manyhands.utils.errors import UserError
 
 
 class ListReader(Reader):
     """A reader for commands that make several runs: each option of a run takes a list of values.
 
-    The field whose metadata has ``lists`` names these options, and receives their `manyhands.config.lists.Lists`. The
+    The field whose metadata has ``lists`` names these options, and receives their `manyhands.utils.config.lists.Lists`. The
     field of an option itself has the first value. Options of strategies, clusters and optimizers are always in the
     lists, even with one value, because they are for all members that have them.
     """

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 
 from manyhands import __version__
-from manyhands.errors import RunError, UserError
-from manyhands.system import signals, terminal
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import signals, terminal
 
 GROUPS = {
     "start here": {

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.bounds import Positive, Whole
 from manyhands.cli.flags import AsJson, parse
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Sites
+from manyhands.trainer.cluster import Sites
+from manyhands.utils.bounds import Positive, Whole
+from manyhands.utils.errors import UserError
 
 DESCRIPTION = """Write an NVFlare job that repeats a run, such as a simulation, at real sites.
 
@@ -44,8 +44,8 @@ def run(argv: Sequence[str]) -> int:
     if not options.sites:
         raise UserError("name NVFlare's clients with --sites, e.g. --sites north south")
 
-    from manyhands.clusters.sites.checks import job_of
-    from manyhands.nvflare.job import Job
+    from manyhands.plugins.nvflare.job import Job
+    from manyhands.plugins.sites.checks import job_of
     from manyhands.runs.folder import RunFolder
     from manyhands.trainer.run_record import stored_specification
 

@@ -7,18 +7,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands.bounds import Bounds, Count, NotNegative
+from manyhands.advice.plan.software import Kernels, Loss, MemoryFormat, Software, Weights
 from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import AsJson, parse
-from manyhands.errors import UserError
+from manyhands.learner.lora import Lora
 from manyhands.optim.optimizers import AdamW, Optimizer
-from manyhands.predict.plan.software import Kernels, Loss, MemoryFormat, Software, Weights
-from manyhands.system import terminal
-from manyhands.training.lora import Lora
+from manyhands.utils.bounds import Bounds, Count, NotNegative
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
-    from manyhands.predict.plan.answer import Answer
-    from manyhands.predict.plan.job import TrainingJob
+    from manyhands.advice.plan.answer import Answer
+    from manyhands.advice.plan.job import TrainingJob
 
 DESCRIPTION = """Find the fastest way to train a model on some GPUs, with its time, memory and cost.
 
@@ -124,12 +124,12 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _job(options: Plan) -> "TrainingJob":
+    from manyhands.advice.plan.catalogue import find_model
+    from manyhands.advice.plan.job import TrainingJob
+    from manyhands.advice.plan.machines import Machines, memory_for_tensors
     from manyhands.clusters.simulated.gpus import GPUS, gpu_named
     from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.predict.networks import link_inside, parse_network
-    from manyhands.predict.plan.catalogue import find_model
-    from manyhands.predict.plan.job import TrainingJob
-    from manyhands.predict.plan.machines import Machines, memory_for_tensors
+    from manyhands.studies.networks import link_inside, parse_network
 
     if not (gpu_named(options.gpu) or options.gpu == "nominal" or options.gpu.lower().endswith(".json")):
         raise UserError(f"unknown GPU '{options.gpu}': choose from {', '.join(GPUS)}, or name a calibrated .json file")
@@ -152,7 +152,7 @@ def _job(options: Plan) -> "TrainingJob":
 
 
 def _slow_gpus(words: Sequence[str]) -> dict[int, float]:
-    from manyhands.experiment.cluster import Simulated
+    from manyhands.trainer.cluster import Simulated
 
     try:
         return Simulated(slow=slow_nodes(words)).slow_factors()
@@ -161,12 +161,12 @@ def _slow_gpus(words: Sequence[str]) -> dict[int, float]:
 
 
 def _answer(options: Plan, job: "TrainingJob") -> "Answer":
-    from manyhands.predict.plan.alternatives import what_would_fit
-    from manyhands.predict.plan.answer import Answer
-    from manyhands.predict.plan.catalogue import find_model
-    from manyhands.predict.plan.layout import read_layout
-    from manyhands.predict.plan.methods import USUAL, predict_methods
-    from manyhands.predict.plan.search import SearchResult, best_with, plain_ddp, search
+    from manyhands.advice.plan.alternatives import what_would_fit
+    from manyhands.advice.plan.answer import Answer
+    from manyhands.advice.plan.catalogue import find_model
+    from manyhands.advice.plan.layout import read_layout
+    from manyhands.advice.plan.methods import USUAL, predict_methods
+    from manyhands.advice.plan.search import SearchResult, best_with, plain_ddp, search
     from manyhands.strategies import parse_strategy
 
     usual = () if options.layout or job.machines.hosts == 1 else USUAL

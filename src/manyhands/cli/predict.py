@@ -6,21 +6,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import FLAT, BatchSizes, FirstSamples, Output, PerHost, StrategyTexts, Strict, parse
-from manyhands.errors import UserError
-from manyhands.experiment.heterogeneity import Even, Heterogeneity
+from manyhands.learner.lora import Lora
+from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import Optimizer
-from manyhands.system import terminal
 from manyhands.tasks.partition import Iid, Partition
-from manyhands.training.lora import Lora
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.heterogeneity import Even, Heterogeneity
+from manyhands.utils.bounds import Bounds, Count, NotNegative
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
+    from manyhands.advice.predict.configurations import Configuration
+    from manyhands.advice.predict.predictor import Predictions
     from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.predict.configurations import Configuration
-    from manyhands.predict.predictor import Predictions
     from manyhands.strategies import Strategy
     from manyhands.tasks.task import Task
 
@@ -124,8 +124,8 @@ def run(argv: Sequence[str]) -> int:
 
 def predictions_of(options: Predict, configurations: "Sequence[Configuration]", task: "Task") -> "Predictions":
     """With a progress bar and warnings. These are also the times of ``manyhands advise``."""
-    from manyhands.predict.predictor import Predictor, check_profile, predict
-    from manyhands.progress import counting
+    from manyhands.advice.predict.predictor import Predictor, check_profile, predict
+    from manyhands.studies.progress import counting
 
     profile, _ = _device(options)
     warnings = check_profile(profile, options.task, options.strict)
@@ -149,10 +149,10 @@ def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: 
 
     Raises UserError for an unknown network or profile.
     """
-    from manyhands.experiment.cluster import Simulated
-    from manyhands.experiment.specification import Specification
-    from manyhands.predict.configurations import grid
-    from manyhands.predict.networks import link_inside, parse_network
+    from manyhands.advice.predict.configurations import grid
+    from manyhands.studies.networks import link_inside, parse_network
+    from manyhands.trainer.cluster import Simulated
+    from manyhands.trainer.specification import Specification
 
     if options.per_host > 1 and options.racks > 1:
         raise UserError("--per-host makes each host a rack: remove --racks, or use manyhands plan --sites")

@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 from manyhands.cli.clusters import NETWORK, network_options
-from manyhands.config.options import Option, first_line, options_of, read_texts, singular
-from manyhands.config.values import Family, is_list, is_value
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes, Simulated
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.utils.config.options import Option, first_line, options_of, read_texts, singular
+from manyhands.utils.config.values import Family, is_list, is_value
+from manyhands.utils.errors import UserError
 
 Build = Callable[[Mapping[str, Any]], Any]
 """builds the value of a field from the words that argparse read, by option"""

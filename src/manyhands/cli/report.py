@@ -7,8 +7,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Literal
 
-from manyhands.bounds import Finite
 from manyhands.cli.flags import AsJson, parse
+from manyhands.utils.bounds import Finite
 
 DESCRIPTION = """Write one HTML page, and with --pdf one PDF, about any runs, studies, benchmarks and predictions.
 
@@ -75,7 +75,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.page import write_page
     from manyhands.report.paper import captions, figures_of, read_width, write_charts
     from manyhands.report.pdf import write_pdf
-    from manyhands.system import terminal
+    from manyhands.utils.system import terminal
 
     read_width(options.width)
     own_text = read_own_text(options.text) if options.text else []

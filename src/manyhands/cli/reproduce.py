@@ -8,14 +8,14 @@ from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count, Whole
 from manyhands.cli.flags import FLAT, POSITIONAL, Output, parse
-from manyhands.errors import RunError, UserError
 from manyhands.studies.grid import with_rounds, with_seeds
-from manyhands.system import terminal
+from manyhands.utils.bounds import Count, Whole
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
-    from manyhands.comparison import Study
+    from manyhands.studies.comparison import Study
     from manyhands.studies.reproduction import Reproduced, Reproduction
 
 DESCRIPTION = """Repeat published numbers, and say how close ours are.
@@ -84,7 +84,7 @@ def run(argv: Sequence[str]) -> int:
 
 def _train(chosen: "Reproduction", options: Reproduce, command: str) -> "Study | None":
     """Train the runs that the reproduction needs, if any."""
-    from manyhands.comparison import run_and_report
+    from manyhands.studies.comparison import run_and_report
 
     if not chosen.study:
         return None

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from manyhands.cli.flags import FLAT, Output, Strict, parse
 from manyhands.runs.format import clock_of
-from manyhands.system import terminal
+from manyhands.utils.system import terminal
 
 DESCRIPTION = """Compute the times of a finished run on another network or other devices, without training again.
 
@@ -36,14 +36,14 @@ class Retime:
 def run(argv: Sequence[str]) -> int:
     options = parse(Retime, argv, "manyhands retime", DESCRIPTION)
 
+    from manyhands.advice.predict.predictor import check_profile
     from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.experiment.specification import read_specification
-    from manyhands.measures import headline_of
-    from manyhands.predict.networks import parse_network
-    from manyhands.predict.predictor import check_profile
-    from manyhands.predict.retime import retime
     from manyhands.report.numbers import measured, network_of, timed
     from manyhands.runs.folder import RunFolder
+    from manyhands.studies.networks import parse_network
+    from manyhands.studies.retime import retime
+    from manyhands.trainer.specification import read_specification
+    from manyhands.utils.measures import headline_of
 
     network, output = parse_network(options.network) if options.network else None, options.output
     original = RunFolder(options.run)

@@ -6,10 +6,10 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from manyhands.cli.flags import AsJson, parse
-from manyhands.config.options import options_of
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
-from manyhands.system.terminal import wrapped
+from manyhands.utils.config.options import options_of
+from manyhands.utils.system.terminal import wrapped
 
 DESCRIPTION = """List the strategies: what the workers do, the paper, and the options with their defaults."""
 

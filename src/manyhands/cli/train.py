@@ -7,23 +7,23 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.bounds import NotNegative
 from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.cli.reader import value_of
 from manyhands.cli.startup import import_torch
-from manyhands.config.json_files import read_json
-from manyhands.config.own_code import split_name
-from manyhands.config.units import format_size
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated, Sites
-from manyhands.experiment.specification import Specification, own_code, read_specification, usual_optimizer
-from manyhands.export import Tool, check_tools
+from manyhands.report.trackers import Tool, check_tools
 from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
 from manyhands.runs.format import LedgerRecord, RunRecord, SitesRecord, clock_of
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.system import launcher, shell, terminal
-from manyhands.system.signals import termination_postponed
+from manyhands.trainer.cluster import Simulated, Sites
+from manyhands.trainer.specification import Specification, own_code, read_specification, usual_optimizer
+from manyhands.utils.bounds import NotNegative
+from manyhands.utils.config.json_files import read_json
+from manyhands.utils.config.own_code import split_name
+from manyhands.utils.config.units import format_size
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import launcher, shell, terminal
+from manyhands.utils.system.signals import termination_postponed
 
 PROG = "manyhands train"
 DESCRIPTION = """Train one model with one strategy, on simulated workers, on real processes, or at sites.
@@ -120,7 +120,7 @@ def _train(
 
     from manyhands import lab
     from manyhands.cli.export import export
-    from manyhands.progress import watching
+    from manyhands.studies.progress import watching
     from manyhands.tasks.registry import load_task
 
     output, trust = training.output, training.trust
@@ -216,12 +216,12 @@ def _measured_memory(run: RunFolder) -> str:
 
 def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.cli.export import show_viewers
-    from manyhands.measures import headline_of
     from manyhands.report.clients import in_words
     from manyhands.report.numbers import measured, network, network_of, timed
     from manyhands.report.summary import guarantee
     from manyhands.runs.client_models import CLIENT_MODELS, INDEX
     from manyhands.runs.reading import kept_row
+    from manyhands.utils.measures import headline_of
 
     run = RunFolder(folder)
     last, record = run.read_last_row(), run.read_run()

@@ -6,16 +6,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Port
 from manyhands.cli.compare import Compare, check, study_of
 from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.cli.train import how_to_resume
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
-from manyhands.system import shell
+from manyhands.trainer.specification import Specification
+from manyhands.utils.bounds import Port
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import shell
 
 if TYPE_CHECKING:
-    from manyhands.ui.form import Form
+    from manyhands.report.live.form import Form
 
 DESCRIPTION = """Watch runs on a local page, while they train: list, filter, compare and report them.
 
@@ -42,7 +42,7 @@ def run(argv: Sequence[str]) -> int:
     if not options.folder.is_dir() and (options.folder != Ui().folder or options.folder.exists()):
         raise UserError(f"{options.folder} is not a folder: name one for runs")
 
-    from manyhands.ui.server import Application, serve
+    from manyhands.report.live.server import Application, serve
 
     application = Application(options.folder, forms(), allow_launch=options.allow_launch)
     interrupted = serve(
@@ -60,7 +60,7 @@ def run(argv: Sequence[str]) -> int:
 
 def forms() -> "dict[str, Form]":
     """The forms of the page, for a run and for a study."""
-    from manyhands.ui.form import Form
+    from manyhands.report.live.form import Form
 
     return {
         "train": Form(

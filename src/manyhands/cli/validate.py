@@ -5,16 +5,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands.bounds import Bounds, Count, NotNegative
 from manyhands.cli.bench import benchmark, show_benchmark
 from manyhands.cli.clusters import rate_of
 from manyhands.cli.flags import FLAT, Output, parse
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
 from manyhands.tasks.names import plain_name
+from manyhands.trainer.cluster import Processes
+from manyhands.utils.bounds import Bounds, Count, NotNegative
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from manyhands.predict.validate import Outcome
+    from manyhands.advice.predict.validate import Outcome
 
 DESCRIPTION = """Compare predictions with real runs on emulated hosts (Linux, root).
 
@@ -77,11 +77,11 @@ def run(argv: Sequence[str]) -> int:
             f"--batch-size needs {subjects} values, one for each profile or task, not {len(options.batch_size)}"
         )
 
+    from manyhands.advice.predict.accuracy import report, write_document
+    from manyhands.advice.predict.calibrate import calibrate, prepare_calibration, quick_task, stages, write_profile
+    from manyhands.advice.predict.validate import Design, ProfiledTask, validate
     from manyhands.clusters.emulated_hosts.hosts import check_machine
     from manyhands.clusters.simulated.profile import DeviceProfile
-    from manyhands.predict.accuracy import report, write_document
-    from manyhands.predict.calibrate import calibrate, prepare_calibration, quick_task, stages, write_profile
-    from manyhands.predict.validate import Design, ProfiledTask, validate
     from manyhands.report.export import check_writable
 
     if options.document:

@@ -17,8 +17,8 @@ import torch
 from torch import UntypedStorage
 from torch.storage import TypedStorage
 
-from manyhands.errors import UserError
 from manyhands.tasks.shapes import hooks_on, with_hooks
+from manyhands.utils.errors import UserError
 
 LARGE = 2**16
 """bytes from which on processes share the memory of a tensor"""

@@ -6,7 +6,7 @@ refused before it starts, and does not fail in the middle.
 
 from typing import Literal
 
-from manyhands.errors import RunError
+from manyhands.utils.errors import RunError
 
 Call = Literal["poll", "halt", "next_number", "forward", "outputs", "act", "crash"]
 

@@ -22,8 +22,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from manyhands.config.values import Family, Value
 from manyhands.nodes.message import Peer
+from manyhands.utils.config.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -10,11 +10,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, NamedTuple
 
-from manyhands import seeds
-from manyhands.bounds import Bounds, Positive, Share
-from manyhands.config.units import nanoseconds
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
+from manyhands.utils import seeds
+from manyhands.utils.bounds import Bounds, Positive, Share
+from manyhands.utils.config.units import nanoseconds
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -10,9 +10,9 @@ from typing import NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner.adapters import Adapter
 from manyhands.optim.optimizers import shapes_of
-from manyhands.system.tensors import dense_layers, floating, shard, trainable
-from manyhands.training.adapters import Adapter
+from manyhands.utils.system.tensors import dense_layers, floating, shard, trainable
 
 Ranges = tuple[range, ...]
 """positions in the weights [P], ascending"""

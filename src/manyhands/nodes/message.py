@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from manyhands.training.mesh import Ranks
+from manyhands.learner.mesh import Ranks
 
 if TYPE_CHECKING:
     from torch import Tensor

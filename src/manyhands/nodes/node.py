@@ -21,8 +21,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands import seeds
-from manyhands.errors import RunError
+from manyhands.learner.loss import Contrast, Objective
+from manyhands.learner.mesh import Axis, Ranks
+from manyhands.learner.parallel.division import Tie
+from manyhands.learner.parallel.splitting import Chunk, blocks_in
+from manyhands.learner.parallel.stage import Of, Stage
+from manyhands.learner.parallel.synced_gradient import SyncedGradient
+from manyhands.learner.parallel.weighing import Weighing
+from manyhands.learner.step import StepOutput, naming_faults
 from manyhands.nodes import collectives
 from manyhands.nodes.calls import missing
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
@@ -35,19 +41,13 @@ from manyhands.nodes.trace import Kind
 from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Plan, Tick
-from manyhands.system.spill import NO_SPILL, Spill, rest
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
-from manyhands.training.loss import Contrast, Objective
-from manyhands.training.mesh import Axis, Ranks
-from manyhands.training.parallel.division import Tie
-from manyhands.training.parallel.splitting import Chunk, blocks_in
-from manyhands.training.parallel.stage import Of, Stage
-from manyhands.training.parallel.synced_gradient import SyncedGradient
-from manyhands.training.parallel.weighing import Weighing
-from manyhands.training.step import StepOutput, naming_faults
 from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use, UseKind
 from manyhands.updates.statistics import attach, detach, join, split
+from manyhands.utils import seeds
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.spill import NO_SPILL, Spill, rest
 
 Role = Literal["worker", "server"]
 T = TypeVar("T")

@@ -11,8 +11,8 @@ from math import inf
 from operator import itemgetter
 from typing import Any, Literal, NamedTuple, TypedDict
 
-from manyhands.bounds import NotNegative, Whole
-from manyhands.config.json_files import check_type
+from manyhands.utils.bounds import NotNegative, Whole
+from manyhands.utils.config.json_files import check_type
 
 Kind = Literal["compute", "acting", "exposed", "hidden", "waiting", "compression", "evaluation"]
 """the kinds of time, see `manyhands.nodes.ledger.Ledger`"""

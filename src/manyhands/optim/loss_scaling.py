@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from manyhands.errors import RunError
-from manyhands.system.tensors import without_gradient
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.tensors import without_gradient
 
 FIRST_SCALE, LEAST_SCALE = 2.0**16, 2.0**-24
 GROWTH_INTERVAL = 2000

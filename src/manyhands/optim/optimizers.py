@@ -11,11 +11,11 @@ from dataclasses import dataclass, fields, replace
 from math import atan2, cos, hypot, pi, prod, sin, sqrt
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
-from manyhands.bounds import Decay, NotNegative, Positive
-from manyhands.config.own_code import is_of_package
-from manyhands.config.values import Component, Family, accept_fields
-from manyhands.errors import UserError
-from manyhands.system.tensors import trainable, without_gradient
+from manyhands.utils.bounds import Decay, NotNegative, Positive
+from manyhands.utils.config.own_code import is_of_package
+from manyhands.utils.config.values import Component, Family, accept_fields
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import trainable, without_gradient
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

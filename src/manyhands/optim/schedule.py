@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from math import cos, pi, sqrt
 from typing import Annotated, Literal, NamedTuple
 
-from manyhands.bounds import Bounds, Share
-from manyhands.config.keywords import OrText
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
+from manyhands.utils.bounds import Bounds, Share
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
 
 
 @dataclass(frozen=True)

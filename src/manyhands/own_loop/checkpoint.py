@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from manyhands.errors import UserError
+from manyhands.learner.state import checksum
 from manyhands.nodes.trace import Trace
 from manyhands.own_loop.steps import Steps
 from manyhands.own_loop.weights import SharedWeights, crc_of
-from manyhands.system.tensors import same_bits
-from manyhands.training.state import checksum
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import same_bits
 
 State = dict[str, Any]
 

@@ -14,12 +14,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from manyhands.errors import UserError
-from manyhands.measures import ACCURACY
 from manyhands.nodes.calls import CALLS
 from manyhands.strategies import Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
-from manyhands.system.tensors import trainable
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY
+from manyhands.utils.system.tensors import trainable
 
 NEAREST = {
     "ad-psgd": "gossip",

@@ -4,9 +4,9 @@ from torch import Tensor, nn
 
 from manyhands.clusters.processes.ddp import Buckets
 from manyhands.clusters.processes.heartbeat import waiting
-from manyhands.errors import UserError
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.weights import SharedWeights
+from manyhands.utils.errors import UserError
 
 
 class _Loss(nn.Module):

@@ -23,8 +23,8 @@ from manyhands.clusters.processes.meeting import meet
 from manyhands.clusters.processes.peers import NAP, Ending, Peers
 from manyhands.clusters.processes.wire import expecting
 from manyhands.clusters.processes.worker_process import ProcessRank, describe_failure, form_group, is_loss
-from manyhands.errors import RunError, UserError
-from manyhands.system import launcher
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import launcher
 
 SAME_STEPS = "all ranks must take the same number of steps, and make this call after the same one"
 _FLAGS = {"--cluster.interface": "GLOO_SOCKET_IFNAME", "--workers": "the number of ranks"}

@@ -11,19 +11,19 @@ from torch import nn
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.heartbeat import notify
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.early import position_among
-from manyhands.experiment.recorder import counted_by, logged_by, write_ledger, write_trace
-from manyhands.experiment.specification import Specification
-from manyhands.measures import ACCURACY, LOSS
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.own_loop.node import ScriptNode
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import HISTORY, RunFolder, disk_errors, free_path
 from manyhands.runs.format import timestamp
 from manyhands.trainer.callback import Row
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.early import position_among
+from manyhands.trainer.recorder import counted_by, logged_by, write_ledger, write_trace
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, LOSS
 
 FILES = (HISTORY, "ledger.json", "trace.json", "run.json")
 

@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.processes.connected_node import ConnectedNode
-from manyhands.errors import UserError
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Tensors
 from manyhands.strategies import AllReduce, PostLocalSGD, Strategy
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import MeanOver
+from manyhands.utils.errors import UserError
 
 UNREAD = torch.empty(0)
 """in the place of a gradient that stays in the model, because the strategy only passes it on to its step"""

@@ -14,8 +14,6 @@ from torch.optim import Optimizer
 from manyhands.clusters.emulated_hosts.counters import Meter
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.connections import Connections
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Processes
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import Trace, limit_for
 from manyhands.optim.optimizers import FromTask
@@ -29,6 +27,8 @@ from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.own_loop.worker import Worker, finite_only, uncompiled
 from manyhands.strategies.base import Strategy
 from manyhands.tasks.sampler import Sampler
+from manyhands.trainer.cluster import Processes
+from manyhands.utils.errors import RunError, UserError
 
 
 def distribute(

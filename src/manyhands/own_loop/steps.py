@@ -12,13 +12,13 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.heartbeat import notify
 from manyhands.clusters.processes.wire import add_up
-from manyhands.errors import RunError, UserError
 from manyhands.own_loop.checks import looks_scaled, parameters_of, rate_of
 from manyhands.own_loop.ddp import AveragingBackward
 from manyhands.own_loop.job import Job
 from manyhands.own_loop.node import UNREAD, ScriptNode
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.errors import RunError, UserError
 
 COMPARED = 20
 """the most steps in which the ranks compare their gradients; the first that is finite and not zero decides"""

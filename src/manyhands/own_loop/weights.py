@@ -7,10 +7,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.dlpack import from_dlpack
 
-from manyhands.errors import UserError
+from manyhands.learner.state import check_statistic, mark, untrained
 from manyhands.nodes.layout import Layout
-from manyhands.system.tensors import bytes_of, cut, statistics_of, trainable, without_gradient
-from manyhands.training.state import check_statistic, mark, untrained
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import bytes_of, cut, statistics_of, trainable, without_gradient
 
 
 class SharedWeights:

@@ -12,8 +12,7 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.peers import Ending
 from manyhands.clusters.processes.wire import add_up, expecting
-from manyhands.config.json_files import Json
-from manyhands.errors import RunError, UserError
+from manyhands.learner.state import checksum
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import Trace
 from manyhands.own_loop import checkpoint
@@ -21,9 +20,10 @@ from manyhands.own_loop.checks import check_alike
 from manyhands.own_loop.journal import Journal
 from manyhands.own_loop.steps import Steps
 from manyhands.runs.format import FORMAT
-from manyhands.system.tensors import to_float64
 from manyhands.trainer.callback import Row
-from manyhands.training.state import checksum
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system.tensors import to_float64
 
 PIECE = 2**20
 """numbers that are averaged at a time, so that the mean needs little memory"""

@@ -7,10 +7,6 @@ from itertools import groupby, pairwise
 from math import sqrt
 from pathlib import Path
 
-from manyhands.config.json_files import Json, check_type, read_json
-from manyhands.config.units import bytes_per_second, format_rate
-from manyhands.errors import UserError
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.charts.figure import Figure, Line, Point, layer, lines
 from manyhands.report.charts.learning import TIME
@@ -22,7 +18,11 @@ from manyhands.report.tables import Table, for_terminal
 from manyhands.report.target import goal
 from manyhands.runs.commands import quoted
 from manyhands.runs.migrations import migrated
-from manyhands.system import terminal
+from manyhands.utils.config.json_files import Json, check_type, read_json
+from manyhands.utils.config.units import bytes_per_second, format_rate
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import Measure
+from manyhands.utils.system import terminal
 
 ADVICE = "advice.json"
 _HARMLESS_CALL = re.compile(

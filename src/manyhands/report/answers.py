@@ -4,8 +4,6 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
-from manyhands.config.json_files import Json
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.baselines import MissingBaseline, missing_baselines
 from manyhands.report.charts.sweeps import wide_columns
@@ -16,6 +14,8 @@ from manyhands.report.series import Series, in_text
 from manyhands.report.settings import command, settings
 from manyhands.report.tables import Column, Row, Table, columns, for_terminal, sweep_columns
 from manyhands.report.twins import with_twins
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import Measure
 
 if TYPE_CHECKING:
     import rich.console

@@ -12,7 +12,7 @@ from manyhands.report.settings import written_out
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import BASELINE, RunView
-from manyhands.system import shell
+from manyhands.utils.system import shell
 
 
 @dataclass(frozen=True, kw_only=True)

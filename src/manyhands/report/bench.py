@@ -5,8 +5,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
 from manyhands.report.charts.bench import bench_figures
 from manyhands.report.charts.figure import Figure
 from manyhands.report.numbers import cell_text, in_unit, mean, number
@@ -17,7 +15,9 @@ from manyhands.report.tables import for_terminal
 from manyhands.runs import commands
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import ResultRecord
-from manyhands.system.terminal import COLUMNS
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.terminal import COLUMNS
 
 if TYPE_CHECKING:
     import rich.console

@@ -4,12 +4,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.series import Series
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, final
 from manyhands.runs.statistics import Estimate, best_decile, spread, worst_decile, worst_decile_by_chance
+from manyhands.utils.config.json_files import Json
 
 TESTED = "Each client is tested on its own test samples."
 LEAST = 10

@@ -8,8 +8,6 @@ from itertools import chain
 from pathlib import Path
 from typing import TypeVar, get_args
 
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification, with_defaults
 from manyhands.report import numbers
 from manyhands.report.advice import advice_sheet, is_advice, read_advice
 from manyhands.report.answers import Answers, comparison_tables, find_answers
@@ -33,6 +31,8 @@ from manyhands.report.tables import Row, Table, by_condition, summary_rows, summ
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView, StudyView, find_runs
+from manyhands.trainer.specification import Specification, with_defaults
+from manyhands.utils.errors import UserError
 
 T = TypeVar("T")
 MOST_FILMS = 8  # side by side

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series
 from manyhands.report.tables import Row
@@ -13,6 +12,7 @@ from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Difference, difference
 from manyhands.runs.targets import bytes_to_target, seconds_to_target
+from manyhands.utils.measures import Measure
 
 
 class Quantity(NamedTuple):

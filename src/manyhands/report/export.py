@@ -8,9 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.config.csv_text import csv_text
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
 from manyhands.report import tidy
 from manyhands.report.contents import Contents
 from manyhands.report.sheets import as_table
@@ -18,7 +15,10 @@ from manyhands.report.tables import Table
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
-from manyhands.system.files import when_closed
+from manyhands.utils.config.csv_text import csv_text
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.files import when_closed
 
 SUMMARY = "test_summary.json"
 

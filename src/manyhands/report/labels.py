@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from manyhands.errors import UserError
 from manyhands.report.series import Series
+from manyhands.utils.errors import UserError
 
 
 def labelled(series: Sequence[Series], labels: Mapping[str, str]) -> list[Series]:

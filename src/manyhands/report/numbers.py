@@ -5,11 +5,11 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
 
-from manyhands.config.json_files import Json
-from manyhands.config.units import bytes_per_second, format_rate, format_seconds, nanoseconds
-from manyhands.errors import UserError
-from manyhands.measures import Measure
 from manyhands.runs.statistics import Estimate, Interval
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.units import bytes_per_second, format_rate, format_seconds, nanoseconds
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import Measure
 
 NONE = "–"
 _RAISED = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")

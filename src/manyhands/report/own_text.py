@@ -11,10 +11,10 @@ from markdown_it import MarkdownIt
 from markdown_it.token import Token
 from markdown_it.tree import SyntaxTreeNode
 
-from manyhands.config.json_files import Json
-from manyhands.config.text_files import read_text
-from manyhands.errors import UserError
-from manyhands.system import terminal
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.text_files import read_text
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 DEEPEST = 12
 """levels of blocks in blocks, where a list and its item are two. The parser drops what is deeper than 20"""

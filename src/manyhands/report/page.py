@@ -12,7 +12,6 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.charts.figure import THEME, Figure
 from manyhands.report.contents import Contents
@@ -25,6 +24,7 @@ from manyhands.report.series import INK, Bands
 from manyhands.report.settings import settings
 from manyhands.report.sheets import Sheet
 from manyhands.report.summary import sentences
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from jinja2 import Environment

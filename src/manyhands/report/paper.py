@@ -14,9 +14,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
-from manyhands.config.json_files import Json
-from manyhands.config.values import accept
-from manyhands.errors import UserError
 from manyhands.report.charts.adjusting import Limits, with_axis
 from manyhands.report.charts.axes import LINE, spread
 from manyhands.report.charts.coursework import COURSEWORK
@@ -26,7 +23,10 @@ from manyhands.report.charts.learning import SCALES, recorded, with_target
 from manyhands.report.contents import Contents
 from manyhands.report.export import write_file
 from manyhands.report.series import COLOURS, INK, Bands
-from manyhands.system.files import LocalPath
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.values import accept
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.files import LocalPath
 
 FORMATS = ("pdf", "svg", "png")
 WIDTH = "3.3in"

@@ -8,8 +8,6 @@ from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.answers import Answers
 from manyhands.report.charts import asked_figures
@@ -29,7 +27,9 @@ from manyhands.report.summary import sentences
 from manyhands.report.tables import Row, Table
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView, StudyView
-from manyhands.system import shell
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import shell
 
 FIGURES = (
     *("accuracy_by_time", "accuracy_by_round", "accuracy_by_epoch", "train_loss_by_epoch", "accuracy_by_bytes"),

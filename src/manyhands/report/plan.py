@@ -5,16 +5,16 @@ from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from pathlib import Path
 
-from manyhands.config.json_files import Json, read_json
-from manyhands.config.units import format_rate
-from manyhands.errors import UserError
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import BLUE, GREY, RED, Figure, Line, Point, lines
 from manyhands.report.sheets import Sheet
 from manyhands.report.tables import for_terminal
 from manyhands.runs.migrations import migrated
-from manyhands.system import terminal
+from manyhands.utils.config.json_files import Json, read_json
+from manyhands.utils.config.units import format_rate
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
 PLAN = "plan.json"
 SHOWN = 5

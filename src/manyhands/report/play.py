@@ -8,10 +8,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from manyhands.config.json_files import Json
-from manyhands.config.units import bytes_per_second, nanoseconds
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, axis, reach
 from manyhands.report.charts.figure import ACTIVITIES, DASHES, as_is, layer, legend
@@ -24,6 +20,10 @@ from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
+from manyhands.trainer.cluster import Simulated
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.units import bytes_per_second, nanoseconds
+from manyhands.utils.errors import UserError
 
 MOST = 16  # series that can be played
 ON_PROCESSES = "the run was on real processes; “manyhands retime” moves it to another network"

@@ -4,9 +4,6 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from manyhands.config.json_files import Json, read_json
-from manyhands.errors import UserError
-from manyhands.measures import ACCURACY, Measure
 from manyhands.report import numbers
 from manyhands.report.charts.bench import prediction_figures
 from manyhands.report.numbers import number
@@ -15,7 +12,10 @@ from manyhands.report.sheets import Sheet, from_table
 from manyhands.report.tables import Table, for_terminal
 from manyhands.report.target import aim
 from manyhands.runs.migrations import migrated
-from manyhands.system import terminal
+from manyhands.utils.config.json_files import Json, read_json
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, Measure
+from manyhands.utils.system import terminal
 
 PREDICTION = "prediction.json"
 NAME = 24  # characters of a strategy in a row of the terminal

@@ -4,7 +4,6 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from manyhands.config.json_files import Json, flatten
 from manyhands.report import numbers
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.time import PURPOSES
@@ -14,6 +13,7 @@ from manyhands.report.tables import Table
 from manyhands.runs import commands, reading
 from manyhands.runs.files import BYTES
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json, flatten
 
 _NO_STEPS = ("strategy.local_steps", 0)  # means that the local epochs count
 MAIN_FACTORS = (

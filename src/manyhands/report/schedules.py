@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.errors import UserError
 from manyhands.nodes.trace import Span
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
@@ -14,7 +13,8 @@ from manyhands.report.charts.timeline import MOST_MOVES, PASSES, Lane, draw_lane
 from manyhands.report.export import write_file
 from manyhands.report.sheets import Sheet
 from manyhands.report.tables import for_terminal
-from manyhands.system.terminal import wrapped
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.terminal import wrapped
 
 if TYPE_CHECKING:
     from rich.console import Group

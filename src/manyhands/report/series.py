@@ -14,13 +14,13 @@ from dataclasses import dataclass, replace
 from itertools import chain, count
 from typing import Literal
 
-from manyhands.config.json_files import Json, flatten
-from manyhands.config.values import write
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.runs.format import without_memory
 from manyhands.runs.reading import BASELINE, RunView, condition
 from manyhands.runs.statistics import Estimate, estimate
+from manyhands.utils.config.json_files import Json, flatten
+from manyhands.utils.config.values import write
+from manyhands.utils.measures import Measure
 
 Bands = Literal["interval", "std", "range", "none"]
 """what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""

@@ -4,18 +4,18 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import is_dataclass
 from typing import Any
 
-from manyhands.config.json_files import Json
-from manyhands.config.options import Option, options_of
-from manyhands.config.values import is_value, write
-from manyhands.experiment.specification import Specification, own_code, with_defaults
 from manyhands.report import numbers
 from manyhands.report.series import Series
 from manyhands.report.tables import Row
 from manyhands.runs import commands
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
-from manyhands.system import shell
 from manyhands.tasks.recipes import recipe_of
+from manyhands.trainer.specification import Specification, own_code, with_defaults
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.options import Option, options_of
+from manyhands.utils.config.values import is_value, write
+from manyhands.utils.system import shell
 
 DEVICES = {"nominal": "an invented CPU core (30\u00a0GFLOP/s)", "a100": "a simulated A100"}
 """the profiles that come with the package"""

@@ -4,11 +4,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from manyhands.config.json_files import Json
 from manyhands.report.charts.figure import Figure
 from manyhands.report.numbers import cell_text
 from manyhands.report.series import prefixes
 from manyhands.report.tables import Table
+from manyhands.utils.config.json_files import Json
 
 
 @dataclass(frozen=True, kw_only=True)

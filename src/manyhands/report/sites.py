@@ -6,11 +6,11 @@ Names and reasons come from other machines. They are only ever the text of a cel
 from collections import Counter
 from datetime import UTC, datetime
 
-from manyhands.config.json_files import Json
-from manyhands.measures import LOSS, Measure
 from manyhands.report import numbers
 from manyhands.report.tables import Table
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import LOSS, Measure
 
 MOST_EVENTS = 12
 WORDS = (

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.clients import fairness, in_words
 from manyhands.report.series import UNDISTURBED, in_text
 from manyhands.report.tables import Row
 from manyhands.report.time_to_accuracy import Times, times_tables
+from manyhands.utils.config.json_files import Json
 
 
 def sentences(rows: Sequence[Row]) -> list[str]:

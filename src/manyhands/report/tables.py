@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import TYPE_CHECKING
 
-from manyhands.measures import ACCURACY, Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series, collect_series, conditions, styled
 from manyhands.report.target import Needed, common_target, goal, missed, speedups, time_needed
@@ -13,8 +12,9 @@ from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, Interval, estimate
 from manyhands.runs.targets import bytes_crossing
-from manyhands.system.terminal import COLUMNS as WIDTH
-from manyhands.system.terminal import printable, wrapped
+from manyhands.utils.measures import ACCURACY, Measure
+from manyhands.utils.system.terminal import COLUMNS as WIDTH
+from manyhands.utils.system.terminal import printable, wrapped
 
 if TYPE_CHECKING:
     import rich.console

@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean
 
-from manyhands.config.json_files import Json
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import Series, conditions, in_text
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, guessed
 from manyhands.runs.statistics import Estimate, Interval, estimate
 from manyhands.runs.targets import Crossing, crossing, judged_on, may_have_touched, seconds_to_target
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import Measure
 
 _TARGETS = (0.995, 0.99, 0.98, 0.97, 0.95, *(percent / 100 for percent in range(90, 0, -5)))
 FEW = 3

@@ -6,13 +6,13 @@ the command line.
 
 from collections.abc import Callable, Iterable, Sequence
 
-from manyhands.config.json_files import Json, flatten
-from manyhands.experiment.specification import with_defaults
 from manyhands.report.tables import Row
 from manyhands.runs import reading
 from manyhands.runs.quantities import noted
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
+from manyhands.trainer.specification import with_defaults
+from manyhands.utils.config.json_files import Json, flatten
 
 _ALWAYS = ("strategy", "workers", "seed")
 

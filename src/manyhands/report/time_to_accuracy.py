@@ -4,14 +4,14 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
-from manyhands.config.json_files import Json
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.series import UNDISTURBED, Series, conditions
 from manyhands.report.tables import MEASURED, Row, Table, for_terminal
 from manyhands.report.target import Needed, aim, data_of, goal, missed, needed_as_json, time_needed
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.runs.targets import crossing, seconds_to_target
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import Measure
 
 if TYPE_CHECKING:
     import rich.console

@@ -4,11 +4,11 @@ import threading
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from manyhands.config.json_files import Json
 from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
-from manyhands.system import terminal
 from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.schema import Schema
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.system import terminal
 
 INDENT = 11
 """columns of a line's topic"""

@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
-from manyhands.config.json_files import Json, read_json
-from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.reading import OWN_MODELS
-from manyhands.system.files import read_tensors
+from manyhands.utils.config.json_files import Json, read_json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.files import read_tensors
 
 if TYPE_CHECKING:
     from torch import Tensor

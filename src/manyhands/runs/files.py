@@ -9,10 +9,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from manyhands.bounds import Bounds
-from manyhands.config.json_files import Json, check_type, parse_json, read_json
-from manyhands.config.svg import is_picture
-from manyhands.errors import UserError
 from manyhands.nodes.ledger import Ledger
 from manyhands.runs.folder import HISTORY, RunFolder
 from manyhands.runs.format import (
@@ -27,7 +23,11 @@ from manyhands.runs.format import (
     WorkersRow,
 )
 from manyhands.runs.migrations import Kind, NewerFormatError, migrated
-from manyhands.system.capacity import check_rows
+from manyhands.utils.bounds import Bounds
+from manyhands.utils.config.json_files import Json, check_type, parse_json, read_json
+from manyhands.utils.config.svg import is_picture
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.capacity import check_rows
 
 _BASE64 = re.compile("[A-Za-z0-9+/]+=*")
 

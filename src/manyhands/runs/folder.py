@@ -14,14 +14,14 @@ from itertools import chain, count, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands.config.json_files import Json, check_type, parse_json, read_json, read_json_lines
-from manyhands.config.text_files import read_bytes
-from manyhands.errors import BusyError, RunError, UserError
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
-from manyhands.system import locks
-from manyhands.system.capacity import check_rows
-from manyhands.system.files import read_tensors, when_closed
+from manyhands.utils.config.json_files import Json, check_type, parse_json, read_json, read_json_lines
+from manyhands.utils.config.text_files import read_bytes
+from manyhands.utils.errors import BusyError, RunError, UserError
+from manyhands.utils.system import locks
+from manyhands.utils.system.capacity import check_rows
+from manyhands.utils.system.files import read_tensors, when_closed
 
 if TYPE_CHECKING:
     from torch import Tensor

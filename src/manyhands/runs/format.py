@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
-from manyhands.bounds import Count, Finite, NotNegative, Whole, WithinOne
+from manyhands.utils.bounds import Count, Finite, NotNegative, Whole, WithinOne
 
 FORMAT = 2
 """of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
@@ -33,7 +33,7 @@ class ClusterRecord(TypedDict):
 
 
 class SpecificationRecord(TypedDict):
-    """What reports need; `manyhands.experiment.specification` reads all of it."""
+    """What reports need; `manyhands.trainer.specification` reads all of it."""
 
     task: str
     strategy: Named
@@ -62,7 +62,7 @@ class KernelsRecord(TypedDict):
 
 
 class SourceRecord(TypedDict):
-    """See `manyhands.experiment.source`."""
+    """See `manyhands.trainer.source`."""
 
     manyhands: str
     revisions: NotRequired[list[int]]
@@ -74,7 +74,7 @@ class SourceRecord(TypedDict):
 
 
 class MetricRecord(TypedDict):
-    """See `manyhands.measures.Measure`."""
+    """See `manyhands.utils.measures.Measure`."""
 
     name: str
     higher_is_better: bool
@@ -132,7 +132,7 @@ class SchedulerRecord(TypedDict):
 
 
 class UnderstoodRecord(TypedDict):
-    """See `manyhands.experiment.understood`."""
+    """See `manyhands.trainer.understood`."""
 
     samples: SamplesRecord | None
     environment: EnvironmentRecord | None

@@ -14,9 +14,9 @@ from math import ceil, sqrt
 from pathlib import Path
 from typing import Any, Literal
 
-from manyhands.config.json_files import Json, check_type
-from manyhands.errors import UserError
 from manyhands.runs.format import FORMAT, Formatted
+from manyhands.utils.config.json_files import Json, check_type
+from manyhands.utils.errors import UserError
 
 Kind = Literal["run", "partition", "checkpoint", "study", "profile", "benchmark", "prediction", "plan", "advice"]
 Step = Callable[[Json], Json]

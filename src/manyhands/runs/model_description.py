@@ -5,13 +5,13 @@ from typing import NotRequired, TypedDict
 
 import torch
 
-from manyhands.bounds import Count, Finite, Positive
-from manyhands.config.json_files import read_json
-from manyhands.errors import UserError
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.names import names_data
 from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.task import Samples, Task
+from manyhands.utils.bounds import Count, Finite, Positive
+from manyhands.utils.config.json_files import read_json
+from manyhands.utils.errors import UserError
 
 DESCRIPTION = "model.json"
 

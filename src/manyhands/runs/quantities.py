@@ -1,7 +1,7 @@
 """The numbers of an evaluation under one name each, for charts, tidy tables and data frames."""
 
-from manyhands.config.json_files import Json
 from manyhands.runs.files import finite
+from manyhands.utils.config.json_files import Json
 
 PLACES = ("seconds", "completed", "round", "step", "epoch", "samples", "environment_steps", "bytes")
 """the fields of a row that say how far the run is"""

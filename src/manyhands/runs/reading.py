@@ -13,9 +13,6 @@ from heapq import merge
 from pathlib import Path, PurePosixPath
 from pkgutil import resolve_name
 
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
-from manyhands.measures import ACCURACY, Measure, headline_of
 from manyhands.nodes import trace
 from manyhands.runs.files import (
     check_episode,
@@ -34,7 +31,10 @@ from manyhands.runs.files import (
 )
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WORKERS, read_record
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
-from manyhands.system.files import LocalPath
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, Measure, headline_of
+from manyhands.utils.system.files import LocalPath
 
 _AS_HTML = "manyhands.report.notebook:run_html"
 _AS_SENTENCE = "manyhands.report.notebook:run_sentence"
@@ -58,7 +58,7 @@ class RunView:
     history: list[Json]
     """one row per evaluation; quantities that are missing or not finite numbers are None"""
     clients: list[Json]
-    """a further row per evaluation if the strategy has rounds, see `manyhands.experiment.recorder.Clients.row`"""
+    """a further row per evaluation if the strategy has rounds, see `manyhands.trainer.recorder.Clients.row`"""
     worker_losses: list[Json]
     """a further row per evaluation in other runs with several workers: their mean training losses since the last"""
     ledger: Json | None
@@ -199,7 +199,7 @@ class RunView:
 
     @property
     def mesh(self) -> tuple[int, int, int]:
-        """The number of workers along the axes data, pipeline and tensor (`manyhands.training.mesh`)."""
+        """The number of workers along the axes data, pipeline and tensor (`manyhands.learner.mesh`)."""
         sizes = dict(re.findall(r"(\w+)=(\d+)", str(self.facts.get("mesh"))))
         data, pipeline, tensor = (int(sizes.get(axis, 1)) for axis in ("data", "pipeline", "tensor"))
         known = data * pipeline * tensor == self.workers

@@ -15,15 +15,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands import seeds
+from manyhands.learner.learner import Learner
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.model_description import DESCRIPTION, save_description
 from manyhands.runs.tensor_file import pieces
-from manyhands.system.files import when_closed
 from manyhands.tasks.schema import SCHEMA
 from manyhands.tasks.task import Task
 from manyhands.tasks.transformers_library import library, name_classes, quietly
-from manyhands.training.learner import Learner
+from manyhands.utils import seeds
+from manyhands.utils.system.files import when_closed
 
 CONFIGS = ("config.json", "adapter_config.json")
 BASE = "base"

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, variance
 
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 
 LEVEL = 0.05
 """probability of calling two methods equivalent although they differ by the margin"""

@@ -6,9 +6,9 @@ from math import sqrt
 from statistics import fmean
 from typing import Literal
 
-from manyhands.config.json_files import Json
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, bytes_per_worker, final, is_validated, staleness
+from manyhands.utils.config.json_files import Json
 
 TOLERANCE = 0.2
 """how far a time to a target may be from the true one, as a share of that"""

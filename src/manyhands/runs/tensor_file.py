@@ -14,8 +14,8 @@ from typing import NamedTuple, Self
 import torch
 from torch import Tensor
 
-from manyhands.errors import RunError
-from manyhands.system.paging import windows
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.paging import windows
 
 TYPES = {
     "U64": torch.uint64,

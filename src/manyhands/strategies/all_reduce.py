@@ -4,12 +4,12 @@ from dataclasses import dataclass
 from math import prod
 from typing import TYPE_CHECKING, Literal
 
-from manyhands.config.keywords import OrText
-from manyhands.errors import UserError
 from manyhands.nodes.collectives import Collective, Native
 from manyhands.strategies.base import Strategy, from_options, register
-from manyhands.system.tensors import to_float64
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -2,11 +2,11 @@ from dataclasses import dataclass
 from math import prod
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count, WithinOne
 from manyhands.strategies.base import register
 from manyhands.strategies.impala import Impala
-from manyhands.system.machine_memory import check_memory
 from manyhands.updates.replay import Memory
+from manyhands.utils.bounds import Count, WithinOne
+from manyhands.utils.system.machine_memory import check_memory
 
 if TYPE_CHECKING:
     from manyhands.nodes.message import Tensors

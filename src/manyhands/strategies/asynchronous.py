@@ -4,13 +4,13 @@ from bisect import insort
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import NotNegative
-from manyhands.config.keywords import OrText
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.cohort import Uniform
 from manyhands.strategies.federated import Federated
+from manyhands.utils.bounds import NotNegative
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

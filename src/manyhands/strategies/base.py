@@ -5,16 +5,16 @@ from dataclasses import dataclass
 from math import ceil
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast
 
-from manyhands.bounds import LARGEST
-from manyhands.config.keywords import OrText
-from manyhands.config.options import first_line
-from manyhands.config.own_code import is_of_package
-from manyhands.config.values import Component, Family, accept_fields
-from manyhands.errors import UserError
+from manyhands.learner.mesh import Mesh, Ranks
 from manyhands.nodes.calls import Call
 from manyhands.strategies.pipeline_schedules import GPipe, PipelineSchedule
-from manyhands.training.mesh import Mesh, Ranks
 from manyhands.updates.compression import Compression, Uncompressed
+from manyhands.utils.bounds import LARGEST
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.config.options import first_line
+from manyhands.utils.config.own_code import is_of_package
+from manyhands.utils.config.values import Component, Family, accept_fields
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -188,7 +188,7 @@ class Strategy(Component):
     def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
         """For options that can make the training diverge: the largest values that are safe.
 
-        ``shapes``: the shapes of the layers. `manyhands.experiment.stability` warns of larger values.
+        ``shapes``: the shapes of the layers. `manyhands.trainer.stability` warns of larger values.
         """
         return {}
 

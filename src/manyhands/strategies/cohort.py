@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands import seeds
-from manyhands.bounds import NotNegative, Positive, Share
-from manyhands.config.json_files import read_json
-from manyhands.config.text_files import read_text
-from manyhands.config.values import Family, Value
-from manyhands.errors import RunError, UserError
 from manyhands.tasks.plugins import OnlineInterval, tabular
 from manyhands.tasks.suffixes import SUFFIXES
+from manyhands.utils import seeds
+from manyhands.utils.bounds import NotNegative, Positive, Share
+from manyhands.utils.config.json_files import read_json
+from manyhands.utils.config.text_files import read_text
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import RunError, UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 from manyhands.strategies.base import Strategy, register
 
 if TYPE_CHECKING:
+    from manyhands.learner.mesh import Ranks
     from manyhands.nodes.node import Node
-    from manyhands.training.mesh import Ranks
 
 
 @register("data-parallel")

@@ -2,8 +2,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Share
 from manyhands.strategies.base import Strategy, from_options, register
+from manyhands.utils.bounds import Share
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

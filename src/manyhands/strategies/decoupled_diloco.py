@@ -4,9 +4,9 @@ from math import ceil
 from operator import add
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import NotNegative, Share
 from manyhands.strategies.base import register
 from manyhands.strategies.diloco import OuterNesterov
+from manyhands.utils.bounds import NotNegative, Share
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

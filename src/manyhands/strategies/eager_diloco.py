@@ -1,10 +1,10 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Positive
-from manyhands.errors import UserError
 from manyhands.strategies.base import register
 from manyhands.strategies.diloco import OuterNesterov
+from manyhands.utils.bounds import Positive
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

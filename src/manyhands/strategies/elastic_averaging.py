@@ -1,8 +1,8 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count, Share
 from manyhands.strategies.base import Strategy, register
+from manyhands.utils.bounds import Count, Share
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout

@@ -1,10 +1,10 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import NotNegative, Share
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.asynchronous import Asynchronous, ClientUpdate
 from manyhands.strategies.base import register
+from manyhands.utils.bounds import NotNegative, Share
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

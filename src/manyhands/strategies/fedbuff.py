@@ -1,12 +1,12 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count, Positive
-from manyhands.config.keywords import OrText
 from manyhands.optim.optimizers import largest_step
 from manyhands.strategies.asynchronous import Asynchronous, ClientUpdate
 from manyhands.strategies.base import register
 from manyhands.updates.aggregation import Aggregation, UniformMean
+from manyhands.utils.bounds import Count, Positive
+from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

@@ -2,13 +2,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Positive
-from manyhands.config.keywords import OrText
+from manyhands.learner.mesh import Ranks
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.federated import Federated
-from manyhands.training.mesh import Ranks
 from manyhands.updates.aggregation import Aggregation, UniformMean
+from manyhands.utils.bounds import Positive
+from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
     from torch import Tensor

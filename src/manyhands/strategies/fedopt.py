@@ -2,12 +2,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands.bounds import Bounds, Decay, Positive
-from manyhands.config.keywords import OrText
-from manyhands.config.values import Family, Value
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
+from manyhands.utils.bounds import Bounds, Decay, Positive
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.config.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor

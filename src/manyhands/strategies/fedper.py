@@ -2,11 +2,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Whole
-from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
+from manyhands.utils.bounds import Whole
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -1,10 +1,10 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Strength
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
+from manyhands.utils.bounds import Strength
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

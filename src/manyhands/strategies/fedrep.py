@@ -1,10 +1,10 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands import limits
-from manyhands.bounds import Bounds, Whole
 from manyhands.strategies.base import register
 from manyhands.strategies.fedper import Personal, last_layers
+from manyhands.utils import limits
+from manyhands.utils.bounds import Bounds, Whole
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout, Ranges

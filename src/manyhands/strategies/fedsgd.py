@@ -2,10 +2,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from math import ceil, log2
 from typing import NamedTuple
 
-from manyhands.config import syntax
+from manyhands.utils.config import syntax
 
 SYMBOLS = {
     "n": "number of workers",

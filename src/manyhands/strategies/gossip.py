@@ -4,14 +4,14 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from manyhands.bounds import Share
-from manyhands.config.keywords import OrText
-from manyhands.errors import UserError
+from manyhands.learner.mesh import Ranks
 from manyhands.strategies.base import Kept, Strategy, register
 from manyhands.strategies.topology import Ring, Topology
-from manyhands.training.mesh import Ranks
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.statistics import join, split
+from manyhands.utils.bounds import Share
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

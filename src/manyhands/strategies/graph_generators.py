@@ -13,8 +13,8 @@ from difflib import get_close_matches
 from types import SimpleNamespace
 from typing import Any
 
-from manyhands import limits
-from manyhands.errors import UserError
+from manyhands.utils import limits
+from manyhands.utils.errors import UserError
 
 Formula = Callable[[Any], float]
 """of a generator's arguments, which have the names that networkx gives them"""

@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from manyhands import limits
-from manyhands.bounds import Count, Whole
-from manyhands.config.keywords import OrText
-from manyhands.errors import UserError
 from manyhands.strategies.graph_generators import generate
 from manyhands.strategies.topology import TOPOLOGIES, Topology
+from manyhands.utils import limits
+from manyhands.utils.bounds import Count, Whole
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.errors import UserError
 
 Arc = tuple[int, int]
 """a directed edge: from worker, to worker"""

@@ -2,10 +2,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
-from manyhands.bounds import Count
 from manyhands.strategies.base import Strategy, from_options, register
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.statistics import join
+from manyhands.utils.bounds import Count
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -1,11 +1,11 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Positive, Strength
-from manyhands.errors import UserError
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
+from manyhands.utils.bounds import Positive, Strength
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout

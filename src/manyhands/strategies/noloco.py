@@ -2,10 +2,10 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands import seeds
-from manyhands.bounds import Decay, Positive
 from manyhands.strategies.base import register
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.utils import seeds
+from manyhands.utils.bounds import Decay, Positive
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

@@ -2,20 +2,20 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count
-from manyhands.config.keywords import OrText
-from manyhands.errors import UserError
+from manyhands.learner.mesh import Mesh
 from manyhands.strategies.base import DividedModel, register
 from manyhands.strategies.pipeline_schedules import OneForwardOneBackward, PipelineSchedule
 from manyhands.strategies.tensor_parallel import backward, forward
-from manyhands.training.mesh import Mesh
+from manyhands.utils.bounds import Count
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from manyhands.learner.parallel.stage import Of
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
-    from manyhands.training.parallel.stage import Of
 
 
 @register("pipeline")

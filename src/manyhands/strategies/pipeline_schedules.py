@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Literal, NamedTuple
 
-from manyhands.bounds import Count
-from manyhands.config.values import Family, Value
+from manyhands.utils.bounds import Count
+from manyhands.utils.config.values import Family, Value
 
 Pass = Literal["F", "B", "W"]
 """F: forward; B: backward; W: gradient of the weights, if B computes only the gradient of the inputs"""

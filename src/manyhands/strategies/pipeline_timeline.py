@@ -7,10 +7,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
-from manyhands.bounds import Bounds, check_bounds
-from manyhands.config.own_code import errors_name_the_line
-from manyhands.errors import UserError
 from manyhands.strategies.pipeline_schedules import Move, PipelineSchedule
+from manyhands.utils.bounds import Bounds, check_bounds
+from manyhands.utils.config.own_code import errors_name_the_line
+from manyhands.utils.errors import UserError
 
 MOST = 100_000
 """limit for the forward passes of all workers together; this many take about two seconds"""

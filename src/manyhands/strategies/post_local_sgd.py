@@ -3,9 +3,9 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import WithinOne
 from manyhands.strategies.base import register
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.utils.bounds import WithinOne
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout

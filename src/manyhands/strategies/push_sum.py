@@ -2,11 +2,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.config.keywords import OrText
+from manyhands.learner.mesh import Ranks
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.gossip import Decentralised
 from manyhands.strategies.topology import OnePeerExponential, Topology
-from manyhands.training.mesh import Ranks
+from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

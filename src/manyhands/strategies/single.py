@@ -1,13 +1,13 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.errors import UserError
 from manyhands.strategies.base import Strategy, register
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
+    from manyhands.learner.mesh import Ranks
     from manyhands.nodes.node import Node
-    from manyhands.training.mesh import Ranks
 
 
 @register("single")

@@ -1,9 +1,9 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Decay, Positive
 from manyhands.strategies.base import register
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.utils.bounds import Decay, Positive
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

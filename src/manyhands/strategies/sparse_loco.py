@@ -1,12 +1,12 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Positive, WithinOne
-from manyhands.config.keywords import OrText
 from manyhands.strategies.base import register
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.updates.blocks import BlockTopK, check_mean_over
 from manyhands.updates.compression import Compression, MeanOver
+from manyhands.utils.bounds import Positive, WithinOne
+from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

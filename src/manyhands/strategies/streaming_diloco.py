@@ -1,10 +1,10 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.bounds import Count, Whole, WithinOne
-from manyhands.errors import UserError
 from manyhands.strategies.base import register
 from manyhands.strategies.diloco import OuterNesterov
+from manyhands.utils.bounds import Count, Whole, WithinOne
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout

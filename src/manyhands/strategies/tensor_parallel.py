@@ -1,17 +1,17 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.errors import RunError
+from manyhands.learner.mesh import Mesh
 from manyhands.strategies.base import DividedModel, register
-from manyhands.training.mesh import Mesh
+from manyhands.utils.errors import RunError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from manyhands.learner.parallel.splitting import Chunk, Layer
+    from manyhands.learner.parallel.stage import Of
     from manyhands.nodes.node import Node
     from manyhands.tasks.sampler import Batch
-    from manyhands.training.parallel.splitting import Chunk, Layer
-    from manyhands.training.parallel.stage import Of
 
 
 @register("tensor-parallel")

@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands import limits
-from manyhands.bounds import Whole
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
-from manyhands.system.machine_memory import check_memory
+from manyhands.utils import limits
+from manyhands.utils.bounds import Whole
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.machine_memory import check_memory
 
 T = TypeVar("T")
 Matrix = NDArray[np.float64]

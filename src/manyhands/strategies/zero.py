@@ -2,9 +2,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
-from manyhands.errors import UserError
 from manyhands.strategies.base import DividedModel, from_options, register
 from manyhands.strategies.tensor_parallel import backward, forward
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

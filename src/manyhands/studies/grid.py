@@ -8,18 +8,18 @@ from math import isfinite, log
 from pathlib import Path
 from typing import Any, Literal
 
-from manyhands.config.json_files import flatten
-from manyhands.config.own_code import errors_name_the_line, run_file
-from manyhands.config.values import write
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
-from manyhands.experiment.specification import Specification
+from manyhands.learner.lora import Lora
+from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.runs.format import TrialRecord
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.tasks.partition import Iid, Partition
-from manyhands.training.lora import Lora
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import flatten
+from manyhands.utils.config.own_code import errors_name_the_line, run_file
+from manyhands.utils.config.values import write
+from manyhands.utils.errors import UserError
 
 FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.104, evaluate_every=0.25)
 """What the runs of ``manyhands compare`` without options have in common.
@@ -283,11 +283,11 @@ def all_strategies() -> tuple[Strategy, ...]:
 
 def strategies_for(task: str) -> tuple[Strategy, ...]:
     """All strategies that work with the model of this task. For example, MOON needs a model with hidden layers."""
-    from manyhands.experiment.checks import check_division, check_task
-    from manyhands.experiment.experiment import Experiment
     from manyhands.nodes.layout import Layout
     from manyhands.tasks.registry import outline_task
     from manyhands.tasks.shapes import without_weights
+    from manyhands.trainer.checks import check_division, check_task
+    from manyhands.trainer.experiment import Experiment
 
     outline = outline_task(task)
     layout = Layout.of(without_weights(outline.model))

@@ -14,13 +14,13 @@ from typing import Any
 
 import torch
 
-from manyhands.config.json_files import Json
-from manyhands.errors import RunError
-from manyhands.system import terminal
-from manyhands.system.cores import available_cores, own_cores
-from manyhands.system.forks import fork, interrupt, portable, stand_apart, why_no_fork
-from manyhands.system.machine_memory import free_memory
 from manyhands.trainer.callback import Callback, Observer, Row, RunProgress, as_callback
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import RunError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.cores import available_cores, own_cores
+from manyhands.utils.system.forks import fork, interrupt, portable, stand_apart, why_no_fork
+from manyhands.utils.system.machine_memory import free_memory
 
 MEMORY = 2**30
 """bytes that should be free for each run"""

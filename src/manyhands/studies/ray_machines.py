@@ -9,7 +9,7 @@ import ray
 from ray.exceptions import RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from manyhands.system.ray_cluster import connected
+from manyhands.plugins.ray.connection import connected
 
 
 def run_everywhere(argv: Sequence[str]) -> list[str]:

@@ -20,13 +20,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Literal
 
-from manyhands.config.json_files import read_json
-from manyhands.config.own_code import errors_name_the_line, run_file
-from manyhands.errors import UserError
 from manyhands.runs.folder import disk_errors
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.studies.grid import StudyPlan, load_study
+from manyhands.utils.config.json_files import read_json
+from manyhands.utils.config.own_code import errors_name_the_line, run_file
+from manyhands.utils.errors import UserError
 
 FOLDER = next(
     folder

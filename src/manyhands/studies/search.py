@@ -7,11 +7,11 @@ from itertools import pairwise
 from math import ceil, sqrt
 from typing import Any
 
-from manyhands.config.lists import Lists, changed, combinations, names_of
-from manyhands.config.values import perhaps
-from manyhands.errors import UserError
-from manyhands.experiment.specification import Specification
 from manyhands.studies.grid import Tuning, distinct
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.lists import Lists, changed, combinations, names_of
+from manyhands.utils.config.values import perhaps
+from manyhands.utils.errors import UserError
 
 TUNABLE = ("lr", "lr-scaling", "schedule", "warm-up", "batch-size", "accumulate", "augment", "optimizer")
 """how a method learns; other options set the problem, the budget or the machine, so no method may choose them"""

@@ -11,23 +11,23 @@ from typing import Any, Protocol
 
 from manyhands import lab
 from manyhands._compat.legacy import Legacy
-from manyhands.errors import BusyError, RunError, UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.source import fingerprint_of, own_changes
-from manyhands.experiment.specification import Specification, with_defaults
+from manyhands.plugins.tabular.model import TableModel
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
 from manyhands.runs.format import StudyRecord, identity, timestamp, without_memory
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
-from manyhands.system import terminal
-from manyhands.system.capacity import most_processes
 from manyhands.tasks.names import plain_name
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task
-from manyhands.tasks.tables.model import TableModel
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.source import fingerprint_of, own_changes
+from manyhands.trainer.specification import Specification, with_defaults
+from manyhands.utils.errors import BusyError, RunError, UserError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.capacity import most_processes
 
 Retime = Callable[[RunFolder, Simulated, Task, Path], None]
 """writes a finished run, with its times on the network of a cluster, into a new folder; may raise UserError"""
@@ -57,7 +57,7 @@ def run_study(
     Several commands can do this at the same time, also on several machines that share the folder. Each computes runs on
     which no other command is working. If one is killed, the others take over its runs.
 
-    A run is known by its content: its specification, and its data and code (`manyhands.experiment.source`). Finished
+    A run is known by its content: its specification, and its data and code (`manyhands.trainer.source`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
     again if a fix of manyhands concerns it (`manyhands._compat.revisions`). Runs that no longer belong to the study
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.

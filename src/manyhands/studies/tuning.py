@@ -8,9 +8,6 @@ from itertools import chain, count
 from math import inf
 from pathlib import Path
 
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import FromTask
 from manyhands.runs import reading
 from manyhands.runs.folder import TUNING, RunFolder
@@ -19,6 +16,9 @@ from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.studies.grid import ScoredOn, StudyPlan, Tuning, differences, distinct, with_seeds
 from manyhands.tasks.metrics import require_direction
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
 
 SEED = 100
 """of the trials; if the study uses it too, the next free one"""

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from manyhands.errors import UserError
-from manyhands.system.tensors import to_device
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import to_device
 
 Collate = Callable[[list[Any]], Any]
 """makes a batch from a list of items, as the ``collate_fn`` of a DataLoader does"""

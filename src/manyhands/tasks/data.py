@@ -16,16 +16,16 @@ import torch
 from torch import Tensor
 from torch.utils import data as torch_data
 
-from manyhands import seeds
-from manyhands.config.own_code import in_one_line
-from manyhands.errors import UserError
-from manyhands.system import terminal
-from manyhands.system.machine_memory import check_memory
 from manyhands.tasks.batches import TARGETS, Collate, is_flat, leaves, target_key, tensors_in
 from manyhands.tasks.frames import FrameConverter, Tables, has_frame, is_frame
 from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.plugins import tabular
 from manyhands.tasks.sources import Columns, Indices, Items, Samples, Source, as_tensor, digest_of, listed_labels
+from manyhands.utils import seeds
+from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.machine_memory import check_memory
 
 
 @dataclass(frozen=True)

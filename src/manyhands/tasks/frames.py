@@ -8,8 +8,8 @@ from typing import Any, Self
 
 from torch import nn
 
-from manyhands.errors import UserError
 from manyhands.tasks.schema import Encoding, Schema
+from manyhands.utils.errors import UserError
 
 
 def is_frame(data: Any) -> bool:

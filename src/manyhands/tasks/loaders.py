@@ -7,9 +7,9 @@ from typing import Any, Self
 import numpy as np
 from torch.utils import data as torch_data
 
-from manyhands.errors import UserError
 from manyhands.tasks.sampler import Drawing
 from manyhands.tasks.sources import Indices, digest_of
+from manyhands.utils.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands.config.own_code import name_of_class
-from manyhands.config.unstated import is_unstated, unstated
-from manyhands.errors import UserError
-from manyhands.measures import Measure
+from manyhands.utils.config.own_code import name_of_class
+from manyhands.utils.config.unstated import is_unstated, unstated
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import Measure
 
 PerSample = Callable[[Any, Tensor], Tensor]
 """Compares the outputs of a model with the targets of a batch [b, …], and returns one number per sample, [b]."""

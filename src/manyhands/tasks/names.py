@@ -6,10 +6,10 @@ Nothing here imports torch.
 import os
 import re
 
-from manyhands.config.own_code import DRIVE, file_of
-from manyhands.errors import UserError
 from manyhands.tasks.plugins import tabular, zoo
 from manyhands.tasks.suffixes import COMPRESSIONS, SUFFIXES
+from manyhands.utils.config.own_code import DRIVE, file_of
+from manyhands.utils.errors import UserError
 
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in environments; ``gym:NAME`` is one of Gymnasium"""

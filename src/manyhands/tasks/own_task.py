@@ -3,9 +3,9 @@
 from dataclasses import replace
 from pathlib import Path
 
-from manyhands.config.own_code import errors_name_the_line, file_of, run_file
-from manyhands.errors import UserError
 from manyhands.tasks.task import Task
+from manyhands.utils.config.own_code import errors_name_the_line, file_of, run_file
+from manyhands.utils.errors import UserError
 
 
 def load_own_task(name: str, data_dir: Path | None) -> Task:

@@ -8,10 +8,10 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from manyhands import seeds
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.sources import Source, as_tensor
+from manyhands.utils import seeds
 
 
 class Pairs(NamedTuple):

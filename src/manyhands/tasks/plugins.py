@@ -71,12 +71,12 @@ class Tabular(ABC):
 @cache
 def zoo() -> Zoo:
     """The plug-in with the built-in datasets and models."""
-    plugin: Zoo = resolve_name("manyhands.tasks.datasets.built_in:BuiltInZoo")()
+    plugin: Zoo = resolve_name("manyhands.plugins.zoo.datasets.built_in:BuiltInZoo")()
     return plugin
 
 
 @cache
 def tabular() -> Tabular:
     """The plug-in that reads tables."""
-    plugin: Tabular = resolve_name("manyhands.tasks.tables.plugin:TabularPlugin")()
+    plugin: Tabular = resolve_name("manyhands.plugins.tabular.plugin:TabularPlugin")()
     return plugin

@@ -1,4 +1,4 @@
-"""What profiling a task has observed (`manyhands.training.inspection`): plain values, which never change."""
+"""What profiling a task has observed (`manyhands.learner.inspection`): plain values, which never change."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

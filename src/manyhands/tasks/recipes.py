@@ -4,11 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import ceil
 
-from manyhands.errors import UserError
 from manyhands.optim.optimizers import SGD, Muon, Optimizer
 from manyhands.optim.schedule import Linear, Schedule
 from manyhands.tasks.names import parse_name
 from manyhands.tasks.plugins import zoo
+from manyhands.utils.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,8 +27,8 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
-from manyhands.errors import UserError
 from manyhands.tasks import names
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -51,15 +51,15 @@ class TaskKind:
 KINDS = (
     TaskKind(  # reviews.csv/hf:distilbert/distilgpt2
         matches=names.is_fine_tuning,
-        load="manyhands.tasks.datasets.fine_tuning:load_fine_tuning_task",
+        load="manyhands.plugins.zoo.datasets.fine_tuning:load_fine_tuning_task",
     ),
     TaskKind(  # patients.csv/mlp
         matches=names.is_table,
-        load="manyhands.tasks.tables.task:load_table_task",
+        load="manyhands.plugins.tabular.task:load_table_task",
     ),
     TaskKind(  # hf:ylecun/mnist/lenet5, or a folder of images or texts
         matches=names.names_data,
-        load="manyhands.tasks.datasets.hub:load_hub_task",
+        load="manyhands.plugins.zoo.datasets.hub:load_hub_task",
     ),
     TaskKind(  # mine.py:task
         matches=names.is_own_code,
@@ -67,13 +67,13 @@ KINDS = (
     ),
     TaskKind(  # cartpole/mlp
         matches=names.acts,
-        load="manyhands.tasks.acting.task:load_environment_task",
+        load="manyhands.plugins.rl.task:load_environment_task",
     ),
     TaskKind(  # mnist/cnn; it also reports unknown names
         matches=lambda name: True,
-        load="manyhands.tasks.datasets.built_in:load_built_in",
-        outline="manyhands.tasks.datasets.built_in:outline_built_in",
-        augment="manyhands.tasks.datasets.built_in:augment_built_in",
+        load="manyhands.plugins.zoo.datasets.built_in:load_built_in",
+        outline="manyhands.plugins.zoo.datasets.built_in:outline_built_in",
+        augment="manyhands.plugins.zoo.datasets.built_in:augment_built_in",
     ),
 )
 """the first kind that matches a name loads it"""

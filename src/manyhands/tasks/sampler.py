@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from torch import Tensor
 
-from manyhands import seeds
 from manyhands.optim.schedule import Tick
+from manyhands.utils import seeds
 
 if TYPE_CHECKING:
     from manyhands.optim.loss_scaling import LossScaler

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal, NotRequired, Self, TypedDict
 
-from manyhands.bounds import Bounds
-from manyhands.config.json_files import Json, check_type, read_json
-from manyhands.errors import UserError
 from manyhands.tasks.spelling import listed, tidy
+from manyhands.utils.bounds import Bounds
+from manyhands.utils.config.json_files import Json, check_type, read_json
+from manyhands.utils.errors import UserError
 
 SCHEMA = "schema.json"
 """the name of the file beside a model"""

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
-from manyhands import seeds
+from manyhands.utils import seeds
 
 M = TypeVar("M", bound=nn.Module)
 

@@ -14,11 +14,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands import seeds
-from manyhands.config.own_code import in_one_line
-from manyhands.errors import UserError
-from manyhands.system import terminal
-from manyhands.system.tensors import bytes_of, to_device
 from manyhands.tasks.batches import (
     Collate,
     are_classes,
@@ -30,6 +25,11 @@ from manyhands.tasks.batches import (
     target_key,
     targets_of,
 )
+from manyhands.utils import seeds
+from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.tensors import bytes_of, to_device
 
 Indices = NDArray[np.int64]
 

@@ -12,11 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands import seeds
-from manyhands.errors import UserError
-from manyhands.measures import ACCURACY, LOSS, Measure
 from manyhands.optim.optimizers import Optimizer
-from manyhands.system.tensors import to_device
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
 from manyhands.tasks.data import Conversion, DataPart, ItemStream
 from manyhands.tasks.frames import Tables
@@ -29,6 +25,10 @@ from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.shapes import copy_of, without_weights
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
+from manyhands.utils import seeds
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, LOSS, Measure
+from manyhands.utils.system.tensors import to_device
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 

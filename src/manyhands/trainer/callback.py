@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from manyhands.config.json_files import Json
+from manyhands.utils.config.json_files import Json
 
 Row = dict[str, Any]
 """one evaluation, as a line of ``history.jsonl`` or ``early.jsonl`` has it"""

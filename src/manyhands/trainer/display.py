@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from math import nan
 
-from manyhands.config.json_files import Json
-from manyhands.measures import ACCURACY, headline_of
 from manyhands.runs.briefing import Briefing
-from manyhands.system import terminal
-from manyhands.system.terminal import Bar
 from manyhands.trainer.callback import Callback, Row, RunProgress
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import ACCURACY, headline_of
+from manyhands.utils.system import terminal
+from manyhands.utils.system.terminal import Bar
 
 
 class SummaryCallback(Callback):

@@ -8,24 +8,24 @@ from pkgutil import resolve_name
 from typing import Self
 
 from manyhands._compat.legacy import Legacy
-from manyhands.config.json_files import Json
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated, Sites
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.members import as_happened
-from manyhands.experiment.record_privacy import record_privacy
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import Crash
-from manyhands.preparation import prepare
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
 from manyhands.runs.migrations import changed_messages
 from manyhands.strategies.federated import Federated
-from manyhands.system import terminal
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated, Sites
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.members import as_happened
+from manyhands.trainer.preparation import prepare
+from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.run_record import command_for, stored_specification
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
 
-PREPARE_FOR_SITES = "manyhands.clusters.sites.replay:prepare_replay"
+PREPARE_FOR_SITES = "manyhands.plugins.sites.replay:prepare_replay"
 
 
 @dataclass(frozen=True, kw_only=True)

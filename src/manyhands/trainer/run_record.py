@@ -8,19 +8,19 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.config.json_files import Json, flatten
-from manyhands.errors import UserError
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification, own_code, read_specification, with_defaults
-from manyhands.experiment.stability import warnings
-from manyhands.experiment.understood import understood
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
-from manyhands.system.device import read_device
-from manyhands.system.paging import paged
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification, own_code, read_specification, with_defaults
+from manyhands.trainer.stability import warnings
+from manyhands.trainer.understood import understood
+from manyhands.utils.config.json_files import Json, flatten
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.device import read_device
+from manyhands.utils.system.paging import paged
 
 
 def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, path: Path) -> Json:

@@ -8,27 +8,27 @@ from dataclasses import replace
 from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
-from manyhands.clusters.backend import Backend, backend_of
-from manyhands.errors import LateChange, RunError, UserError
-from manyhands.experiment import checks
-from manyhands.experiment.beginning import Beginning
-from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.source import fingerprint_of, own_changes
-from manyhands.experiment.specification import Specification
-from manyhands.experiment.understood import understood
-from manyhands.experiment.writer import Run
-from manyhands.preparation import prepare
 from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import RunFolder, Stage, new_run_path, require_task
 from manyhands.runs.reading import RunPath
-from manyhands.system import jupyter, launcher, terminal
-from manyhands.system.paging import paged
 from manyhands.tasks.task import Task
+from manyhands.trainer import checks
+from manyhands.trainer.backend import Backend, backend_of
+from manyhands.trainer.beginning import Beginning
 from manyhands.trainer.callback import Observer
+from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.preparation import prepare
 from manyhands.trainer.run_record import changed_options, describe_run, with_chosen_hardware
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.source import fingerprint_of, own_changes
+from manyhands.trainer.specification import Specification
+from manyhands.trainer.understood import understood
+from manyhands.trainer.writer import Run
+from manyhands.utils.errors import LateChange, RunError, UserError
+from manyhands.utils.system import jupyter, launcher, terminal
+from manyhands.utils.system.paging import paged
 
 
 class Trainer:

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from math import ceil, floor, log2
 from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
 
-from manyhands import limits, seeds
-from manyhands.bounds import Bounds, Count, Positive, Whole
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
-from manyhands.system.tensors import to_float64
 from manyhands.updates.statistics import join, split
+from manyhands.utils import limits, seeds
+from manyhands.utils.bounds import Bounds, Count, Positive, Whole
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

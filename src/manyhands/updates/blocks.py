@@ -6,9 +6,9 @@ from functools import lru_cache
 from math import pi, prod
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from manyhands.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, Compression, MeanOver, Sparse, Stream
 from manyhands.updates.quantisation import as_bytes, as_floats, pack, unpack
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     import torch

@@ -11,10 +11,10 @@ from math import prod
 from statistics import NormalDist
 from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
 
-from manyhands import seeds
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
-from manyhands.system.tensors import to_device
+from manyhands.utils import seeds
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import to_device
 
 if TYPE_CHECKING:
     import torch

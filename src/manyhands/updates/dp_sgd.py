@@ -8,10 +8,10 @@ from functools import cache
 from importlib.util import find_spec
 from typing import Annotated, Any, NamedTuple
 
-from manyhands.bounds import Bounds
-from manyhands.errors import UserError
-from manyhands.system import packages
 from manyhands.updates.privacy import PRIVACIES, Privacy
+from manyhands.utils.bounds import Bounds
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import packages
 
 ORDERS = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 64), 96, 128, 256, 512, 1024)
 """of the Rényi divergence: those of Opacus, and larger ones for a small ε"""

@@ -6,9 +6,9 @@ from functools import lru_cache
 from math import isqrt, prod
 from typing import TYPE_CHECKING, NamedTuple
 
-from manyhands.bounds import Count
-from manyhands.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, AllCombine, AllReduce, Compression, Stream
+from manyhands.utils.bounds import Count
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

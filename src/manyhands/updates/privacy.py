@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple
 
 import numpy as np
 
-from manyhands import seeds
-from manyhands.bounds import Bounds, Positive
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
-from manyhands.system.tensors import to_float64
+from manyhands.utils import seeds
+from manyhands.utils.bounds import Bounds, Positive
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

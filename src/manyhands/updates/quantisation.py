@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from math import pi, sqrt
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands import limits
-from manyhands.bounds import Bounds
 from manyhands.updates.compression import COMPRESSIONS, AllCombine, AllReduce, Compression, Stream
+from manyhands.utils import limits
+from manyhands.utils.bounds import Bounds
 
 if TYPE_CHECKING:
     import torch

@@ -13,7 +13,7 @@ from proc import alive
 
 from manyhands.clusters.emulated_hosts import cleanup
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups, Hierarchy, check_cpus, find_hierarchies, quota
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 from waiting import until
 
 pytestmark = pytest.mark.linux

@@ -9,9 +9,9 @@ import pytest
 from manyhands import lab
 from manyhands.clusters.emulated_hosts import counters
 from manyhands.clusters.emulated_hosts.counters import Counters, Meter, Unreadable, own_interface, read_counters
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
 
 SAMPLE = """Inter-|   Receive                            |  Transmit
  face |bytes packets errs drop fifo frame compressed multicast|bytes packets errs drop fifo colls carrier compressed

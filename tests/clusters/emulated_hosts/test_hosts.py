@@ -22,11 +22,11 @@ from manyhands.clusters.emulated_hosts.hosts import Hosts, bucket, check_machine
 from manyhands.clusters.processes.backend import TorchrunBackend
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import RATES, Processes, check_rate
-from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
+from manyhands.trainer.cluster import RATES, Processes, check_rate
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 from waiting import until
 
 pytestmark = pytest.mark.linux

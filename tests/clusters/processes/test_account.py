@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from manyhands.clusters.processes import account as module
 from manyhands.clusters.processes.account import Stopwatch, Timer, Transfer
 from manyhands.nodes.ledger import NodeAccount
-from manyhands.system.device import CPU
+from manyhands.utils.system.device import CPU
 
 METER: Any = SimpleNamespace(start=lambda: None, stop=lambda: None)
 

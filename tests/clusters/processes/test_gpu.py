@@ -13,11 +13,11 @@ from torch import Tensor
 from emulated_gpu import faults, turn_on
 from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.experiment.cluster import Processes, Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -21,15 +21,15 @@ from manyhands import lab
 from manyhands.clusters.processes.backend import TorchrunBackend
 from manyhands.clusters.processes.heartbeat import Monitor
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.faults import FAULTS
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.strategies import FedAvg, LocalSGD, ParameterServer, Strategy, parse_strategy
-from manyhands.system.network import loopback_interface
-from manyhands.system.processes import is_computing
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system.network import loopback_interface
+from manyhands.utils.system.processes import is_computing
 from waiting import until
 
 

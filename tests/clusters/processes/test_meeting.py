@@ -12,8 +12,8 @@ from torch.distributed import Store, TCPStore
 
 from manyhands.clusters.processes import meeting
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import RunError, UserError
-from manyhands.system import network
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import network
 from waiting import PATIENCE, until
 
 

@@ -16,12 +16,12 @@ from manyhands.clusters.processes import connected_node as node_module
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import Header, Kind
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
+from manyhands.learner.loss import Objective
 from manyhands.nodes.node import Node
 from manyhands.strategies import LocalSGD
-from manyhands.training.loss import Objective
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
 
 CALLS: dict[str, Callable[[ProcessNode], Awaitable[Any]]] = {
     "_gradient": lambda node: node.gradient(node.next_batch()),

@@ -14,11 +14,11 @@ import pytest
 from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.specification import Specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
 
 OPTIONS = Processes(threads=1)
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import torch
 from safetensors.torch import load_file
 from manyhands import Processes, Simulated, Specification, Strategy, Task, register, train
-from manyhands.bounds import Share
-from manyhands.errors import UserError
+from manyhands.utils.bounds import Share
+from manyhands.utils.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, Uncompressed
 
 open("imports", "a").write("x")

@@ -19,10 +19,10 @@ from safetensors.torch import load_file
 
 import forked
 from manyhands import lab
-from manyhands.experiment.specification import Specification, read_specification
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import LocalSGD
-from manyhands.system import network
+from manyhands.trainer.specification import Specification, read_specification
+from manyhands.utils.system import network
 from waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]

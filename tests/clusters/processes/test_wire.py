@@ -24,7 +24,7 @@ from manyhands.clusters.processes.wire import (
     _describe,
     _encode,
 )
-from manyhands.system.network import loopback_interface
+from manyhands.utils.system.network import loopback_interface
 
 LIMIT = timedelta(seconds=120)
 ECHO = """

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
-from manyhands.experiment.cluster import Simulated
+from manyhands.trainer.cluster import Simulated
 
 
 def clockwork(folder: Path, rendezvous: bool = False, **options: Any) -> Simulated:

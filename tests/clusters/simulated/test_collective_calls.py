@@ -9,9 +9,9 @@ from scripted import Scripted, simulate
 from torch import Tensor
 
 from manyhands.clusters.simulated.collective_calls import Parcel, schedule
-from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.collectives import COLLECTIVES, Collective, Native
 from manyhands.nodes.node import Node
+from manyhands.trainer.cluster import Simulated
 
 OWN = [kind() for name, kind in COLLECTIVES.items() if name != "native"]
 RING = COLLECTIVES.parse("ring")

@@ -12,11 +12,11 @@ from scripted import Scripted, simulate
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile, TransferCosts, packets
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce
 from manyhands.strategies.base import parse_strategy
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 NOMINAL = DeviceProfile.load("nominal")
 SEND, RECEIVE, LATENCY, NETWORK = 2e-3, 3e-3, 5e-3, 1e-3

@@ -17,13 +17,13 @@ from scripted import make_task, simulate
 
 from manyhands import lab
 from manyhands.clusters.simulated.backend import SimulatedBackend
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.node import Node
 from manyhands.strategies import FedAvg, Strategy, parse_strategy
 from manyhands.strategies.cohort import COHORTS
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
+from manyhands.utils.errors import RunError, UserError
 
 SLOW = ("1:10",)
 

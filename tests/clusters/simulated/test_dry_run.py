@@ -12,16 +12,16 @@ from manyhands import lab
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.clusters.simulated.dry_run import dry_run as run_outline
 from manyhands.clusters.simulated.loop import Loop
-from manyhands.errors import RunError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.heterogeneity import UniformFactors
-from manyhands.experiment.specification import Specification
+from manyhands.learner.mesh import Mesh
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import AdamW, Muon
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy, parse_strategy
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.shapes import without_weights
-from manyhands.training.mesh import Mesh
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.heterogeneity import UniformFactors
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError
 
 
 def dry_run(strategy: Strategy, workers: int = 2) -> DryRun:

@@ -21,17 +21,17 @@ from manyhands.cli.main import main
 from manyhands.clusters.simulated.executor import Executor
 from manyhands.clusters.simulated.executor_choice import Choice, choose_executor
 from manyhands.clusters.simulated.helpers import Helper
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.hardware import PLAIN_CPU
-from manyhands.experiment.kernel_choice import Kernels
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD
+from manyhands.plugins.kernels.native import library_file
 from manyhands.strategies import AllReduce, FedAvg, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.training.fast.native import library_file
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.hardware import PLAIN_CPU
+from manyhands.trainer.kernel_choice import Kernels
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
 from waiting import until
 
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux copies processes safely")
@@ -185,7 +185,7 @@ def test_clients_with_little_work_are_computed_one_after_another(
 
 
 def test_eager_pytorch_needs_no_plug_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("manyhands.experiment.kernel_choice.PROVIDER", "absent:Provider")
+    monkeypatch.setattr("manyhands.trainer.kernel_choice.PROVIDER", "absent:Provider")
     monkeypatch.setattr("manyhands.clusters.simulated.dispatch.PROVIDER", "absent:Provider")
     lab.train(specify(rounds=1), task=images(), out=tmp_path)
 

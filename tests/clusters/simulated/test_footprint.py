@@ -20,17 +20,17 @@ from manyhands.cli.main import main
 from manyhands.clusters.simulated import footprint
 from manyhands.clusters.simulated.executor import Executor
 from manyhands.clusters.simulated.footprint import Footprint, plan_memory
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
 from manyhands.optim.optimizers import SGD, AdamW, State
 from manyhands.report.series import collect_series
 from manyhands.runs.reading import RunView, find_runs
 from manyhands.strategies import AllReduce, DiLoCo, FedAvg, Gossip
 from manyhands.strategies.base import Strategy
-from manyhands.system import spill
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import spill
 
 WEIGHTS = 4 * (99 + 1) * 250
 """bytes"""

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from scripted import Scripted, make_task, simulate
 
 from manyhands import lab
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.heterogeneity import HETEROGENEITIES, Even, LogNormal, UniformFactors
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES, Collective
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce, FedAvg
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.heterogeneity import HETEROGENEITIES, Even, LogNormal, UniformFactors
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 
 CLIENTS = 20_000
 

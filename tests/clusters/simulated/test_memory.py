@@ -13,13 +13,13 @@ from torch import Tensor, nn
 
 from manyhands import lab
 from manyhands.clusters.simulated import executor, sharing
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.message import Tensors
 from manyhands.optim.optimizers import AdamW
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

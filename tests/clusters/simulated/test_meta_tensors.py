@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from manyhands.clusters.simulated.meta_tensors import MetaTensor, as_meta
-from manyhands.errors import RunError
+from manyhands.utils.errors import RunError
 
 OPERATIONS: dict[str, Callable[..., Any]] = {
     "arithmetic": lambda a, b: (a - 2 * b) / 3 + a * b**2,

@@ -13,7 +13,7 @@ from oracle import Transfer, deliver, deliveries_on_whole_nanoseconds, fair_rate
 
 from manyhands.clusters.simulated.clock import Clock, EventQueue
 from manyhands.clusters.simulated.network import Flows, Link, Network, max_min_rates, round_ns
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 
 same_100 = settings(derandomize=True, deadline=None, max_examples=100)
 

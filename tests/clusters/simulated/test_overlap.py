@@ -9,9 +9,9 @@ import pytest
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.specification import Specification
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, Use
+from manyhands.utils.errors import UserError
 
 NOMINAL = DeviceProfile.load("nominal")
 

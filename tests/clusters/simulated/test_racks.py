@@ -9,12 +9,12 @@ from clockwork import clockwork
 from scripted import Scripted, make_task, simulate
 
 from manyhands import lab
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.heterogeneity import UniformFactors
-from manyhands.experiment.specification import Specification
 from manyhands.nodes.collectives import COLLECTIVES, Collective
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce, Gossip, ParameterServer, Strategy
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.heterogeneity import UniformFactors
+from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

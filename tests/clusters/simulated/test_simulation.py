@@ -7,11 +7,11 @@ import torch
 from scripted import Scripted, make_task, simulate
 from torch import nn
 
-from manyhands.errors import RunError
-from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce, FedAvg, ParameterServer, Strategy
 from manyhands.strategies.parameter_server import CONSISTENCIES
+from manyhands.trainer.cluster import Simulated
+from manyhands.utils.errors import RunError
 
 
 @pytest.mark.slow

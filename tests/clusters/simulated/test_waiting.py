@@ -8,8 +8,8 @@ import torch
 from clockwork import clockwork
 from scripted import Scripted, make_task, simulate
 
-from manyhands.experiment.cluster import Simulated
 from manyhands.nodes.node import Node
+from manyhands.trainer.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from manyhands.clusters.emulated_hosts import cleanup
 from manyhands.clusters.emulated_hosts.awake import keep_awake
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import PERIOD_NS
+from manyhands.trainer.cluster import PERIOD_NS
+from manyhands.utils.errors import UserError
 
 MIN_CPUS = 0.1
 """the smallest share of a core for a host: the kernel refuses quotas below 1 ms"""

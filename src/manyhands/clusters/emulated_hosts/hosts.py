@@ -24,8 +24,8 @@ from typing import Any
 
 from manyhands.clusters.emulated_hosts import namespaces
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import PACKET_SECONDS, check_count, check_rate
+from manyhands.trainer.cluster import PACKET_SECONDS, check_count, check_rate
+from manyhands.utils.errors import UserError
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.05

@@ -10,7 +10,6 @@ from typing import NoReturn
 
 import torch.distributed as dist
 
-from manyhands.clusters.backend import Backend
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.meeting import Meeting, meet
 from manyhands.clusters.processes.peers import Ending, Peers
@@ -24,16 +23,17 @@ from manyhands.clusters.processes.worker_process import (
     run_node,
     set_threads,
 )
-from manyhands.config.json_files import Json
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.beginning import Beginning
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import PLAIN_CPU, Hardware
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.writer import Run
 from manyhands.nodes.calls import CALLS
 from manyhands.runs.folder import Stage
-from manyhands.system import launcher, signals
+from manyhands.trainer.backend import Backend
+from manyhands.trainer.beginning import Beginning
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import PLAIN_CPU, Hardware
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.writer import Run
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import launcher, signals
 
 
 class ProcessBackend(Backend):

@@ -13,10 +13,10 @@ from manyhands.clusters.processes.ddp import count
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.wire import Abandoned, Exchange, Header, Kind, add_up
+from manyhands.learner.mesh import Axis, Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, Collective, HalfRing, Native, mean_of_parts
 from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.node import Node, Started
-from manyhands.training.mesh import Axis, Ranks
 
 
 @dataclass(eq=False, kw_only=True, repr=False)

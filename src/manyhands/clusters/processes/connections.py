@@ -10,7 +10,7 @@ from torch._C._distributed_c10d import Store
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.clusters.processes.wire import Wire, nccl_groups
-from manyhands.training.mesh import Ranks
+from manyhands.learner.mesh import Ranks
 
 
 class Connections:

@@ -13,13 +13,13 @@ from manyhands.clusters.processes.account import Moment, Timer, Transfer
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import trim_heap
 from manyhands.clusters.processes.wire import expecting
+from manyhands.learner.learner import Learner
+from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import NATIVE, HalfRing, Native
 from manyhands.nodes.node import Node
-from manyhands.system.machine_memory import freeing_at_once
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
-from manyhands.training.learner import Learner
-from manyhands.training.mesh import Ranks
+from manyhands.utils.system.machine_memory import freeing_at_once
 
 
 class Buckets:

@@ -25,7 +25,7 @@ import torch
 import torch.distributed as dist
 
 from manyhands.nodes.where import runs_at
-from manyhands.system.threads import alongside
+from manyhands.utils.system.threads import alongside
 
 FOREVER = timedelta(days=21)
 """about the most that torch takes: it counts milliseconds in 32 bits"""

@@ -8,16 +8,16 @@ from torch import Tensor
 
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import add_up
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.parallel.division import Division
+from manyhands.learner.parallel.hollow import absent
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.single import Single
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
-from manyhands.system.paging import WINDOW, Scratch, windows
-from manyhands.system.spill import rest
-from manyhands.training.parallel.division import Division
-from manyhands.training.parallel.hollow import absent
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.system.paging import WINDOW, Scratch, windows
+from manyhands.utils.system.spill import rest
 
 FORGETFUL = (AllReduce, Pipeline, Single, TensorParallel, Zero)
 """strategies that never read `Node.initial_weights`; their subclasses may"""

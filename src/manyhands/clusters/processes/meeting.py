@@ -20,8 +20,8 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE, notify
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.errors import RunError, UserError
-from manyhands.system import launcher, network
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import launcher, network
 
 LATE = 15
 """a process may arrive this many times the timeout after the others: it may still be downloading the data"""

@@ -28,19 +28,19 @@ from manyhands.clusters.processes.worker_process import (
     train,
 )
 from manyhands.clusters.shipment import Shipment
-from manyhands.config.units import bytes_per_second, nanoseconds
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.checkpoint import Checkpoint
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.members import Members
 from manyhands.runs.folder import ORDER, RunFolder
-from manyhands.system.machine_memory import return_freed_memory
-from manyhands.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
-from manyhands.system.paging import paged
-from manyhands.system.processes import cause_of_end, is_computing, starter, wait_for_any
-from manyhands.system.signals import interrupts_blocked
 from manyhands.trainer.callback import Observer, RunProgress, as_callback
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.members import Members
+from manyhands.utils.config.units import bytes_per_second, nanoseconds
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system.machine_memory import return_freed_memory
+from manyhands.utils.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
+from manyhands.utils.system.paging import paged
+from manyhands.utils.system.processes import cause_of_end, is_computing, starter, wait_for_any
+from manyhands.utils.system.signals import interrupts_blocked
 
 GRACE = 5.0
 """seconds for processes to end by themselves after one has failed"""

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from traceback import walk_stack
 
-from manyhands.config import syntax
+from manyhands.utils.config import syntax
 
 _GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
 

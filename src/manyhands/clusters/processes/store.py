@@ -11,9 +11,9 @@ from typing import Any, Self, TypeVar
 
 from torch._C._distributed_c10d import Store
 
-from manyhands.config.json_files import Json
 from manyhands.nodes.message import NOTHING
 from manyhands.trainer.callback import Callback, RunProgress
+from manyhands.utils.config.json_files import Json
 
 T = TypeVar("T")
 

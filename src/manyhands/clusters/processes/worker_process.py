@@ -26,22 +26,22 @@ from manyhands.clusters.processes.memory import forget_peaks
 from manyhands.clusters.processes.store import ProgressWriter
 from manyhands.clusters.processes.wire import PeerLost
 from manyhands.clusters.shipment import Shipment
-from manyhands.errors import LateChange, RunError, UserError
-from manyhands.experiment.cluster import Processes
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import Hardware, choose_hardware, step_seconds
-from manyhands.experiment.kernel_choice import kernels_for
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
-from manyhands.experiment.writer import Run
 from manyhands.runs.folder import RunFolder
-from manyhands.system import launcher
-from manyhands.system.cores import available_cores
-from manyhands.system.device import read_device
-from manyhands.system.machine_memory import keep_freed_memory
-from manyhands.system.network import LOOPBACK, loopback_interface, store_has_libuv
-from manyhands.system.processes import end_with_parent
-from manyhands.system.signals import ignore_interrupts
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import Hardware, choose_hardware, step_seconds
+from manyhands.trainer.kernel_choice import kernels_for
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.trainer.writer import Run
+from manyhands.utils.errors import LateChange, RunError, UserError
+from manyhands.utils.system import launcher
+from manyhands.utils.system.cores import available_cores
+from manyhands.utils.system.device import read_device
+from manyhands.utils.system.machine_memory import keep_freed_memory
+from manyhands.utils.system.network import LOOPBACK, loopback_interface, store_has_libuv
+from manyhands.utils.system.processes import end_with_parent
+from manyhands.utils.system.signals import ignore_interrupts
 
 BACKEND = "gloo"
 """connects all processes, and takes tensors from the processor's memory; see `wire.nccl_group` for GPUs"""

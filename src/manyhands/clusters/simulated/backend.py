@@ -3,18 +3,18 @@
 import gc
 from collections.abc import Mapping, Sequence
 
-from manyhands.clusters.backend import Backend
 from manyhands.clusters.simulated.executor_choice import choose_executor
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.clusters.simulated.simulation import Simulation
-from manyhands.config.json_files import Json
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import Hardware, choose_hardware
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.writer import Run
 from manyhands.nodes.calls import CALLS
-from manyhands.system.cores import available_cores
+from manyhands.trainer.backend import Backend
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import Hardware, choose_hardware
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.writer import Run
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.system.cores import available_cores
 
 
 class SimulatedBackend(Backend):

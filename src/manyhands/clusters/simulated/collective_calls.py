@@ -14,12 +14,12 @@ from manyhands.clusters.simulated.costs import Costs, traffic
 from manyhands.clusters.simulated.devices import Devices
 from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, mean_of_parts
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
-from manyhands.system.spill import rest
 from manyhands.tasks.sampler import Batch
-from manyhands.training.mesh import Ranks
+from manyhands.utils.system.spill import rest
 
 T = TypeVar("T")
 

@@ -18,11 +18,11 @@ from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
 from manyhands.clusters.simulated.fabric import HOP_SECONDS, Fabric, Tier
 from manyhands.clusters.simulated.network import Channels, Flows, Network, round_ns
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
-from manyhands.config.units import bytes_per_second, nanoseconds
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
+from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
-from manyhands.training.mesh import Ranks
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.utils.config.units import bytes_per_second, nanoseconds
 
 
 @dataclass(frozen=True, kw_only=True)

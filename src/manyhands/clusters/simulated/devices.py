@@ -6,9 +6,9 @@ from math import ceil, floor
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands import seeds
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.experiment.cluster import PERIOD_NS
+from manyhands.trainer.cluster import PERIOD_NS
+from manyhands.utils import seeds
 
 SPELL_NS = 500_000_000
 """for how long a core keeps its speed; measured: correlations of 0.7, 0.5 and 0.4 after 0.1, 0.2 and 0.4 s"""

@@ -16,18 +16,18 @@ from torch import Tensor
 
 from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.queued import QueuedSteps
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.learner import ClientSteps, Learner
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
-from manyhands.training.learner import ClientSteps, Learner
+from manyhands.trainer.runtime import Runtime
 
 T = TypeVar("T")
 
 Submit = Callable[[Callable[[Learner], Any]], Future[Any]]
 """starts a computation in a thread, which calls it with its own learner"""
 
-PROVIDER = "manyhands.training.fast.dispatchers:FastDispatch"
+PROVIDER = "manyhands.plugins.kernels.dispatchers:FastDispatch"
 """the `DispatchProvider` of the kernels' plug-in"""
 GROUPS_PER_THREAD = 4
 """a thread gets several groups of clients, so that all threads finish at about the same time"""

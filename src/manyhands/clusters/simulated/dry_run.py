@@ -15,10 +15,9 @@ from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.outline import DryRuntime
 from manyhands.clusters.simulated.outline import Outline as Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.inspection.examination import profile_of
+from manyhands.learner.learner import Learner
+from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
@@ -27,9 +26,10 @@ from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import Cost
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
-from manyhands.training.inspection.examination import profile_of
-from manyhands.training.learner import Learner
-from manyhands.training.loss import Contrast, Objective
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
 
 TRAFFIC = ("bytes_sent", "bytes_received", "messages_sent", "segments_sent", "segments_received", "to")
 """the fields of a ledger that say what a node sends and receives"""

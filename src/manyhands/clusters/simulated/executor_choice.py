@@ -4,17 +4,17 @@ from dataclasses import dataclass
 from pkgutil import resolve_name
 
 from manyhands.clusters.simulated.dispatch import dispatch_provider
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.record_privacy import record_privacy
-from manyhands.experiment.runtime import Runtime
+from manyhands.learner.reader import holds_open_files
 from manyhands.optim.optimizers import FromTask
-from manyhands.system.cores import available_cores
-from manyhands.system.forks import why_no_fork
 from manyhands.tasks.sources import Items
-from manyhands.training.reader import holds_open_files
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.record_privacy import record_privacy
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.cores import available_cores
+from manyhands.utils.system.forks import why_no_fork
 
-WHY_NO_RAY = "manyhands.system.ray_cluster:why_no_ray"
+WHY_NO_RAY = "manyhands.plugins.ray.connection:why_no_ray"
 """the function of Ray's plug-in that says why Ray cannot be used; it works without Ray"""
 
 FEW_BATCHES = 2000

@@ -10,15 +10,15 @@ from typing import NamedTuple, Self
 import torch
 
 from manyhands.clusters.simulated.sharing import stay_identical
-from manyhands.config.units import bytes_of, format_size
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.evaluator import AT_ONCE
-from manyhands.experiment.runtime import Runtime
-from manyhands.system import spill, terminal
-from manyhands.system.files import is_on_local_disk
-from manyhands.system.machine_memory import free_memory, job_memory, memory_gib, return_freed_memory, used_memory
-from manyhands.training.inspection.outputs import EVALUATED_BYTES
+from manyhands.learner.inspection.outputs import EVALUATED_BYTES
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.evaluator import AT_ONCE
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.config.units import bytes_of, format_size
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import spill, terminal
+from manyhands.utils.system.files import is_on_local_disk
+from manyhands.utils.system.machine_memory import free_memory, job_memory, memory_gib, return_freed_memory, used_memory
 
 SURE = 0.9
 """the share of a budget that is planned; the rest is for what the estimate misses"""

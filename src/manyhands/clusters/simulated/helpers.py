@@ -20,13 +20,13 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.shipment import Shipment
-from manyhands.errors import RunError
+from manyhands.learner.learner import ClientSteps, Learner
 from manyhands.optim.optimizers import Optimizer
-from manyhands.system.forks import fork, portable
-from manyhands.system.signals import end_when_terminated, ignore_interrupts
-from manyhands.system.spill import rest
 from manyhands.tasks.sampler import Batch
-from manyhands.training.learner import ClientSteps, Learner
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.forks import fork, portable
+from manyhands.utils.system.signals import end_when_terminated, ignore_interrupts
+from manyhands.utils.system.spill import rest
 
 NUMBERS = 2**20
 """weights of clients that are sent at once, if they are small; there is always room for two vectors"""

@@ -10,11 +10,11 @@ from torch import Tensor
 from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
 from manyhands.clusters.simulated.devices import Devices, Mark
 from manyhands.clusters.simulated.order import ReplayedOrder
+from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.node import Node
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
-from manyhands.training.loss import Contrast, Objective
 
 T_co = TypeVar("T_co", covariant=True)
 

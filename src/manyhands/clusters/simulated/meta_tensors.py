@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.errors import RunError
+from manyhands.utils.errors import RunError
 
 _RESHAPING = {"t_", "transpose_", "swapaxes_", "swapdims_", "squeeze_", "unsqueeze_", "resize_", "as_strided_", "set_"}
 _IN_PLACE = {name for name in dir(Tensor) if name.endswith("_") and not name.endswith("__")} - _RESHAPING

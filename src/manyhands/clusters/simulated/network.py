@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from manyhands.clusters.simulated.clock import Clock, EventQueue
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -22,13 +22,8 @@ from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
-from manyhands.config.own_code import in_one_line
-from manyhands.errors import RunError, UserError
-from manyhands.experiment.checks import check_batches, check_strategy
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.heterogeneity import Even
-from manyhands.experiment.specification import Specification
+from manyhands.learner.loss import Contrast, Objective
+from manyhands.learner.mesh import Axis
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
 from manyhands.nodes.message import Message
 from manyhands.nodes.node import Started
@@ -36,9 +31,14 @@ from manyhands.runs.folder import OPERATIONS, RunFolder
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
-from manyhands.training.loss import Contrast, Objective
-from manyhands.training.mesh import Axis
+from manyhands.trainer.checks import check_batches, check_strategy
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.heterogeneity import Even
+from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.errors import RunError, UserError
 
 WORKERS = (2, 4, 8, 16, 32)
 """the numbers of workers that are recorded, in addition to that of the run"""

@@ -3,8 +3,8 @@
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-from manyhands.errors import RunError
 from manyhands.nodes.message import ABSENT, PRESENT
+from manyhands.utils.errors import RunError
 
 
 class ReplayedOrder:

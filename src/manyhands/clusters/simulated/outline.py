@@ -12,30 +12,30 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.errors import UserError
-from manyhands.experiment.experiment import Experiment
-from manyhands.experiment.hardware import PLAIN_CPU
-from manyhands.experiment.kernel_choice import Kernels
-from manyhands.experiment.placement import Architecture
-from manyhands.experiment.runtime import Runtime
-from manyhands.experiment.specification import Specification
-from manyhands.experiment.split import DataSplit, split_data
+from manyhands.learner.inspection.models import device_of, skeleton
+from manyhands.learner.learner import Learner
+from manyhands.learner.parallel.division import Division
+from manyhands.learner.parallel.passes import try_pass
+from manyhands.learner.parallel.recomputation import BlockCost, Recomputation
+from manyhands.learner.parallel.stage import Of, Stage
+from manyhands.learner.parallel.traced_division import TracedDivision
+from manyhands.learner.parallel.traced_stage import cut_of
+from manyhands.learner.precision import Precision
+from manyhands.learner.step import StepOutput
+from manyhands.learner.torch_optimizer import FlatOptimizer
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.node import Node
 from manyhands.optim.schedule import Plan
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.sampler import Batch, Sampler
-from manyhands.training.inspection.models import device_of, skeleton
-from manyhands.training.learner import Learner
-from manyhands.training.parallel.division import Division
-from manyhands.training.parallel.passes import try_pass
-from manyhands.training.parallel.recomputation import BlockCost, Recomputation
-from manyhands.training.parallel.stage import Of, Stage
-from manyhands.training.parallel.traced_division import TracedDivision
-from manyhands.training.parallel.traced_stage import cut_of
-from manyhands.training.precision import Precision
-from manyhands.training.step import StepOutput
-from manyhands.training.torch_optimizer import FlatOptimizer
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import PLAIN_CPU
+from manyhands.trainer.kernel_choice import Kernels
+from manyhands.trainer.placement import Architecture
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.trainer.split import DataSplit, split_data
+from manyhands.utils.errors import UserError
 
 
 @dataclass(frozen=True, eq=False)
@@ -59,7 +59,7 @@ class Outline(Experiment):
     counts_activations: bool = True
     """whether the ledgers have the memory for activations, which takes a while to find out"""
     in_hosts: bool = False
-    """whether the racks of its cluster are from `manyhands.predict.networks.in_hosts`"""
+    """whether the racks of its cluster are from `manyhands.studies.networks.in_hosts`"""
 
     is_dry_run = True
 

@@ -12,15 +12,15 @@ from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any, get_args
 
-from manyhands.bounds import NotNegative, Positive, Whole, check_bounds
 from manyhands.clusters.simulated.gpus import GPUS, LAG, LAUNCH_SECONDS, PAYLOAD, Gpu, gpu_named
-from manyhands.config.json_files import make, read_json
-from manyhands.errors import UserError
-from manyhands.experiment.cluster import PACKET_SECONDS
 from manyhands.nodes.ledger import ACKNOWLEDGED, SEGMENT
 from manyhands.runs.migrations import migrated
 from manyhands.tasks.cost import ForwardWork
+from manyhands.trainer.cluster import PACKET_SECONDS
 from manyhands.updates.compression import Use, UseKind
+from manyhands.utils.bounds import NotNegative, Positive, Whole, check_bounds
+from manyhands.utils.config.json_files import make, read_json
+from manyhands.utils.errors import UserError
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)
 """lengths of the vectors with which compressions are measured"""

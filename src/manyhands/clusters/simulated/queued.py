@@ -7,8 +7,8 @@ from itertools import islice
 
 from torch import Tensor
 
+from manyhands.learner.learner import ClientSteps
 from manyhands.nodes.node import Node
-from manyhands.training.learner import ClientSteps
 
 
 @dataclass(eq=False, slots=True)

@@ -6,20 +6,20 @@ from weakref import ref
 
 from torch import Tensor
 
-from manyhands.config.own_code import is_of_package
-from manyhands.experiment.cluster import Simulated
-from manyhands.experiment.experiment import Experiment
+from manyhands.learner.learner import Learner
+from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.nodes.collectives import Native
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import Optimizer
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import Strategy
 from manyhands.strategies.federated import Federated
-from manyhands.system.tensors import same_bits
 from manyhands.tasks.profile import Feature
-from manyhands.training.learner import Learner
-from manyhands.training.torch_optimizer import TorchOptimizer
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.experiment import Experiment
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.config.own_code import is_of_package
+from manyhands.utils.system.tensors import same_bits
 
 WORTH_SHARING = 2**22
 """bytes of the weights of all workers together; sharing also saves all their optimizers' steps but one"""

@@ -6,11 +6,11 @@ from dataclasses import replace
 from math import isfinite
 from typing import Literal
 
-from manyhands.config.json_files import Json
-from manyhands.config.values import accept
-from manyhands.errors import UserError
 from manyhands.report.charts.axes import log_ticks
 from manyhands.report.charts.figure import Figure, line_names
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.values import accept
+from manyhands.utils.errors import UserError
 
 Limits = tuple[float | None, float | None]
 """the ends of an axis; None keeps one as it is"""

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.numbers import Number
+from manyhands.utils.config.json_files import Json
 
 T = TypeVar("T")
 LINE = 26  # characters of a name on an axis that has one line

@@ -4,12 +4,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import ACTIVITIES, Chart, Figure, Line, Point, Segment, bars, lines
 from manyhands.report.charts.time import WORKERS
 from manyhands.report.series import INK, strategy_colours, styles
+from manyhands.utils.config.json_files import Json
 
 QUARTILES = " Bars: quartiles of the repeats."
 SEEDS = " Bars: 95 % interval of the mean over the seeds."

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Chart, Figure, Line, Point, Segment, bars, layer, lines
@@ -11,6 +10,7 @@ from manyhands.report.charts.heat_map import Names, heat_map
 from manyhands.report.series import Series, short
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
+from manyhands.utils.config.json_files import Json
 
 MOST_CLASSES = 30  # in one chart; cells of a larger confusion matrix are too small to see
 MOST_PAIRS = 8  # of confused classes

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import BLUE, GREY, RED, Bin, Figure, Line, Point, Segment, bars, histogram, lines
@@ -27,6 +26,7 @@ from manyhands.report.clients import (
 from manyhands.report.series import Series
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import best_decile, spread, worst_decile
+from manyhands.utils.config.json_files import Json
 
 MOST_DOTS = 500
 BINS = 20  # of accuracies

@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from manyhands.config.json_files import Json
 from manyhands.report.charts.axes import Axis, axis, names_axis, pointed_at, reach, spread, two_lines
 from manyhands.report.numbers import Number
 from manyhands.report.series import INK
 from manyhands.runs.statistics import Estimate
+from manyhands.utils.config.json_files import Json
 
 BLUE, RED, GREY = "#2f6db3", "#d9541e", "#7d828a"  # legible on light and dark pages, and below white text
 ACTIVITIES = {

@@ -11,7 +11,6 @@ from itertools import pairwise
 from math import log
 from statistics import fmean, median, stdev
 
-from manyhands import measures
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, Point, layer, lines
@@ -21,6 +20,7 @@ from manyhands.report.target import data_of, goal
 from manyhands.runs.quantities import noted, quantities
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
+from manyhands.utils import measures
 
 MOST_POINTS = 500  # in one chart, to keep the page small
 SLOW = 3.0

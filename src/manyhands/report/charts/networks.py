@@ -5,8 +5,6 @@ from dataclasses import asdict, dataclass, replace
 from functools import cached_property, partial
 from itertools import groupby
 
-from manyhands.config.json_files import Json
-from manyhands.config.units import bytes_per_second
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, Point, lines
@@ -18,6 +16,8 @@ from manyhands.report.target import Needed, aim, data_of, goal, missed, time_nee
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, difference
 from manyhands.runs.targets import seconds_to_target
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.units import bytes_per_second
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)
 ON_NETWORK = "learning_on_network"

@@ -4,13 +4,13 @@ import json
 from collections.abc import Sequence
 from dataclasses import replace
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import WIDTH, Bin, Chart, Figure, Line, Point, histogram, layer, lines
 from manyhands.report.charts.heat_map import Names, heat_map
 from manyhands.report.series import Series, prefixes, short
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json
 
 MOST_CELLS = 3000  # of the chart of classes
 MOST_BARS, MOST_POINTS = 100, 200  # workers with a bar each; more are points of a curve

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import BLUE, RED, Chart, Figure, Line, Point, lines
 from manyhands.report.charts.learning import EPOCH, ROUND, TRAIN_LOSS
 from manyhands.report.series import COLOURS, INK
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json
 
 MOST_NAMED = 10  # of more lines than this, only the best and the worst have their names in the chart
 MOST_LINES = 100  # more workers than this are drawn as bands

@@ -8,10 +8,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from statistics import fmean
 
-from manyhands.config.json_files import Json, flatten
-from manyhands.config.units import bytes_per_second
-from manyhands.errors import UserError
-from manyhands.measures import Measure
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Figure, Line, lines
@@ -23,6 +19,10 @@ from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.format import without_memory
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json, flatten
+from manyhands.utils.config.units import bytes_per_second
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import Measure
 
 Quantity = Callable[[RunView], float | None]
 Lines = list[dict[float, Series]]

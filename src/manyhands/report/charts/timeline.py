@@ -5,12 +5,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from manyhands.config.json_files import Json
 from manyhands.nodes.trace import Kind, Span
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, axis
 from manyhands.report.charts.figure import ACTING, ACTIVITIES, Chart, Figure, as_is, layer, legend
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json
 
 STEPS = 4  # that are drawn, or more if the nodes communicate later
 MOST_STEPS = 12  # of a node that are drawn one by one

@@ -9,12 +9,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from manyhands.config.json_files import Json
 from manyhands.report import numbers
 from manyhands.report.charts.figure import BLUE, Chart, Figure, as_is, layer
 from manyhands.report.charts.heat_map import Names, heat_map
 from manyhands.report.series import Series, prefixes
 from manyhands.runs.reading import RunView
+from manyhands.utils.config.json_files import Json
 
 MOST_NODES = 32  # on a circle
 MOST_CELLS = 50  # in a row of the heat map

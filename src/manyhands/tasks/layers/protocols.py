@@ -2,7 +2,7 @@
 
 A layer needs no base class for this, only the method of the protocol. A method describes the forward pass of the class
 that defines it. So a layer with hooks is not split, and neither is a subclass of a built-in layer with another forward
-pass. `manyhands.training.parallel.splitting` does the splitting.
+pass. `manyhands.learner.parallel.splitting` does the splitting.
 """
 
 from collections.abc import Sequence

@@ -7,7 +7,7 @@ part of what is between them, and the outputs of all workers add up to the whole
 import torch
 from torch import Tensor, nn
 
-from manyhands.errors import UserError
+from manyhands.utils.errors import UserError
 
 
 def columns(layer: nn.Linear, place: int, ways: int, groups: int = 1) -> nn.Linear:

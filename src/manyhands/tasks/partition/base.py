@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.bounds import Bounds, Count
-from manyhands.config.keywords import OrText
-from manyhands.config.values import Family, Value
-from manyhands.errors import UserError
+from manyhands.utils.bounds import Bounds, Count
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.config.values import Family, Value
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from manyhands.bounds import Finite, Positive, Whole
-from manyhands.config.text_files import check_size, read_bytes
-from manyhands.errors import UserError
 from manyhands.tasks.partition.base import PARTITIONS, FeatureSkew, Indices, Partition
 from manyhands.tasks.plugins import tabular
+from manyhands.utils.bounds import Finite, Positive, Whole
+from manyhands.utils.config.text_files import check_size, read_bytes
+from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.bounds import Count, WithinOne
-from manyhands.errors import UserError
 from manyhands.tasks.partition.base import PARTITIONS, DirichletShares, Indices, Partition
+from manyhands.utils.bounds import Count, WithinOne
+from manyhands.utils.errors import UserError
 
 
 @PARTITIONS.register("dirichlet")

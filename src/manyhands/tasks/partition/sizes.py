@@ -6,10 +6,10 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.bounds import Share
-from manyhands.config.keywords import OrText
-from manyhands.errors import UserError
 from manyhands.tasks.partition.base import PARTITIONS, DirichletShares, Indices, Partition, largest_remainders
+from manyhands.utils.bounds import Share
+from manyhands.utils.config.keywords import OrText
+from manyhands.utils.errors import UserError
 
 
 @PARTITIONS.register("portions")

@@ -1,0 +1,402 @@
+"""Old members of classes, and old parameters of functions.
+
+An old member must work in two directions. A user's code may use it; then it leads to today's member. A user's subclass
+may override it; then today's member must lead to it, and ``super()`` back again. For this, such a subclass gets a
+*bridge* when it is defined: a version of today's member that uses the old one.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import partial, reduce, wraps
+from types import FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from manyhands._compat.names.imports import after_import
+from manyhands._compat.names.warning import module_of, warn
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from inspect import Signature
+
+Function = Callable[..., Any]
+F = TypeVar("F", bound=Function)
+
+_LOOK_AT_EVERYTHING = ("inspect", "pydoc", "rlcompleter", "unittest.mock")
+"""modules that read all members of an object, which is no reason for a warning"""
+
+
+class OldMembers:
+    """What a class had in earlier releases. ``path``: of the class today, without ``manyhands.``."""
+
+    def __init__(self, path: str) -> None:
+        module, _, self._class_name = path.rpartition(".")
+        self._members: list[_Member] = []
+        self._signatures: list[tuple[str, str, Function]] = []
+        self._keywords: dict[str, dict[str, str]] = {}
+        self._bridges: list[_Bridge | _Around] = []
+        after_import(module)(self._attach)
+
+    def renamed(self, **new_names: str) -> None:
+        """Attributes, properties and methods that differ only in name. A new name can be a path: ``account.ledger``."""
+        for old, new in new_names.items():
+            self._members.append(_Renamed(old, new, new))
+            if "." not in new:
+                self._bridges.append(_Bridge(new, (old,), partial(_forward, old)))
+
+    def hidden(self, *, use: str, **new_names: str) -> None:
+        """Like `renamed`, for members that have become internal. The warning recommends ``use`` instead."""
+        self._members += [_Renamed(old, use, new) for old, new in new_names.items()]
+
+    def method(self, name: str, *, use: str) -> Callable[[F], F]:
+        """Decorates an old method. If subclasses could override it, it needs a `bridge`."""
+        return self._adding(lambda function: self._members.append(_Method(name, use, function)))
+
+    def attribute(self, name: str, *, use: str) -> Callable[[F], F]:
+        """Decorates a function that computes an old attribute."""
+        return self._adding(lambda function: self._members.append(_Attribute(name, use, function)))
+
+    def signature(self, name: str, *, use: str) -> Callable[[F], F]:
+        """Decorates the old form of a method that now has other parameters. It gets the calls that do not fit these."""
+        return self._adding(lambda function: self._signatures.append((name, use, function)))
+
+    def keywords(self, method: str, **new_names: str) -> None:
+        """Parameters of a method that differ only in name, also in our subclasses."""
+        self._keywords[method] = new_names
+
+    def removed(self, name: str, why: str) -> None:
+        """A member that cannot come back. Using or overriding it fails with ``why``, which says what to do."""
+        self._members.append(_Removed(name, why))
+
+    def bridge(self, name: str, *hooks: str) -> Callable[[F], F]:
+        """Decorates what replaces today's method ``name`` in subclasses that override one of the old ``hooks``.
+
+        After ``self``, the function gets the method that it replaces.
+        """
+        return self._adding(
+            lambda function: self._bridges.append(_Bridge(name, hooks, partial(_replacement, function, name)))
+        )
+
+    def bridged_attribute(self, name: str, *hooks: str) -> Callable[[F], F]:
+        """Like `bridge`, for a function that computes one of today's attributes."""
+        return self._adding(
+            lambda function: self._bridges.append(_Bridge(name, hooks, lambda kind: property(function)))
+        )
+
+    def around(self, name: str, *, parameter: str, use: str) -> Callable[[F], F]:
+        """Decorates what calls a subclass's own method ``name`` if that has an old ``parameter``.
+
+        After ``self``, the function gets that method.
+        """
+        return self._adding(lambda function: self._bridges.append(_Around(name, parameter, use, function)))
+
+    @staticmethod
+    def _adding(add: Callable[[Function], None]) -> Callable[[F], F]:
+        def decorate(function: F) -> F:
+            add(function)
+            return function
+
+        return decorate
+
+    def _attach(self, module: ModuleType) -> None:
+        owner = getattr(module, self._class_name)
+        for member in self._members:
+            assert member.name not in vars(owner), f"{owner.__name__}.{member.name} is in use again"
+            member.owner = owner
+            setattr(owner, member.name, member)
+        for name, use, old in self._signatures:
+            setattr(owner, name, with_old_signature(getattr(owner, name), old, f"{owner.__name__}.{name}", use))
+        self._take_old_keywords(owner)
+        own = vars(owner).get("__init_subclass__")
+
+        def init_subclass(kind: Any, /, **options: Any) -> None:
+            (own.__get__(None, kind) if own else super(owner, kind).__init_subclass__)(**options)
+            if _is_ours(kind):
+                self._take_old_keywords(kind)
+            else:
+                self._adapt(kind)
+
+        owner.__init_subclass__ = classmethod(init_subclass)
+
+    def _take_old_keywords(self, kind: Any) -> None:
+        for name, new_names in self._keywords.items():
+            if name in vars(kind) and not hasattr(vars(kind)[name], "new_names"):  # it may have two of our bases
+                setattr(kind, name, with_old_keywords(vars(kind)[name], **new_names))
+        for subclass in kind.__subclasses__():
+            self._take_old_keywords(subclass)
+
+    def _adapt(self, kind: type) -> None:
+        for member in self._members:
+            if isinstance(member, _Removed) and _overrides(kind, member.name):
+                raise UserError(f"{kind.__name__}.{member.name} is no longer called: {member.use}")
+        for bridge in self._bridges:
+            bridge.add_to(kind)
+
+
+def inherited(instance: Any, old: str) -> Any:
+    """Where an old member finds today's: behind the subclasses that override it, whose bridges would lead back."""
+    found = instance
+    for kind in (instance if isinstance(instance, type) else type(instance)).__mro__:
+        if old in vars(kind):
+            if _is_ours(kind):
+                break
+            found = super(kind, instance)
+    return found
+
+
+def built_in(kind: type, name: str) -> Any:
+    """The member that a user's class would inherit from this package."""
+    return next((vars(base)[name] for base in kind.__mro__ if _is_ours(base) and name in vars(base)), None)
+
+
+def with_old_signature(current: Function, old: Function, name: str, use: str) -> Function:
+    """A function that calls ``current``, or ``old`` with a warning if the arguments only fit that."""
+    fits_current, fits_old = _Shape.of(current).fits, _Shape.of(old).fits
+
+    @wraps(current)
+    def either(*args: Any, **kwargs: Any) -> Any:
+        if fits_current(args, kwargs) or not fits_old(args, kwargs):
+            return current(*args, **kwargs)
+        _warn_user(f"{name}({', '.join(_parameters(old))})", use)
+        return old(*args, **kwargs)
+
+    vars(either).update(old=old, current=current, __signature__=_signature(either, follow_wrapped=False))
+    return either
+
+
+def with_old_keywords(function: Function, **new_names: str) -> Function:
+    """A function that also takes the old names of keyword arguments."""
+
+    @wraps(function)
+    def renaming(*args: Any, **kwargs: Any) -> Any:
+        for old, new in new_names.items():
+            if old in kwargs and new not in kwargs:
+                warn(f"{function.__qualname__}({old}=)", f"{new}=")
+                kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    signature = _signature(function)
+    parameters = [*signature.parameters.values(), *_signature(lambda **deprecated: None).parameters.values()]
+    vars(renaming).update(current=function, new_names=new_names, __signature__=signature.replace(parameters=parameters))
+    return renaming
+
+
+# ---- Using an old member
+
+
+class _Member:
+    owner: type
+
+    def __init__(self, name: str, use: str, function: Function | None = None) -> None:
+        self.name, self.use = name, use
+        self.function: Any = function
+
+    def __get__(self, instance: Any, kind: type | None = None) -> Any:
+        if self.name in getattr(instance, "__dict__", ()):  # a subclass's own field
+            return vars(instance)[self.name]
+        user = module_of(sys._getframe(1))
+        if user == "dataclasses":  # it looks for the default of a subclass's field with the same name
+            raise AttributeError(self.name)
+        if user not in _LOOK_AT_EVERYTHING and not user.startswith("manyhands._compat.names"):
+            self.warn()
+        return self.read(instance, kind)
+
+    def warn(self) -> None:
+        warn(f"{self.owner.__name__}.{self.name}", self.use)
+
+    def read(self, instance: Any, kind: Any) -> Any:
+        raise NotImplementedError
+
+    def model(self) -> Function | None:
+        """A function with the parameters of the old member; None if that was no method."""
+        return None
+
+
+class _Renamed(_Member):
+    def __init__(self, name: str, use: str, path: str) -> None:
+        super().__init__(name, use)
+        self.path = path.split(".")
+
+    def read(self, instance: Any, kind: Any) -> Any:
+        try:
+            return reduce(getattr, self.path, inherited(kind if instance is None else instance, self.name))
+        except AttributeError:
+            if instance is None:  # only instances have it
+                return self
+            raise
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        if self.name in getattr(instance, "__dataclass_fields__", ()):
+            vars(instance)[self.name] = value
+            return
+        self.warn()
+        *path, last = self.path
+        setattr(reduce(getattr, path, instance), last, value)
+
+    def model(self) -> Function | None:
+        return _function(built_in(self.owner, self.path[0]))
+
+
+class _Method(_Member):
+    def read(self, instance: Any, kind: Any) -> Any:
+        return self.function if instance is None else MethodType(self.function, instance)
+
+    def model(self) -> Function | None:
+        return _function(self.function)
+
+
+class _Attribute(_Member):
+    def read(self, instance: Any, kind: Any) -> Any:
+        return self if instance is None else self.function(instance)
+
+
+class _Removed(_Member):
+    def warn(self) -> None:
+        """The error says it all."""
+
+    def read(self, instance: Any, kind: Any) -> Any:
+        raise AttributeError(f"{self.owner.__name__}.{self.name} no longer exists: {self.use}")
+
+
+def _warn_user(old: str, use: str) -> None:
+    if not module_of(sys._getframe(2)).startswith("manyhands._compat.names"):
+        warn(old, use)
+
+
+# ---- Overriding an old member
+
+
+class _Bridge(NamedTuple):
+    name: str
+    hooks: tuple[str, ...]
+    make: Callable[[type], Any]
+
+    def add_to(self, kind: type) -> None:
+        definer = _definer(kind, self.name)
+        if definer and not _is_ours(definer):  # the user's own, or a bridge
+            return
+        overridden = [hook for hook in self.hooks if _overrides(kind, hook)]
+        for hook in overridden:
+            old = built_in(kind, hook)
+            warn(f"overriding {hook} in {kind.__name__}", old.use if isinstance(old, _Member) else self.name)
+        if overridden:
+            setattr(kind, self.name, self.make(kind))
+
+
+class _Around(NamedTuple):
+    name: str
+    parameter: str
+    use: str
+    function: Function
+
+    def add_to(self, kind: type) -> None:
+        own, around = _function(vars(kind).get(self.name)), self.function
+        if not own or self.parameter not in _parameters(own):
+            return
+        warn(f"the parameter {self.parameter} of {kind.__name__}.{self.name}", self.use)
+
+        @wraps(own)
+        def method(instance: Any, *args: Any, **kwargs: Any) -> Any:
+            return around(instance, MethodType(own, instance), *args, **kwargs)
+
+        setattr(kind, self.name, method)
+
+
+class _Forward:
+    """Today's member, in a subclass that overrides it under its old name."""
+
+    def __init__(self, old: str) -> None:
+        self.old = old
+
+    def __get__(self, instance: Any, kind: type | None = None) -> Any:
+        return getattr(kind if instance is None else instance, self.old)
+
+
+def _forward(old: str, kind: type) -> _Forward:
+    return _Forward(old)
+
+
+def _replacement(function: Function, name: str, kind: Any) -> Function:
+    def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return function(self, getattr(super(kind, self), name), *args, **kwargs)
+
+    return method
+
+
+def _overrides(kind: type, name: str) -> bool:
+    """Whether a user's class overrides an old member. A class for a later release may have its own use for the name."""
+    from inspect import iscoroutinefunction
+
+    definer, old = _definer(kind, name), built_in(kind, name)
+    if definer is None or _is_ours(definer):
+        return False
+    function = _function(vars(definer)[name])
+    if not isinstance(old, _Member):
+        if not function or not hasattr(old, "old"):  # see `with_old_signature`
+            return False
+        return _takes(function, old.old) and not _takes(function, old.current)
+    if isinstance(old, _Removed):
+        return bool(function) and not _uses(definer, name)
+    model = old.model()
+    if not function or not model:
+        return not function and not model
+    if iscoroutinefunction(function) != iscoroutinefunction(model) or not _takes(function, model):
+        return False
+    return _parameters(function) == _parameters(model) or not _uses(definer, name)
+
+
+def _uses(kind: type, name: str) -> bool:
+    """Whether another method of the class uses this member."""
+    others = [_function(member) for other, member in vars(kind).items() if other != name]
+    return any(name in function.__code__.co_names for function in others if function)
+
+
+def _is_ours(kind: type) -> bool:
+    return kind.__module__.startswith("manyhands.")
+
+
+def _definer(kind: type, name: str) -> type | None:
+    return next((base for base in kind.__mro__ if name in vars(base)), None)
+
+
+def _function(member: Any) -> FunctionType | None:
+    function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
+    return function if isinstance(function, FunctionType) else None
+
+
+def _signature(function: Function, *, follow_wrapped: bool = True) -> "Signature":
+    from inspect import signature  # it would double the time of ``manyhands --help``
+
+    return signature(function, follow_wrapped=follow_wrapped)
+
+
+def _parameters(function: Function) -> list[str]:
+    return [name for name in _signature(function).parameters if name not in ("self", "cls")]
+
+
+def _takes(function: Function, model: Function) -> bool:
+    """Whether a method can be called with the arguments that another one requires."""
+    ours, theirs = _Shape.of(function), _Shape.of(model)
+    arguments = theirs.required - theirs.has_self + ours.has_self
+    return ours.required <= arguments <= ours.most
+
+
+class _Shape(NamedTuple):
+    """What a function takes. Checking this is much faster than binding a signature."""
+
+    names: frozenset[str]
+    required: int
+    most: int
+
+    @classmethod
+    def of(cls, function: Function) -> "_Shape":
+        parameters = _signature(function).parameters
+        named = [one for one in parameters.values() if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+        most = len(named) if len(named) == len(parameters) else sys.maxsize
+        return cls(frozenset(parameters), sum(one.default is one.empty for one in named), most)
+
+    @property
+    def has_self(self) -> bool:
+        return not self.names.isdisjoint({"self", "cls"})
+
+    def fits(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        return self.required <= len(args) + len(kwargs) <= self.most and self.names.issuperset(kwargs)

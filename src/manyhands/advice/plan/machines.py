@@ -1,0 +1,87 @@
+"""The cluster of a plan: GPUs in hosts, and hosts in sites."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from math import ceil, inf
+
+from manyhands.clusters.simulated.fabric import Fabric, Tier
+from manyhands.clusters.simulated.gpus import USABLE
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.studies.networks import INSIDE, NetworkKind, in_hosts
+from manyhands.trainer.cluster import Simulated
+from manyhands.utils import limits
+from manyhands.utils.config.units import bytes_of, bytes_per_second, nanoseconds
+from manyhands.utils.errors import UserError
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Machines:
+    """Ranks fill one host after another, and hosts one site after another."""
+
+    profile: DeviceProfile
+    memory: float
+    """bytes that each GPU has for tensors"""
+    size: int
+    """the number of GPUs"""
+    per_host: int
+    inside: str
+    """rate of each GPU's link within its host"""
+    network: NetworkKind
+    """of each host"""
+    sites: int = 1
+    uplink: NetworkKind | None = None
+    """of each site"""
+    slow: Mapping[int, float] = field(default_factory=dict)
+    """by rank, how many times as long a GPU computes"""
+
+    def __post_init__(self) -> None:
+        limits.WORKERS.check(self.size, f"the cluster has {self.size:,} GPUs", "use fewer")
+        bytes_per_second(self.inside)
+        if self.hosts % self.sites:
+            raise UserError(f"--hosts {self.hosts} cannot be divided equally among --sites {self.sites}")
+        if (self.sites > 1) != bool(self.uplink):
+            raise UserError("--uplink connects sites: give both, as in --sites 2 --uplink 1Gbit/s,20ms")
+        if beyond := [rank for rank in self.slow if rank >= self.size]:
+            raise UserError(f"--slow names GPU {beyond[0]}, but the GPUs are 0 to {self.size - 1}")
+
+    @property
+    def hosts(self) -> int:
+        return ceil(self.size / self.per_host)
+
+    @cached_property
+    def fabric(self) -> Fabric:
+        tiers = [Tier(1, bytes_per_second(self.inside), 0.0)] if self.per_host > 1 else []
+        tiers.append(_tier(self.per_host, self.network))
+        if self.uplink:
+            tiers.append(_tier(self.size // self.sites, self.uplink))
+        return Fabric(self.profile, self.size, tiers)
+
+    def simulated(self, holders: int) -> Simulated:
+        """A cluster with one worker for each copy of a model, which so many consecutive GPUs hold.
+
+        Each has the links of one of these GPUs. The racks are the units whose links are slowest.
+        """
+        shares = [
+            Tier(max(1, tier.workers // holders), tier.bandwidth / min(holders, tier.workers), tier.latency)
+            for tier in self.fabric.tiers
+            if tier.workers < self.size
+        ]
+        slowest, factors = min(shares, key=lambda tier: tier.bandwidth), dict[int, float]()
+        for rank, factor in self.slow.items():
+            factors[rank // holders] = max(factor, factors.get(rank // holders, 0.0))
+        outside = NetworkKind("", f"{slowest.bandwidth}B/s", f"{slowest.latency}s" if slowest.latency else INSIDE)
+        inside = min((tier.bandwidth for tier in shares if tier.workers < slowest.workers), default=slowest.bandwidth)
+        cluster = Simulated(slow=tuple(f"{copy}:{factor}" for copy, factor in factors.items()))
+        return in_hosts(cluster, self.size // holders, slowest.workers, f"{inside}B/s", outside)
+
+
+def memory_for_tensors(profile: DeviceProfile, given: str) -> float:
+    """The bytes that a device has for tensors. Unless they are ``given``, only a GPU has a known limit."""
+    if given:
+        return bytes_of(given)
+    return USABLE * profile.gpu.memory if profile.gpu else inf
+
+
+def _tier(workers: int, network: NetworkKind) -> Tier:
+    return Tier(workers, bytes_per_second(network.bandwidth), nanoseconds(network.latency) / 1e9)

@@ -1,0 +1,74 @@
+"""Measures how long each compression takes, for the profile of a device."""
+
+import time
+from collections.abc import Callable, Sequence
+from math import ceil, isqrt
+from typing import get_args
+
+import torch
+from torch import Tensor
+
+from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.simulated.profile import SIZES
+from manyhands.updates.compression import COMPRESSIONS, Coder, Compression, UseKind
+from manyhands.utils.system.cores import processor_seconds
+
+Times = dict[str, dict[str, list[float]]]
+"""seconds by the compression's name and the kind of use, for each length in `SIZES`"""
+
+PAUSE = 0.002
+"""seconds before a use, because caches are cold after a node has computed a gradient or waited for messages"""
+
+
+def time_compressions(place: ProcessRank | None, repeats: int) -> Times:
+    """The processor seconds of each use of each compression with its usual options; the shortest of the repeats.
+
+    Long vectors get only a seventh of the repeats.
+    """
+    names = [name for name in COMPRESSIONS if name != "none"]
+    return {name: _time(COMPRESSIONS.parse(f"{name}:{COMPRESSIONS[name].usual}"), repeats) for name in names}
+
+
+def _time(compression: Compression, repeats: int) -> dict[str, list[float]]:
+    columns = [_uses(compression, size) for size in SIZES]
+    counts = [max(ceil(repeats / 7), min(repeats, SIZES[-2] // size)) for size in SIZES]
+    return {
+        kind: [
+            _shortest(uses[kind], count, pause=0.0 if kind == "add" else PAUSE)  # messages are added one after another
+            for uses, count in zip(columns, counts, strict=True)
+        ]
+        for kind in get_args(UseKind)
+    }
+
+
+def _uses(compression: Compression, size: int) -> dict[UseKind, Callable[[], object]]:
+    """Each use, for a vector that has four square matrices and a rest."""
+    side = isqrt(size // 4)
+    shapes = (*((side, side),) * 4, (size - 4 * side**2,))
+    coder = Coder(compression, shapes, {}, stream="update", seed=0, rank=0)
+    vector = torch.randn(size, generator=torch.Generator().manual_seed(0))
+    payload, total = coder.encode(vector), torch.zeros(size)
+
+    async def reduced(tensor: Tensor) -> Tensor:
+        return tensor
+
+    async def combined(tensor: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
+        return combine([tensor])
+
+    return {
+        "encode": lambda: coder.encode(vector, feedback=False),
+        "compress": lambda: coder.encode(vector),
+        "decompress": lambda: coder.decode(payload),
+        "mean": lambda: next(coder.mean(vector, reduced, combined).__await__(), None),
+        "add": lambda: compression.add(total, payload, coder.stream),
+    }
+
+
+def _shortest(use: Callable[[], object], repeats: int, pause: float) -> float:
+    seconds = []
+    for _ in range(repeats):
+        time.sleep(pause)
+        start = processor_seconds()
+        use()
+        seconds.append(processor_seconds() - start)
+    return float(f"{min(seconds):.3g}")

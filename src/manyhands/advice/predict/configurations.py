@@ -1,0 +1,102 @@
+"""What to predict: all combinations of strategies, workers, networks and batch sizes."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from itertools import product
+from typing import Any
+
+from manyhands.strategies import Single, Strategy
+from manyhands.studies.networks import NetworkKind, in_hosts
+from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.heterogeneity import Even
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.lists import check_combinations
+
+
+@dataclass(frozen=True, kw_only=True)
+class Configuration:
+    """What to predict. ``cluster`` has everything but the network, and ``base`` has everything else."""
+
+    strategy: Strategy
+    workers: int
+    network: NetworkKind
+    batch_size: int
+    cluster: Simulated
+    base: Specification
+    per_host: int = 1
+    """workers that share the network of a host"""
+    inside: str = ""
+    """the rate of their links to each other"""
+    mixed: bool = False
+    """whether numbers travel in 16 bits, where the strategy can send them like that"""
+
+    @property
+    def specification(self) -> Specification:
+        """Raises UserError if such a run is impossible."""
+        cluster = in_hosts(self.cluster, self.workers, self.per_host, self.inside, self.network)
+        run = replace(
+            self.base, strategy=self.strategy, workers=self.workers, batch_size=self.batch_size, cluster=cluster
+        )
+        can_round = self.strategy.rounds_to_wire or (run.mesh is not None and run.mesh.holders > 1)
+        return replace(run, wire="bf16") if self.mixed and can_round else run
+
+    def __str__(self) -> str:
+        return f"{self.strategy} ×{self.workers} {self.network} batch {self.batch_size}"
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "strategy": str(self.strategy),
+            "name": self.strategy.name,
+            "workers": self.workers,
+            "servers": self.strategy.servers,
+            "network": str(self.network),
+            "bandwidth": self.network.bandwidth,
+            "latency": self.network.latency,
+            "batch_size": self.batch_size,
+            "accumulate": self.base.accumulate,
+            "stragglers": list(self.cluster.slow),
+            "speeds": str(self.cluster.speeds),
+            "links": str(self.cluster.links),
+            "per_host": self.per_host,
+            "precision": "mixed" if self.mixed else "fp32",
+            "racks": self.cluster.racks,
+            "uplink": self.cluster.uplink,
+        }
+
+
+def undivided(run: Specification) -> Specification:
+    """A copy of the run in which each worker has the whole model."""
+    return replace(run, mesh=None, micro_batch=None, sequence_parallel=False, wire="fp32")
+
+
+def grid(
+    base: Specification,
+    cluster: Simulated,
+    *,
+    strategies: Iterable[Strategy],
+    workers: Iterable[int],
+    networks: Iterable[NetworkKind],
+    batch_sizes: Iterable[int],
+    per_host: int = 1,
+    inside: str = "",
+    mixed: bool = False,
+) -> list[Configuration]:
+    """All combinations, without duplicates. ``single`` always has one worker, and this worker is never slow."""
+    lists = list(networks), list(batch_sizes), list(strategies), list(workers)
+    check_combinations(*lists)
+    configurations = {}
+    for network, batch_size, strategy, count in product(*lists):
+        alone = isinstance(strategy, Single)
+        one = Configuration(
+            strategy=strategy,
+            workers=1 if alone else count,
+            network=network,
+            batch_size=batch_size,
+            cluster=replace(cluster, slow=(), speeds=Even(), links=Even()) if alone else cluster,
+            base=undivided(base) if alone else base,
+            per_host=per_host,
+            inside=inside,
+            mixed=mixed,
+        )
+        configurations[str(one)] = one
+    return list(configurations.values())

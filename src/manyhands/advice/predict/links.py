@@ -1,0 +1,175 @@
+"""Measures the network between the hosts on which torchrun, or another launcher, has started this program.
+
+Each host sends to the next one over Gloo, as in a ring all-reduce, but one at a time. Every time is taken by the sender
+alone, so the clocks of the hosts need not agree.
+"""
+
+import json
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime, timedelta
+from statistics import median
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+
+from manyhands.clusters.processes.meeting import Meeting, meet
+from manyhands.clusters.processes.worker_process import BACKEND, ProcessRank, is_loss
+from manyhands.nodes.ledger import HEADERS, SEGMENT
+from manyhands.trainer.cluster import Processes
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.units import format_rate, format_seconds
+from manyhands.utils.errors import RunError, UserError
+
+T = TypeVar("T")
+
+PINGS, REPEATS = 50, 5
+SMALLEST, LARGEST = 2**14, 2**28
+"""bytes of a message"""
+SECONDS, ROUND_TRIPS = 0.4, 20
+"""a message must take so long, and so many round trips, that bursts and the slow start of TCP do not count"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Link:
+    """What was measured from one host to another."""
+
+    sender: str
+    receiver: str
+    bytes_per_second: tuple[float, ...]
+    """of each large message, with the headers of TCP over Ethernet, like the bandwidth of every other network"""
+    latency_seconds: float
+    """half of the shortest round trip of a byte"""
+
+    @property
+    def bandwidth(self) -> float:
+        return median(self.bytes_per_second)
+
+    def __str__(self) -> str:
+        spread = f"{format_rate(min(self.bytes_per_second))} to {format_rate(max(self.bytes_per_second))}"
+        return f"{format_rate(self.bandwidth)} ({spread}), latency {format_seconds(self.latency_seconds)}"
+
+
+def describe_network(links: Sequence[Link]) -> Json:
+    """The file that ``--network`` reads. It has the lowest bandwidth and the longest latency: all wait for these."""
+    bandwidth = format_rate(min(link.bandwidth for link in links))
+    latency = format_seconds(max(link.latency_seconds for link in links))
+    return {
+        "network": {"bandwidth": bandwidth.replace(" ", ""), "latency": latency.replace(" ", "")},
+        "links": list(map(asdict, links)),
+        "source": f"manyhands calibrate, {datetime.now(UTC).date().isoformat()}",
+    }
+
+
+@contextmanager
+def connected(place: ProcessRank, cluster: Processes) -> Iterator[Meeting]:
+    """Connect all processes of the launcher. Raises UserError if there is only one, and RunError if one is lost."""
+    if place.world < 2:
+        raise UserError("a network needs two hosts or more: start torchrun on each of them, with --nnodes")
+    cluster.check(place.world)
+    if cluster.interface:
+        os.environ["GLOO_SOCKET_IFNAME"] = cluster.interface
+    with meet(place, cluster.timeout) as meeting:
+        try:
+            timeout = timedelta(seconds=cluster.timeout)
+            dist.init_process_group(
+                BACKEND, store=meeting.store, rank=place.rank, world_size=place.world, timeout=timeout
+            )
+            yield meeting
+            dist.barrier()  # the store may end with rank 0
+        except RuntimeError as error:
+            if not is_loss(error):
+                raise
+            raise RunError(f"rank {place.rank} has lost its connection to another host: see the output there") from None
+        finally:
+            if dist.is_initialized():
+                dist.destroy_process_group()
+
+
+def from_all(value: T) -> list[T]:
+    """The values of all `connected` processes, by rank. JSON must be able to hold them."""
+    own = json.dumps(value).encode()
+    longest = torch.tensor(len(own))
+    dist.all_reduce(longest, dist.ReduceOp.MAX)
+    padded = torch.tensor(list(own.ljust(int(longest))), dtype=torch.uint8)
+    gathered = [torch.empty_like(padded) for _ in range(dist.get_world_size())]
+    dist.all_gather(gathered, padded)
+    return [json.loads(bytes(one.tolist())) for one in gathered]
+
+
+def first_of_hosts(meeting: Meeting) -> list[int]:
+    """The lowest rank on each host."""
+    hosts = [(member.host, member.address) for member in meeting.members]
+    return [hosts.index(host) for host in dict.fromkeys(hosts)]
+
+
+def measure_ring(meeting: Meeting, ranks: Sequence[int], tell: Callable[[str], None]) -> list[Link]:
+    """The link from each of the ranks to the next. All `connected` processes must call this."""
+    links, own = [], meeting.place.rank
+    for number, (sender, receiver) in enumerate(zip(ranks, [*ranks[1:], ranks[0]], strict=True), 1):
+        start, end = meeting.members[sender].address, meeting.members[receiver].address
+        tell(f"measuring link {number} of {len(ranks)}, from {start} to {end}")
+        if own == receiver:
+            _answer(sender)
+        rates, latency = from_all(_ask(receiver) if own == sender else ([], 0.0))[sender]
+        links.append(Link(sender=start, receiver=end, bytes_per_second=tuple(rates), latency_seconds=latency))
+        tell(f"  {links[-1]}")
+    return links
+
+
+def fit_link(trips: Callable[[int, int], list[float]]) -> tuple[list[float], float]:
+    """The numbers of a `Link`. ``trips(size, count)`` times messages of so many bytes, each until its answer."""
+    ping, size = min(trips(1, PINGS)), SMALLEST
+    while size < LARGEST and min(trips(size, 2)) < max(SECONDS, ROUND_TRIPS * ping) / 2:
+        size *= 2
+    size = min(2 * size, LARGEST)
+    on_wire = size * (SEGMENT + HEADERS) / SEGMENT
+    return [on_wire / (seconds - ping) for seconds in trips(size, REPEATS)], ping / 2
+
+
+def _ask(other: int) -> tuple[list[float], float]:
+    def trips(size: int, count: int) -> list[float]:
+        dist.send(torch.tensor([size, count]), other)
+        message, times = _bytes(size), []
+        answers = [dist.irecv(_bytes(1), other) for _ in range(count + 1)]
+        _wait(answers[0])  # the other is ready
+        for answer in answers[1:]:
+            start = time.perf_counter()
+            dist.send(message, other)
+            _wait(answer)
+            times.append(time.perf_counter() - start)
+        return times
+
+    found = fit_link(trips)
+    dist.send(torch.tensor([0, 0]), other)
+    return found
+
+
+def _answer(other: int) -> None:
+    """Gloo sends only what the receiver has asked for. So both ask in advance, and no time includes that request."""
+    order, answer = torch.tensor([0, 0]), _bytes(1)
+    while True:
+        dist.recv(order, other)
+        size, count = order.tolist()
+        if not count:
+            return
+        buffer = _bytes(size)
+        messages = [dist.irecv(buffer, other) for _ in range(count)]
+        dist.send(answer, other)
+        for message in messages:
+            _wait(message)
+            dist.send(answer, other)
+
+
+def _bytes(size: int) -> torch.Tensor:
+    """Random ones, which a tunnel cannot compress."""
+    return torch.randint(256, (min(size, 2**20),), dtype=torch.uint8).repeat(max(1, size // 2**20))
+
+
+def _wait(work: dist.Work | None) -> None:
+    assert work is not None
+    work.wait()

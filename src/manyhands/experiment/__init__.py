@@ -1,1 +1,0 @@
-"""From a specification to a prepared run, and the end of its rounds."""

@@ -1,0 +1,148 @@
+"""Makes sure that each call of a task's ``model`` gives a new, complete model in training mode."""
+
+import io
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from manyhands.learner.evaluation_step import EvaluationStep
+from manyhands.learner.inspection.models import device_of
+from manyhands.learner.known_layers import hooks_of
+from manyhands.learner.lightning import as_lightning, is_lightning
+from manyhands.learner.loss import loss_of
+from manyhands.learner.synced_norm import with_own_norms
+from manyhands.tasks.batches import describe
+from manyhands.tasks.shapes import copy_of, emptied, on_meta
+from manyhands.tasks.task import Task
+from manyhands.utils import seeds
+from manyhands.utils.config.own_code import blaming
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.paging import paged
+from manyhands.utils.system.redirection import redirected
+from manyhands.utils.system.spill import rest
+from manyhands.utils.system.tensors import evaluation_mode, training_mode
+
+WAS_EVALUATING = "_manyhands_was_evaluating"
+"""attribute of a model that was made in other modes: the paths of the layers that were put into training mode"""
+_TRAINED = (torch.float32, torch.bfloat16, torch.float16)
+
+
+class Adopted(NamedTuple):
+    """A task with a model factory: its models share no tensor, have their shapes, and are in training mode."""
+
+    task: Task
+    outline: nn.Module
+    """one of its models, without weights; its lazy layers have no shapes yet"""
+    loads: bool
+    """whether its function needs real weights, which it loads, for example"""
+
+
+def adopt(task: Task) -> Adopted:
+    """Raises UserError if the task makes no model that can be trained."""
+    module = on_meta(task.model)
+    loads = not isinstance(module, nn.Module)
+    if not isinstance(module, nn.Module) or not all(tensor.is_meta for tensor in _tensors(module)):
+        task = task.with_model(copy_of)  # it may return the same layers each time
+        module = copy_of(module) if isinstance(module, nn.Module) else build(task)
+    if is_lightning(module):
+        task, module = as_lightning(task, module)
+    if any(map(is_lazy, _tensors(module))):
+        task = task.with_model(partial(_initialise, task=task))
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad and parameter.dtype not in _TRAINED:
+            kind = str(parameter.dtype).removeprefix("torch.")
+            raise UserError(
+                f"the parameter '{name}' of {task.name} is {kind}, but workers train in float32: use model.float()"
+            )
+    is_empty = all(tensor.is_meta for tensor in _tensors(module))
+    return Adopted(task.with_model(_training), module if is_empty else copy_of(module, emptied), loads)
+
+
+def made_once(task: Task, seed: int) -> Task:
+    """The task with copies of the model with which a run of this seed starts, so that it is loaded only once."""
+    model = partial(_Prototype(task.model, seed))
+    model.__wrapped__ = task.model  # type: ignore[attr-defined]  # this is the code that counts for a run
+    return replace(task, model=model)
+
+
+class _Prototype:
+    """Copies one model. Another process makes its own, which waits in files if it is large."""
+
+    def __init__(self, make: Callable[[], nn.Module], seed: int, pages: bool = False) -> None:
+        self._make, self._seed = make, seed
+        with seeds.seeded(seeds.of_weights(seed)), quietly(), paged(pages):
+            self._module = make()
+
+    def __call__(self) -> nn.Module:
+        copy = copy_of(self._module, emptied if torch.get_default_device().type == "meta" else None)
+        rest()
+        return copy
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._make, self._seed, True)
+
+
+@contextmanager
+def quietly() -> Iterator[None]:
+    """Hide what a library reports while it loads a model: the user has seen it the first time."""
+    before = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        with redirect_stderr(io.StringIO()):
+            yield
+    finally:
+        logging.disable(before)
+
+
+def build(task: Task) -> nn.Module:
+    """A model of the task; raises UserError if that fails."""
+    with blaming(f"the model of {task.name} cannot be made"), seeds.seeded(0):
+        module = task.model()
+    if not isinstance(module, nn.Module):
+        raise UserError(f"model= of {task.name} must return an nn.Module, not {type(module).__name__}")
+    return module
+
+
+def _tensors(module: nn.Module) -> Iterator[Tensor]:
+    return chain(module.parameters(), module.buffers())
+
+
+def _training(module: nn.Module) -> nn.Module:
+    if any(tensor.is_cuda or tensor.is_mps for tensor in _tensors(module)):
+        module.cpu()  # the run chooses the device
+    evaluating = {path: layer for path, layer in module.named_modules() if not layer.training}
+    training_mode(with_own_norms(module))
+    if evaluating.keys() != {path for path, layer in module.named_modules() if not layer.training}:
+        vars(module)[WAS_EVALUATING] = tuple(path for path, layer in evaluating.items() if layer.training)
+    return module
+
+
+def _initialise(module: nn.Module, task: Task) -> nn.Module:
+    """Let lazy layers see a batch, from which they take their shapes."""
+    step = EvaluationStep(task, loss_of(task))
+    batch = step.example(2)
+    with evaluation_mode(module), redirected(device_of(module)), taking(task, batch):
+        step(module, batch, look=False)
+    if lazy := [name for name, parameter in module.named_parameters() if is_lazy(parameter)]:
+        raise UserError(f"the lazy parameter '{lazy[0]}' of {task.name} has no shape after a batch: give its layer one")
+    return module
+
+
+def taking(task: Task, batch: Any) -> AbstractContextManager[None]:
+    """Turn the failure of a step into a UserError that describes its batch."""
+    who, advice = "model", ""
+    if task.update:
+        who = "update"
+    elif task.step:
+        who = "step"
+    if (model := task.given_model) is not None and any(map(hooks_of, model.modules())):
+        advice = "; the hooks of a copy may use the original, so give the task a function that makes the model"
+    return blaming(f"the {who} of {task.name} does not take a batch of {describe(batch)}", advice=advice)

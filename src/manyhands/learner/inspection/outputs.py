@@ -1,0 +1,332 @@
+"""Checks that a model takes its batches, and that its loss and metrics take the outputs. Finds classes and metrics."""
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from math import isnan
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from manyhands.learner.evaluation_step import EvaluationStep, has_loss
+from manyhands.learner.inspection.adoption import taking
+from manyhands.learner.inspection.models import device_of
+from manyhands.learner.inspection.testing import Tested, try_evaluation
+from manyhands.learner.known_layers import is_ordinary
+from manyhands.learner.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
+from manyhands.learner.step import TaskStep, is_of_torch, logits_of
+from manyhands.learner.tally import Tally, is_listed
+from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
+from manyhands.tasks.metrics import Metric
+from manyhands.tasks.profile import Traits
+from manyhands.tasks.sources import Samples
+from manyhands.tasks.task import Guess, Task
+from manyhands.utils.config.own_code import blaming, in_one_line
+from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY, LOSS, Measure
+from manyhands.utils.system.tensors import evaluation_mode
+
+EVALUATED_BYTES = 2**28
+"""the largest tensor in the evaluation of a batch; the whole takes a few times as much"""
+
+
+def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
+    """The task with what a batch of so many samples shows: its classes, its metrics, and some traits.
+
+    Raises UserError if the model does not take the inputs, or does not return what the loss and the metrics need.
+    """
+    first = next((parameter.dtype for parameter in module.parameters()), torch.float32)
+    before = task.traits or Traits()
+    traits = Traits(
+        input_type=first if first in (torch.bfloat16, torch.float16) else torch.float32,
+        scales_bytes=before.scales_bytes,
+        takes_bytes=before.takes_bytes,
+    )
+    task = replace(task, profile=None)
+    step = TaskStep(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
+    example = task.example(samples)  # a step may change its own batch
+    with taking(task, example), _largest_output(module) as sizes:
+        outcome = step(module, on_device(task.example(samples), device_of(module)))
+    if not (outcome.loss.requires_grad or task.update) and any(
+        parameter.requires_grad for parameter in module.parameters()
+    ):
+        raise UserError(
+            f"the loss of {task.name} has no gradient: compute it with torch from the outputs of the model, without "
+            "detach, comparisons or rounding"
+        )
+    if task.acting and outcome.outputs.shape[-1] != (needed := task.acting.environment.actions + 1):
+        raise UserError(
+            f"the model of {task.name} returns {outcome.outputs.shape[-1]} numbers for an observation, but it must "
+            f"return {needed}: one for each action, then the value of the state"
+        )
+    trained, tested = outcome, Tested(outcome, samples)
+    are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
+    is_pointwise = outcome.each is not None or task.loss is None or is_of_torch(task.loss)
+    if not (are_alike and is_pointwise and is_ordinary(module)) or task.step or task.test_step or task.update:
+        tested = try_evaluation(EvaluationStep(step.task, step.loss), module, samples)
+    outcome = trained if task.test_step else tested.outcome
+    classes, classifies = _classes(task, tested)
+    direct = (
+        is_flat(example)
+        and not (outcome.own or task.update)
+        and traits.input_type == torch.float32
+        and (isinstance(trained.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
+    )
+    if task.reduction == "sum" and (outcome.each is not None or (task.loss is None and not outcome.own)):
+        raise UserError(
+            f"reduction='sum' says that the loss of {task.name} is a sum, but the run takes the mean of its samples' "
+            "losses: give it a loss that returns the sum, or remove reduction="
+        )
+    traits = replace(
+        traits,
+        direct=direct,
+        own_loss=outcome.own,
+        classifies=classifies,
+        per_sample=outcome.each is not None,
+        sums=outcome.summed,
+        has_test_loss=has_loss(tested.outcome),
+        test_sums=tested.sums,
+        evaluation_batch=max(1, min(traits.evaluation_batch, EVALUATED_BYTES * samples // max(sizes))),
+    )
+    notes = task.notes + tuple(note for note in tested.notes if note not in task.notes)
+    if dropped := step.dropped(module, example):
+        notes += (f"the model does not get {', '.join(map(repr, dropped))}, because its forward has no such argument",)
+    return replace(task, classes=classes, metrics=_metrics(task, tested, classifies), traits=traits, notes=notes)
+
+
+@contextmanager
+def _largest_output(module: nn.Module) -> Iterator[list[int]]:
+    """A list that collects the bytes of what the layers return."""
+    sizes = [1]
+
+    def note(_: nn.Module, __: Any, outputs: Any) -> None:
+        sizes.extend(tensor.numel() * 4 for tensor in tensors_in(outputs))
+
+    with ExitStack() as hooks:
+        for layer in module.modules():
+            with suppress(RuntimeError):  # TorchScript has no hooks
+                hooks.enter_context(layer.register_forward_hook(note))
+        yield sizes
+
+
+def _checked_loss(task: Task, outputs: Any, targets: Any) -> Tensor:
+    """The task's loss; raises UserError if it does not suit the outputs and targets."""
+    if task.loss is not None:
+        return _values(task, "loss", task.loss, outputs, targets)
+    if not isinstance(targets, Tensor) or targets.is_floating_point():
+        kind = (
+            targets.dtype
+            if isinstance(targets, Tensor)
+            else type(targets[0] if isinstance(targets, tuple) else targets).__name__
+        )
+        raise UserError(
+            f"the targets of {task.name} must be classes, whole numbers, not {kind}; for other targets, give the task "
+            "a loss"
+        )
+    if not isinstance(outputs, Tensor):
+        raise UserError(
+            f"the model of {task.name} returns a {type(outputs).__name__} without logits: give the task loss= or step="
+        )
+    logits, flat = by_class(outputs, targets)
+    least = len(task.classes) if targets.dim() == 1 else 0
+    exact = not isinstance(task.classes, Guess) and least
+    if (
+        logits.dim() != 2
+        or len(logits) != len(flat)
+        or logits.shape[1] < max(1, least)
+        or (exact and logits.shape[1] > least)
+    ):
+        raise UserError(
+            f"the model of {task.name} returns {list(outputs.shape)} for {len(targets)} samples, but it must return "
+            f"[{len(targets)}, {least or 'classes'}], one number per class"
+        )
+    _check_targets(task, flat if not isinstance(task.train, Samples) else task.train.targets, logits.shape[1])
+    if targets.dim() > 1:
+        return CrossEntropy()(outputs, targets)
+    return nn.functional.cross_entropy(logits.float(), targets, reduction="none")
+
+
+def _check_targets(task: Task, targets: Tensor, classes: int) -> None:
+    if targets.is_meta or (task.classes and isinstance(task.train, Samples) and targets.dim() == 1):
+        return  # the task has done it
+    if len(wrong := targets[(targets >= classes) | ((targets < 0) & (targets != -100))]):
+        raise UserError(
+            f"{task.name} has the target {int(wrong[0])}, but the classes of its model are 0 to {classes - 1}; to skip "
+            f"such targets, give it loss=nn.CrossEntropyLoss(ignore_index={int(wrong[0])})"
+        )
+
+
+def _classes(task: Task, tested: Tested) -> tuple[tuple[str, ...], bool]:
+    """The names of the classes, and whether the outputs show which one the model predicts."""
+    outcome, samples = tested.outcome, tested.samples
+    logits, chosen = logits_of(outcome.outputs), not isinstance(task.classes, Guess)
+    fits = isinstance(logits, Tensor) and logits.dim() == 2 and len(logits) == samples and are_classes(outcome.targets)
+    if not fits or len(outcome.targets) != samples or task.acting or tested.compares_samples:
+        return task.classes if chosen and are_classes(targets_of(task.example(2))) else Guess(), False
+    count = logits.shape[1]
+    if chosen and len(task.classes) != count:
+        return task.classes, False
+    over_classes = outcome.own or task.loss is None or outcome.over_classes
+    if not (chosen or ACCURACY in task.metrics or over_classes) or (count == 1 and (task.loss or outcome.own)):
+        return Guess(), False
+    return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
+
+
+def _metrics(task: Task, tested: Tested, classifies: bool) -> tuple[Measure, ...]:
+    """The metrics of a task, each checked, and with `Metric.whole` as it turns out."""
+    outcome = tested.outcome
+    over_classes = task.loss is None or isinstance(task.loss, nn.CrossEntropyLoss | nn.NLLLoss)
+    dense = over_classes and not outcome.own and isinstance(outcome.targets, Tensor) and outcome.targets.dim() > 1
+    dense = dense and not outcome.targets.is_floating_point() and outcome.each is None
+    accuracy = Metric(
+        name="accuracy", share=True, whole=True, of=_DenseAccuracy(getattr(task.loss, "ignore_index", -100))
+    )
+    dense = dense or bool(task.test_step and _are_predictions(outcome.outputs, outcome.targets))
+    is_default = isinstance(task.metrics, Guess)
+    has_accuracy = classifies or dense
+    needs_loss = not has_accuracy if is_default else LOSS in task.metrics
+    if needs_loss and not has_loss(outcome):
+        raise UserError(
+            f"the test_step of {task.name} returns no loss: add one, or give the task metrics= of outputs and targets"
+        )
+    if is_default:
+        if classifies:
+            return Guess([ACCURACY])
+        return Guess([accuracy if dense else LOSS])
+    if ACCURACY in task.metrics and not has_accuracy:
+        raise UserError(
+            f"the accuracy of {task.name} is unknown, because its outputs are not one number per class: define a Metric"
+        )
+    metrics = [accuracy if metric == ACCURACY and dense else metric for metric in task.metrics]
+    if task.acting:  # they need played episodes
+        return tuple(metrics)
+    return tuple(_checked_metric(task, one, tested) if isinstance(one, Metric) else one for one in metrics)
+
+
+def _are_predictions(outputs: Any, targets: Any) -> bool:
+    """Whether the outputs are classes already."""
+    whole = all(isinstance(one, Tensor) and not one.is_floating_point() for one in (outputs, targets))
+    return whole and outputs.shape == targets.shape
+
+
+class _DenseAccuracy:
+    """The share of samples, pixels or tokens whose class is right, among those that the loss does not ignore."""
+
+    def __init__(self, ignored: int) -> None:
+        self.ignored = ignored
+        self.reset()
+
+    def reset(self) -> None:
+        self.right = self.counted = 0
+
+    def update(self, logits: Tensor, targets: Tensor) -> None:
+        if logits.shape == targets.shape:
+            predicted = logits
+        else:
+            classes_come_second = logits.shape[:1] + logits.shape[2:] == targets.shape
+            predicted = logits.argmax(1 if classes_come_second else -1)
+        self.right += int(((predicted == targets) & (targets != self.ignored)).sum())
+        self.counted += int((targets != self.ignored).sum())
+
+    def compute(self) -> float:
+        return self.right / max(1, self.counted)
+
+
+def _checked_metric(task: Task, metric: Metric, tested: Tested) -> Metric:
+    outcome, step = tested.outcome, "test_step" if task.test_step else "step"
+    if outcome.outputs is None or outcome.targets is None:
+        raise UserError(
+            f"the metric '{metric.name}' needs outputs and targets: let the {step} of {task.name} return "
+            '{"loss": …, "outputs": …, "targets": …}'
+        )
+    what = f"metric '{metric.name}'"
+    with torch.no_grad():
+        outputs, tensors = outcome.outputs, tensors_in([outcome.outputs, outcome.loss])
+        if tensors[0].is_meta:
+            return metric
+        if metric.whole or is_listed(task, outputs) or is_listed(task, outcome.targets):
+            tally = Tally(metric := replace(metric, whole=True), task, tensors[0].device)
+            with _failing(task, what, outputs, outcome.targets), warnings.catch_warnings(action="ignore"):
+                tally.add(outputs, outcome.targets, tested.samples)
+                with suppress(ValueError, ZeroDivisionError):  # an AUC of two samples may have no value
+                    tally.value()
+            return metric
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):  # `_values` says what is wrong
+            if not torch.as_tensor(metric.of(outputs, outcome.targets)).dim():
+                return replace(metric, whole=True)
+        values = _values(task, what, metric.of, outputs, outcome.targets)
+    try:
+        value = metric.of_mean(float(values.detach().mean()))
+    except Exception as error:
+        raise UserError(f"finish of the metric '{metric.name}' must return a number: {in_one_line(error)}") from error
+    if metric.share and not (isnan(value) or 0 <= value <= 1):
+        raise UserError(f"the metric '{metric.name}' is a share, so it must be from 0 to 1, not {value:g}")
+    return metric if len(values) == tested.samples else replace(metric, whole=True)  # a number for each token
+
+
+def _failing(task: Task, what: str, outputs: Any, targets: Any) -> AbstractContextManager[None]:
+    kind = f" ({str(targets.dtype).removeprefix('torch.')})" if isinstance(targets, Tensor) else ""
+    return blaming(
+        f"the {what} of {task.name} fails with outputs {_shape(outputs)} and targets {_shape(targets)}{kind}"
+    )
+
+
+def _shape(value: Any) -> object:
+    return list(value.shape) if isinstance(value, Tensor) else type(value).__name__
+
+
+def _values(task: Task, what: str, of: Callable[[Any, Any], Tensor], outputs: Any, targets: Any) -> Tensor:
+    """What a loss or a metric returns for a batch; raises UserError if it fails, or compares different samples."""
+    with _failing(task, what, outputs, targets), warnings.catch_warnings(action="ignore"):
+        values = per_sample(of, outputs, targets, or_one=what == "loss")
+        mixed = _mixes_samples(of, outputs, targets, values.detach())
+    if mixed:
+        raise UserError(
+            f"the {what} of {task.name} compares each sample with all others, because the outputs are "
+            f"{_shape(outputs)} and the targets {_shape(targets)}: give both the same shape, for example with "
+            "outputs.view_as(targets)"
+        )
+    return values
+
+
+def _mixes_samples(of: Callable[[Any, Any], Tensor], outputs: Any, targets: Any, values: Tensor) -> bool:
+    """Whether a sample's number depends on the other samples: a difference of [b, 1] and [b] is [b, b]."""
+    if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor)) or outputs.is_meta:
+        return False
+    if outputs.shape == targets.shape or outputs.numel() != targets.numel():
+        return False
+    other_outputs, other_targets = outputs.detach().clone(), targets.clone()
+    other_outputs[1:] /= 2  # a probability is still one
+    other_targets[1:] = targets[0] == 0
+    try:
+        changed = of(other_outputs, other_targets)
+        right = values[0] if values.dim() else of(other_outputs.view_as(targets), other_targets)
+    except Exception:
+        return False
+    return not torch.isclose(right.float(), changed.flatten()[0].float(), equal_nan=True)
+
+
+def check_numbers(task: Task, module: nn.Module) -> None:
+    """Raise UserError if a loss is no number because the data have none there: training would seem to diverge."""
+    for where, samples in {"training": task.train, "validation": task.validation, "test": task.test}.items():
+        if not isinstance(samples, Samples) or (place := _not_finite(samples)) is None:
+            continue
+        with torch.no_grad(), evaluation_mode(module):
+            batch = task.unpack(samples.select(np.array([place])))
+            loss = EvaluationStep(task, loss_of(task))(module, batch, look=False).loss
+        if not loss.isfinite().all():
+            raise UserError(f"{where} sample {place} of {task.name} has a value that is NaN or infinite: remove it")
+
+
+def _not_finite(samples: Samples) -> int | None:
+    """The place of a sample with a NaN or an infinite value; None if there is none."""
+    for tensor in (*samples.all_inputs, samples.targets):
+        if not tensor.is_floating_point() or tensor.sum().isfinite():  # the sum takes no memory, and may overflow
+            continue
+        if len(found := (~tensor.isfinite()).nonzero()):
+            return int(found[0, 0])
+    return None

@@ -1,0 +1,202 @@
+"""What training minimises: the loss of a batch, and the terms that federated methods add to it in local steps.
+
+A loss is also configuration, so torch is imported only when something is computed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from manyhands.utils.bounds import WithinOne
+from manyhands.utils.config.values import accept_fields
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+    from manyhands.tasks.metrics import PerSample
+    from manyhands.tasks.task import Task
+
+
+@dataclass(frozen=True, kw_only=True)
+class CrossEntropy:
+    """Cross-entropy of the softmax, averaged over a batch.
+
+    ``label_smoothing`` ε mixes each target with the uniform distribution, (1 − ε) onehot + ε / classes
+    (Szegedy et al. 2016, https://arxiv.org/abs/1512.00567). ``one_hot`` computes with one-hot vectors as targets
+    instead of class numbers; the loss is the same. Raises UserError if ε is outside [0, 1].
+    """
+
+    label_smoothing: WithinOne = 0.0
+    """share of each target that is spread over all classes"""
+    one_hot: bool = False
+    """compute with one-hot vectors as targets"""
+
+    def __post_init__(self) -> None:
+        accept_fields(self, "--loss.")
+
+    def __call__(self, logits: Tensor, targets: Tensor) -> Tensor:
+        """The loss, a scalar in float32 or more, of logits [b, classes] and targets int64 [b].
+
+        There can also be a target for each pixel or token, as in `by_class`. Targets of -100 do not count.
+        """
+        import torch
+        import torch.nn.functional as F
+
+        logits, targets = by_class(logits.to(torch.promote_types(logits.dtype, torch.float32)), targets)
+        if self.one_hot:
+            targets = F.one_hot(targets, logits.shape[1]).to(logits.dtype)
+        return F.cross_entropy(logits, targets, label_smoothing=self.label_smoothing)
+
+
+def by_class(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Logits [n, classes] and targets [n], from targets [b, …] and logits [b, classes, …] or [b, …, classes]."""
+    if targets.dim() < 2 or targets.is_floating_point():
+        return logits, targets
+    second, last = logits.shape[:1] + logits.shape[2:] == targets.shape, logits.shape[:-1] == targets.shape
+    if second == last and not (second and targets.dim() > 2):  # images have their channels first
+        raise UserError(
+            f"the logits {list(logits.shape)} do not show which of their dimensions has the classes of the targets "
+            f"{list(targets.shape)}: give the task a loss"
+        )
+    return (logits.movedim(1, -1) if second else logits).flatten(0, -2), targets.flatten().long()
+
+
+@dataclass(frozen=True)
+class OwnLoss:
+    """The loss that a task defines, averaged over a batch."""
+
+    of: Callable[[Any, Any], Tensor]
+
+    def __call__(self, outputs: Any, targets: Tensor) -> Tensor:
+        return self.values(outputs, targets).mean()
+
+    def values(self, outputs: Any, targets: Any) -> Tensor:
+        """The loss of each sample, float32 [b], or of the batch, a scalar."""
+        return per_sample(self.of, outputs, targets, or_one=True)
+
+
+def loss_of(task: Task, usual: CrossEntropy | None = None) -> CrossEntropy | OwnLoss:
+    """What compares the outputs of a task's model with the targets."""
+    return OwnLoss(task.loss) if task.loss is not None else usual or CrossEntropy()
+
+
+def per_sample(of: PerSample, outputs: Any, targets: Any, *, or_one: bool = False) -> Tensor:
+    """The number of each sample, float32 [b], ``or_one`` for all; raises UserError for anything else.
+
+    The function computes in float32, even if the model computes in bf16.
+    """
+    import torch
+    from torch import Tensor
+    from torch.utils._pytree import tree_leaves, tree_map_only
+
+    def exact(tensor: Tensor) -> Tensor:
+        return tensor.float() if tensor.dtype in (torch.bfloat16, torch.float16) else tensor
+
+    outputs = exact(outputs) if isinstance(outputs, Tensor) else tree_map_only(Tensor, exact, outputs)
+    first = targets
+    if not isinstance(first, Tensor):
+        first = next((one for one in tree_leaves([targets, outputs]) if isinstance(one, Tensor)), torch.empty(0))
+    device = first.device.type
+    mixed = device != "meta" and torch.is_autocast_enabled(device)
+    with torch.autocast(device, enabled=False) if mixed else nullcontext():
+        values = of(outputs, targets)
+    if or_one and isinstance(values, Tensor) and not values.dim():
+        return values.float()
+    if not isinstance(values, Tensor) or values.shape != first.shape[:1]:
+        shape = f"shape {list(values.shape)}" if isinstance(values, Tensor) else type(values).__name__
+        name = getattr(of, "__name__", type(of).__name__)
+        wanted = "one number, or one number per sample" if or_one else "one number per sample"
+        raise UserError(f"{name} must return {wanted}, shape {list(first.shape[:1])}, not {shape}")
+    return values.float()
+
+
+@dataclass(frozen=True, eq=False)
+class Objective:
+    """F(w) + ⟨offset, w⟩ + pull/2 · ‖w − anchor‖², where F is the loss of a batch; by default F alone.
+
+    FedProx, SCAFFOLD, FedDyn, Ditto and FedRep change nothing else in a client's local steps.
+    """
+
+    pull: float = 0.0
+    anchor: Tensor | None = None
+    """float32 [T]; needed if there is a pull"""
+    offset: Tensor | None = None
+    """float32 [T]"""
+    fixed: tuple[range, ...] = ()
+    """positions of parameters that are constants; what is beyond T does not count"""
+    kept: dict[str, Tensor] | None = None
+    """only for an update of your own: `Node.state`"""
+    optimizer_state: dict[str, Tensor] | None = None
+    """only for such an update: the state with which it goes on, and which it changes; None: that of a new optimizer"""
+
+    def add_gradient(self, gradient: Tensor, parameters: Tensor) -> None:
+        """Add the gradient of the other terms at ``parameters`` [T] to that of F, ``gradient`` [T], in place.
+
+        It is zero for fixed parameters. Weight decay can still change these: `restore` them after each step. For
+        clients that are computed together, vectors are the rows of matrices [k, T].
+        """
+        if self.offset is not None:
+            gradient += self.offset
+        if self.pull and self.anchor is not None:
+            gradient.add_(parameters, alpha=self.pull).sub_(self.anchor, alpha=self.pull)
+        for part in self.fixed:
+            gradient[..., part.start : part.stop] = 0.0
+
+    def restore(self, parameters: Tensor, before: Tensor) -> None:
+        """Give the fixed ``parameters`` [T] the values that they had ``before`` the step, in place."""
+        for part in self.fixed:
+            parameters[..., part.start : part.stop] = before[..., part.start : part.stop]
+
+    @property
+    def traffic(self) -> int:
+        """Bytes that the terms read and write in memory per parameter and step."""
+        return 12 * (self.offset is not None) + 16 * bool(self.pull) + 12 * bool(self.fixed)
+
+
+PLAIN = Objective()
+
+
+@dataclass(frozen=True, eq=False)
+class Contrast:
+    """``weight`` · ℓ, the model-contrastive loss of MOON (Li et al. 2021, https://arxiv.org/abs/2103.16257, eq. 3).
+
+        ℓ = − log( exp(sim(z, z₊) / temperature) / (exp(sim(z, z₊) / temperature) + exp(sim(z, z₋) / temperature)) )
+
+    z is the representation of a sample, that is the input of the last linear layer, in the model that is trained. z₊
+    and z₋ are its representations in two fixed models, and sim is the cosine similarity. If the two fixed models are
+    the same, the gradient is zero.
+    """
+
+    weight: float
+    """μ in the paper"""
+    temperature: float
+    """τ in the paper"""
+    like: Tensor
+    """weights of the model to get closer to, float32 [P]"""
+    unlike: Tensor
+    """weights of the model to move away from, float32 [P]"""
+
+    def term(self, own: Tensor, like: Tensor, unlike: Tensor) -> Tensor:
+        """The mean over a batch, a scalar, from the three models' representations [b, …]."""
+        import torch
+        import torch.nn.functional as F
+
+        own = own.flatten(1).float()
+        near, far = (F.cosine_similarity(own, other.flatten(1).float()) for other in (like, unlike))
+        logits = torch.stack([near, far], dim=1) / self.temperature
+        return self.weight * F.cross_entropy(logits, torch.zeros(len(own), dtype=torch.int64, device=own.device))
+
+
+@contextmanager
+def inputs_of(layer: nn.Module) -> Iterator[list[Tensor]]:
+    """A list that collects all inputs of the layer inside the ``with`` block."""
+    inputs: list[Tensor] = []
+    hook = layer.register_forward_pre_hook(lambda _, arguments: inputs.append(arguments[0]))
+    try:
+        yield inputs
+    finally:
+        hook.remove()

@@ -1,0 +1,245 @@
+"""Steps that your own code takes: a task's ``update``, or the ``local_step`` of a federated method."""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import cached_property, partial
+from math import isfinite
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.learner.learner import Learner, read_losses
+from manyhands.learner.loss import PLAIN, Contrast, Objective
+from manyhands.learner.optimizer_state import OptimizerState, innermost
+from manyhands.learner.scheduler import as_list
+from manyhands.learner.state import ModelState
+from manyhands.learner.step import naming_faults
+from manyhands.learner.torch_optimizer import TorchOptimizer, optimizer_for, replace_state
+from manyhands.optim.optimizers import Optimizer, State
+from manyhands.tasks.sampler import Batch
+from manyhands.tasks.shapes import copy_of
+from manyhands.utils import seeds
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.tensors import cut, dense_layers
+
+_GRADIENT = "gradient of "
+"""in the state of a worker's optimizer: what its last update has left in ``.grad``"""
+
+
+class LocalRound:
+    """What the hooks ``local_loss`` and ``local_step`` of a federated method know about a client's round."""
+
+    def __init__(self, learner: Learner, weights: Tensor, rank: int, kept: dict[str, Tensor]) -> None:
+        self._learner, self._weights = learner, weights.clone()
+        self._weight: float | None = None
+        """of the last `task_loss`"""
+        self.rank = rank
+        """the number of the client"""
+        self.number = 0
+        """the number of the round, from 0"""
+        self.kept = kept
+        """the client's tensors from `Node.kept`, by name. You can change them and add more; checkpoints have them"""
+
+    def task_loss(self, model: nn.Module, batch: Any) -> Tensor:
+        """The loss that the task defines for a batch."""
+        outcome = self._learner.step(model, batch, look=self._learner.traits.weighs)
+        self._weight = outcome.weight
+        return outcome.loss
+
+    @cached_property
+    def start(self) -> nn.Module:
+        """The `frozen` model with which the local steps began: usually the server's."""
+        return self.frozen(self._weights)
+
+    def frozen(self, weights: Tensor) -> nn.Module:
+        """A copy of the model with these weights [P], in evaluation mode and without gradients."""
+        model = copy_of(self._learner.module)
+        ModelState(model).bind(weights.clone())
+        model.requires_grad_(False).eval()
+        return model
+
+
+LocalStep = Callable[[nn.Module, Any, Any, LocalRound], Any]
+
+
+class UpdatingLearner(Learner):
+    """Leaves each local step to a function of the model, an optimizer of torch and the batch."""
+
+    local_step: LocalStep | None = None
+    """that of the strategy; None: the task's update"""
+
+    def _prepare(self) -> None:
+        self.stochastic = True  # any step may draw random numbers
+        self._lasting: dict[int, _Optimizers] = {}
+        """by rank, because they may remember more than `OptimizerState` sees"""
+
+    def train(
+        self,
+        weights: Tensor,
+        batches: Iterable[Batch],
+        rank: int,
+        optimizer: Optimizer,
+        lr: float,
+        mask: Tensor | None,
+        objective: Objective = PLAIN,
+        contrast: Contrast | None = None,
+    ) -> list[float]:
+        self.bind(weights)
+        self.state.stop_collecting()
+        if (state := objective.optimizer_state) is None:
+            optimizers, state = _Optimizers(self, optimizer, mask, objective), {}
+        else:
+            optimizers = self._lasting[rank] = self._lasting.get(rank) or _Optimizers(self, optimizer, mask, PLAIN)
+        parameters = weights[: self.parameters]
+        before = parameters.clone() if objective.traffic else parameters
+        local = LocalRound(self, weights, rank, {} if objective.kept is None else objective.kept)
+        losses: list[Tensor] = []
+        for batch in batches:
+            local.number, local._weight = batch.epoch, None
+            with optimizers.holding(state, batch, lr):
+                losses.append(self._update(optimizers.made, batch, local, contrast))
+            objective.restore(parameters, before)
+            if not self._on_gpu and not isfinite(losses[-1]):
+                self.loader.check_numbers(batch, rank)
+                break
+        if (objective.pull or objective.offset is not None) and not (optimizers.stepped or before.equal(parameters)):
+            raise RunError(
+                "the strategy adds a term to the gradient in optimizer.step(), but the update never calls it"
+            )
+        return read_losses(losses)
+
+    def _update(self, optimizer: Any, batch: Batch, local: LocalRound, contrast: Contrast | None) -> Tensor:
+        def update(model: nn.Module, data: Any) -> Any:
+            if self.local_step:
+                return self.local_step(model, optimizer, data, local)
+            assert self.task.update
+            return self.task.update(model, optimizer, data)
+
+        rank = local.rank
+        self.loader.read_ahead([batch], rank)
+        data = self.loader.inputs(batch, rank)
+        self.state.refresh()
+        self._seed_dropouts(batch, rank)
+        if self._trainer:
+            self._trainer.move_to(batch)
+        with (
+            seeds.seeded(batch.seed(self.seed, rank, "dropout"), self.device),
+            naming_faults(batch, rank),
+            self._contrasting(contrast, data) if contrast else nullcontext(),
+            self.precision.autocast(self.device),
+        ):
+            if torch.is_autocast_enabled(self.device.type):
+                torch.set_autocast_cache_enabled(False)  # a second pass would get the weights of the first
+            outcome = self.step.of_update(update, self.module, data, look=self.traits.weighs)
+        self.state.store(stepped=True)
+        if self._constants:
+            self._constants.check()
+        batch.weight = next(weight for weight in (local._weight, outcome.weight, len(batch)) if weight is not None)
+        loss = outcome.loss if batch.weight else outcome.loss.nan_to_num()
+        divisor = len(batch) if self.traits.sums else 1
+        return loss.to(self.device) / divisor
+
+    @contextmanager
+    def _contrasting(self, contrast: Contrast, data: Any) -> Iterator[None]:
+        """Let each backward pass through the last linear layer add the gradient of the contrastive term."""
+        like, unlike = (self.representation(weights, data) for weights in (contrast.like, contrast.unlike))
+
+        def attach(_: nn.Module, arguments: tuple[Tensor, ...]) -> None:
+            if arguments[0].requires_grad and torch.is_grad_enabled():
+                own = arguments[0].detach().requires_grad_()
+                (more,) = torch.autograd.grad(contrast.term(own, like, unlike), own)
+                arguments[0].register_hook(more.add)  # type: ignore[no-untyped-call]
+
+        with dense_layers(self.module)[-1].register_forward_pre_hook(attach):
+            yield
+
+
+class _Optimizers:
+    """New optimizers for a learner's module. Their steps add the terms of an objective, and clip as the run does."""
+
+    def __init__(self, learner: Learner, optimizer: Optimizer, mask: Tensor | None, objective: Objective) -> None:
+        self._parameters, self._objective = learner.state.parameters, objective
+        self._own = optimizer if isinstance(optimizer, TorchOptimizer) else None
+        self.made = optimizer_for(learner.task, learner.module) if self._own else _BuiltIn(learner, optimizer, mask)
+        """what the update gets"""
+        self.stepped = False
+        """whether a step has added the terms"""
+        self._state = OptimizerState(as_list(self.made), self._parameters)
+        self._initial = self._state.read()
+        self._clip_norm = self._own.clip_norm if self._own else None
+        if objective.traffic or self._clip_norm:
+            for one in innermost(as_list(self.made)):
+                vars(one)["step"] = partial(self._step, one, one.step)
+
+    @contextmanager
+    def holding(self, state: State, batch: Batch, lr: float) -> Iterator[None]:
+        """The context in which the optimizers have a worker's state; an empty one is that before the first step."""
+        settings = self._own.flat.settings(lr, batch.tick) if self._own else [{"lr": lr}]
+        self._state.write(state or {name: one.clone() for name, one in self._initial.items()}, settings)
+        for place, parameter in enumerate(self._parameters):
+            parameter.grad = state.get(f"{_GRADIENT}{place}")
+        yield
+        after = self._state.read()
+        for place, parameter in enumerate(self._parameters):
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                after[f"{_GRADIENT}{place}"] = parameter.grad.detach()
+            parameter.grad = None
+        replace_state(state, after)
+
+    def _step(
+        self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], closure: Callable[[], Any] | None = None
+    ) -> Any:
+        self.stepped = True
+        if closure is not None:
+            return step(lambda: closure() + self._adjust(optimizer))
+        self._adjust(optimizer)
+        return step()
+
+    @torch.no_grad()
+    def _adjust(self, optimizer: torch.optim.Optimizer) -> Tensor:
+        """Change the gradients of an optimizer's parameters. Returns the value of the terms, for a line search."""
+        own = dict.fromkeys(one for group in optimizer.param_groups for one in group["params"])
+        objective, values = self._objective, _joined(self._parameters)
+        if objective.traffic:
+            objective.add_gradient(gradient := _gradient_of(self._parameters), values)
+            for parameter, part in cut(gradient, self._parameters):
+                if parameter in own:
+                    parameter.grad = part.to(parameter.dtype)
+        if self._clip_norm:
+            nn.utils.clip_grad_norm_(own, self._clip_norm)
+        terms = values.new_zeros(()) if objective.offset is None else objective.offset.dot(values)
+        if objective.anchor is not None:
+            terms += objective.pull / 2 * (values - objective.anchor).square().sum()
+        return terms
+
+
+class _BuiltIn(torch.optim.Optimizer):
+    """An optimizer of this package as one of torch."""
+
+    def __init__(self, learner: Learner, optimizer: Optimizer, mask: Tensor | None) -> None:
+        super().__init__(learner.state.parameters, {"lr": optimizer.default_lr})
+        self._init, self._descend = optimizer.init, partial(optimizer.step_used, decay_mask=mask, shapes=learner.shapes)
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        loss, (group,) = closure() if closure else None, self.param_groups
+        parameters = group["params"]
+        with torch.no_grad(), torch.autocast(parameters[0].device.type, enabled=False):
+            values = _joined(parameters)
+            state = self.state[parameters[0]] = self.state[parameters[0]] or self._init(values)
+            self._descend(values, _gradient_of(parameters), state, group["lr"])
+            for parameter, part in cut(values, parameters):
+                parameter.copy_(part)
+        return loss
+
+
+def _joined(tensors: Iterable[Tensor]) -> Tensor:
+    return torch.cat([tensor.flatten().float() for tensor in tensors])
+
+
+def _gradient_of(parameters: Iterable[Tensor]) -> Tensor:
+    """The gradients of some parameters as a vector, in which `tensors.without_gradient` finds the missing ones."""
+    return _joined(
+        torch.full_like(parameter, -0.0) if parameter.grad is None else parameter.grad.to_dense() + 0.0
+        for parameter in parameters
+    )

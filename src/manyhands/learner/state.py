@@ -1,0 +1,227 @@
+"""The state of a model as one vector, which nodes train, send, average and save.
+
+The vector is float32 [P]: the T trainable parameters, then the statistics (`tensors.statistics_of`). Everything else in
+the model is constant, and the same in each of its copies.
+"""
+
+from collections.abc import Container, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.utils.errors import LateChange, RunError
+from manyhands.utils.system.spill import rest
+from manyhands.utils.system.tensors import CALLED, MARKS, bytes_of, cut, statistics_of, trainable
+
+EXACT = 2**24
+"""float32 has all whole numbers up to here"""
+CHECKED_EVERY = 256
+"""steps between two looks at the content of all constants; the first ones are closer together"""
+
+
+class ModelState:
+    """Lets a module compute with any such vector.
+
+    Its float32 tensors become views of the vector. Those of other types are copies: `refresh` them before the module
+    computes. Afterwards, `store` writes into the vector what the module has changed in a copy, or by assignment.
+    """
+
+    def __init__(self, module: nn.Module, *, own_gradients: bool = False) -> None:
+        """``own_gradients``: whether the step uses ``.grad`` itself, so that it cannot be a view."""
+        self._own_gradients = own_gradients
+        self.module, self.parameters = module, trainable(module)
+        self._statistics = list(statistics_of(module))
+        self._pieces = [*self.parameters, *(tensor for _, _, tensor in self._statistics)]
+        self.trained = sum(parameter.numel() for parameter in self.parameters)
+        """T"""
+        self.weights: Tensor | None = None
+        """the vector that is bound now"""
+        self._parts: list[Tensor] = []
+        self._copied = [place for place, piece in enumerate(self._pieces) if piece.dtype != torch.float32]
+        self._gradient: Tensor | None = None
+        self._other_gradients: list[tuple[Tensor, Tensor]] = []
+
+    def read(self) -> Tensor:
+        """A new vector with the values that the module has now."""
+        return torch.cat([piece.detach().flatten().float() for piece in self._pieces])
+
+    def bind(self, weights: Tensor, *, protect: bool = False) -> None:
+        """Compute with this vector from now on. With ``protect``, the module cannot change its statistics in it."""
+        if weights is not self.weights or protect:
+            self._parts = [part for _, part in cut(weights, self._pieces)]
+            if protect:
+                self._parts[len(self.parameters) :] = map(torch.clone, self._parts[len(self.parameters) :])
+            for piece, part in zip(self._pieces, self._parts, strict=True):
+                if piece.dtype == torch.float32:
+                    piece.data = part
+            for layer, name, tensor in self._statistics:
+                if getattr(layer, name) is not tensor:
+                    setattr(layer, name, tensor)
+            self.weights = None if protect else weights
+        self.refresh()
+
+    def release(self) -> None:
+        """Let go of the weights and the gradient. Until the next `bind`, the trainable parameters are NaN."""
+        for place, piece in enumerate(self._pieces):
+            if piece.dtype == torch.float32:
+                is_trained = place < len(self.parameters)
+                piece.data = piece.new_full((), torch.nan).expand(piece.shape) if is_trained else piece.data.clone()
+        self.stop_collecting()
+        self.weights, self._parts = None, []
+
+    def stop_collecting(self) -> None:
+        """Let go of the gradient."""
+        for parameter in self.parameters:
+            parameter.grad = None
+        self._gradient, self._other_gradients = None, []
+
+    def frozen(self) -> list[Tensor]:
+        """The parameters that are not in the vector."""
+        changing = {id(piece) for piece in self._pieces}
+        return [one for one in self.module.parameters() if id(one) not in changing and one.layout == torch.strided]
+
+    def refresh(self) -> None:
+        """Give the copies the values that the vector has now. Means of whole numbers are rounded."""
+        for place in self._copied:
+            piece, part = self._pieces[place], self._parts[place]
+            piece.data.copy_(part if piece.is_floating_point() else part.round())
+            rest()
+
+    def store(self, *, stepped: bool = False) -> None:
+        """Write into the vector what is not in it yet. Call it after the backward pass, which needs the old values.
+
+        ``stepped``: whether an optimizer has changed the module's parameters, also those that are copies.
+        """
+        count = len(self.parameters)
+        for parameter, part in zip(self.parameters, self._parts, strict=False):
+            if parameter.dtype == torch.float32 and parameter.data_ptr() != part.data_ptr():
+                parameter.data = part.copy_(parameter.data)
+            elif stepped and parameter.dtype != torch.float32:
+                part.copy_(parameter.data)
+        for (layer, name, tensor), part in zip(self._statistics, self._parts[count:], strict=True):
+            now = getattr(layer, name)
+            if now is tensor and now.data_ptr() == part.data_ptr():
+                continue
+            check_statistic(self.module, layer, name, part)
+            part.copy_(now.detach())
+            setattr(layer, name, tensor)
+            if tensor.dtype == torch.float32:
+                tensor.data = part
+            else:
+                tensor.data.copy_(now.detach())
+
+    def collect(self, gradient: Tensor) -> None:
+        """Let backward passes add to ``gradient``, float32 [T]; for parameters of other types, with `gather`."""
+        if gradient is self._gradient:
+            return
+        self._other_gradients = []
+        for parameter, part in cut(gradient, self.parameters):
+            if parameter.dtype == torch.float32 and not self._own_gradients:
+                parameter.grad = part
+            else:
+                self._other_gradients.append((parameter, part))
+        self._gradient = gradient
+
+    def gather(self) -> None:
+        """After a backward pass: add the gradients that are not float32 to the collected one."""
+        for parameter, part in self._other_gradients:
+            if parameter.grad is not None:
+                part += parameter.grad
+                parameter.grad = None
+
+    @property
+    def gradient(self) -> Tensor:
+        """The vector that collects the gradients."""
+        assert self._gradient is not None
+        return self._gradient
+
+
+def check_statistic(model: nn.Module, layer: nn.Module, name: str, part: Tensor) -> None:
+    """Raise RunError if a statistic of a layer does not fit into its part of the vector any more."""
+    now = getattr(layer, name)
+    if now is None or now.shape != part.shape:
+        shape = None if now is None else list(now.shape)
+        problem = f"has changed its shape from {list(part.shape)} to {shape}, so workers cannot average it"
+    elif not now.is_floating_point() and now.numel() and now.long().abs().max() > EXACT:
+        problem = f"has passed {EXACT:,}, the largest whole number that workers exchange exactly"
+    else:
+        return
+    path = next(path for path, other in model.named_modules() if other is layer)
+    raise RunError(f"the buffer '{f'{path}.{name}'.lstrip('.')}' {problem}")
+
+
+def counts_batches(layer: nn.Module, name: str) -> bool:
+    """Whether a buffer is a norm layer's count of batches, and has no effect. It is neither sent nor saved."""
+    return name == "num_batches_tracked" and getattr(layer, "momentum", None) is not None
+
+
+def untrained(module: nn.Module) -> dict[str, tuple[nn.Module, str]]:
+    """The buffers and frozen parameters of a model by their names in it: the layer of each, and its name there."""
+    found = {}
+    for path, layer in module.named_modules():
+        frozen = {name: one for name, one in layer._parameters.items() if one is not None and not one.requires_grad}
+        for name, tensor in (*layer._buffers.items(), *frozen.items()):
+            if tensor is not None and not counts_batches(layer, name):
+                found[f"{path}.{name}".lstrip(".")] = layer, name
+    return found
+
+
+def checksum(tensor: Tensor | None) -> object:
+    """A value that changes with the content of a tensor. Whole numbers are added, so their order does not matter."""
+    if tensor is None or tensor.is_meta:
+        return None
+    content = bytes_of(tensor)
+    words = content.view(torch.int32) if len(content) % 4 == content.storage_offset() % 4 == 0 else content.int()
+    few = words if len(words) <= 4096 else words[:0]
+    return tensor.shape, int(words.sum(dtype=torch.int32)), few.cpu().numpy().tobytes()
+
+
+def _glance(tensor: Tensor) -> object:
+    """The `checksum` of a few thousand numbers from all over a tensor; None if reading them would wait for a GPU."""
+    is_cheap = tensor.is_cpu and tensor.layout == torch.strided
+    return checksum(tensor.detach().flatten()[:: tensor.numel() // 4096 | 1].clone()) if is_cheap else None
+
+
+class Constants:
+    """Watches the tensors that are saved with a model, and not in its vector: all workers would share a change."""
+
+    def __init__(self, module: nn.Module, ignored: Container[Tensor] = frozenset()) -> None:
+        self._watched = [
+            (path, layer, name, tensor := getattr(layer, name), tensor._version, checksum(tensor), _glance(tensor))
+            for path, (layer, name) in untrained(module).items()
+            if vars(layer).get(MARKS, {}).get(name) is False and name not in layer._non_persistent_buffers_set
+            if getattr(layer, name) not in ignored
+        ]
+        self._steps = 0
+
+    def check(self) -> None:
+        """After a step: raise LateChange if any has changed. A change through ``.data`` shows only in the content."""
+        self._steps += 1
+        thorough = self._steps % CHECKED_EVERY == 0 or self._steps.bit_count() == 1
+        changed = [
+            path
+            for path, layer, name, tensor, version, content, glance in self._watched
+            if thorough or getattr(layer, name) is not tensor or (tensor._version, _glance(tensor)) != (version, glance)
+            if checksum(getattr(layer, name)) != content
+        ]
+        if changed:
+            raise LateChange(*changed)
+
+
+def mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:
+    """Note in a model which tensors it changes itself, and the order in which its dense layers compute."""
+    dense = [name for name, layer in module.named_modules() if isinstance(layer, nn.Linear)]
+    if called and dense[-1] != called[-1]:  # the last layer is not the one that was made last
+        for place, name in enumerate(called, 1):
+            vars(module.get_submodule(name))[CALLED] = place
+    for path, (layer, name) in untrained(module).items():
+        if path in marks:
+            vars(layer).setdefault(MARKS, {})[name] = marks[path]
+    return module
+
+
+def marks_of(module: nn.Module) -> tuple[dict[str, bool], list[str]]:
+    """What `mark` has noted in a model."""
+    marks = {path: vars(layer).get(MARKS, {}).get(name) for path, (layer, name) in untrained(module).items()}
+    places = {name: vars(layer)[CALLED] for name, layer in module.named_modules() if CALLED in vars(layer)}
+    return {path: one for path, one in marks.items() if one is not None}, sorted(places, key=places.__getitem__)

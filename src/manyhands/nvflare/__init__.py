@@ -1,5 +1,0 @@
-"""Sites over NVFlare, for institutions that already trust it with their connections and identities.
-
-NVFlare only replaces the transport of `manyhands.clusters.sites`. `job` writes an ordinary job without any code, which
-names the two components in `server` and `site`.
-"""

@@ -1,0 +1,1 @@
+"""What plugs into a run. The core finds each plug-in by its name, and imports it only when a run needs it."""

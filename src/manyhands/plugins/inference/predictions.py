@@ -1,0 +1,76 @@
+"""What a model says of new samples."""
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.learner.evaluation import Evaluation
+from manyhands.utils.config.csv_text import csv_text
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from manyhands.plugins.tabular.rows import Rows
+
+_AT_ONCE = 10_000
+"""rows that are written together"""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Predictions:
+    """One prediction for each row or image, in their order."""
+
+    values: NDArray[Any]
+    """the names of the classes [n]; without classes, the model's numbers: [n], or [n, k] if it has several"""
+    probabilities: NDArray[np.float32] | None
+    """[n, classes]"""
+    classes: tuple[str, ...]
+    evaluation: Evaluation | None
+    """of the samples that have a target; None if none has"""
+    rows: "Rows" = field(repr=False)
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def write(self, file: Path | str) -> None:
+        """Write CSV with the columns of the data, the prediction, and the probability of each class.
+
+        Cells stay as they were, except that one which a spreadsheet would run as a formula gets an apostrophe first.
+        Raises UserError if the file is that of the data.
+        """
+        file = Path(file).expanduser()
+        if file.suffix.lower() != ".csv":
+            raise UserError(f"predictions are written as CSV, so the name {file} must end in .csv")
+        if os.path.exists(file) and os.path.exists(self.rows.file) and file.samefile(self.rows.file):
+            raise UserError(f"the predictions would replace the data in {file}: choose another name")
+        try:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            with TemporaryDirectory(dir=file.parent, prefix=".") as folder:  # so the file is whole or as it was
+                with (scratch := Path(folder, file.name)).open("w", encoding="utf-8", newline="") as opened:
+                    opened.writelines(self._texts())
+                scratch.replace(file)
+        except OSError as error:
+            raise UserError(f"cannot write {file}: {error.strerror}") from None
+
+    def _texts(self) -> Iterator[str]:
+        from manyhands.plugins.tabular.cells import as_text
+
+        given = dict(self.rows.columns) if self.rows.index is None else {"": self.rows.index, **self.rows.columns}
+        found = {"prediction": self.values}
+        if self.values.ndim > 1:
+            found = {f"prediction {place}": one for place, one in enumerate(self.values.T, 1)}
+        if self.probabilities is not None:
+            found |= {f"probability {name}": one for name, one in zip(self.classes, self.probabilities.T, strict=True)}
+        prefix = ""
+        while any(prefix + name in given for name in found):
+            prefix += "new "
+        yield csv_text([[*given, *(prefix + name for name in found)]])
+        for start in range(0, len(self), _AT_ONCE):
+            some = slice(start, start + _AT_ONCE)
+            columns = [as_text(cells[some]).to_pylist() for cells in given.values()]
+            yield csv_text(zip(*columns, *(values[some] for values in found.values()), strict=True))

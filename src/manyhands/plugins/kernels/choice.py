@@ -1,0 +1,313 @@
+"""Chooses what computes the gradients of a run: the fast path that would pay, if the gate admits it."""
+
+import timeit
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar
+
+import torch
+
+from manyhands.learner.fallback import Unsupported
+from manyhands.learner.inspection.models import borrowed
+from manyhands.learner.learner import Learner
+from manyhands.learner.loss import loss_of
+from manyhands.learner.precision import FP32, Precision
+from manyhands.plugins.kernels import native
+from manyhands.plugins.kernels.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
+from manyhands.plugins.kernels.cuda_graph import WARM_UP
+from manyhands.plugins.kernels.gate import admit, check_features, probe, reason_of
+from manyhands.plugins.kernels.images.team import PANEL
+from manyhands.plugins.kernels.learners import (
+    ChannelsLastLearner,
+    CompiledLearner,
+    FastLearner,
+    GraphLearner,
+    NativeLearner,
+    TransformerLearner,
+    WinogradLearner,
+    learner_for,
+    takes_tokens,
+)
+from manyhands.tasks.profile import EXAMPLES, FEW
+from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.kernel_choice import KernelProvider, Kernels
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.device import repeatable, synchronize, torch_threads
+
+L = TypeVar("L", bound=Learner)
+
+MOST_WEIGHTS = 500_000
+"""``auto`` leaves larger models to PyTorch, which computes them about as fast as the native kernels"""
+MOST_TRANSFORMER_WEIGHTS, LONGEST_TEXT = 2_000_000, 256
+"""``auto`` leaves larger transformers to PyTorch, and longer texts, whose attention it computes in less memory"""
+FEWEST_TRANSFORMER_STEPS = 200
+"""``auto`` leaves a transformer to PyTorch in a run with fewer gradients: it would gain too little"""
+MOST_THREADS = 4
+"""``auto`` prefers PyTorch in a process with more threads, because the kernels use only one (assumed, not measured)"""
+FEWEST_IMAGE_FLOPS = 50_000_000
+"""of a batch's forward pass; with fewer, the calls of kernels for single layers cost more than they save"""
+MOST_RECORDED_FLOPS = 200e9
+"""of a batch's forward pass on real workers. With more, a GPU probably computes longer than it takes to start its
+kernels, so that it is worth more to communicate during the backward pass (assumed, not measured)"""
+
+
+class FastKernels(KernelProvider):
+    """Native kernels, compiled steps and CUDA graphs."""
+
+    def choose(
+        self, experiment: Experiment, precision: Precision, device: torch.device, threads: int, *, may_compile: bool
+    ) -> Kernels:
+        wanted, trial = experiment.specification.kernels, _Trial(experiment, precision, device, threads)
+        if wanted == "auto":
+            return _automatic(trial, may_compile)
+        if wanted == "compiled":
+            return _compiled(trial)
+        return _asked_for(trial, wanted)
+
+    def learner_class(self, kernels: Kernels, task: Task) -> type[Learner]:
+        return learner_for(kernels.name, task)
+
+    def gradient_seconds(
+        self, experiment: Experiment, kernels: Kernels, precision: Precision, device: torch.device, samples: int
+    ) -> float:
+        learner = _Trial(experiment, precision, device, 1).learner(learner_for(kernels.name, experiment.task))
+        request = probe(learner, samples)
+
+        def compute() -> None:
+            learner.gradient(*request)
+            synchronize(device)
+
+        return min(timeit.repeat(compute, number=1, repeat=WARM_UP + 4))
+
+
+def _automatic(trial: "_Trial", may_compile: bool) -> Kernels:
+    """The fastest path that the gate admits. Compiling is the last resort, because it takes long."""
+    try:
+        return trial.graph(if_safe=True) if trial.device.type == "cuda" else trial.fastest()
+    except Unsupported as reason:
+        eager = Kernels(name="torch", why=f"auto: {reason}")
+    steps = gradients_in(trial.experiment)
+    if may_compile and steps >= FEWEST_STEPS and trial.experiment.layout.parameters <= MOST_COMPILED_WEIGHTS:
+        with suppress(Unsupported):
+            learner = trial.traced()
+            if learner.compiled.pays_in(steps):
+                return trial.compile(learner, f"auto: compiling pays in a run of {steps:,} gradients")
+    return eager
+
+
+def _compiled(trial: "_Trial") -> Kernels:
+    """Compiled steps, or eager PyTorch if the step cannot be compiled."""
+    try:
+        return trial.compile(trial.traced(), "asked for")
+    except Unsupported as reason:
+        return _instead("compiled", reason)
+
+
+def _asked_for(trial: "_Trial", wanted: str) -> Kernels:
+    """The kernels with this name. Raises UserError if they cannot train the task, unless a GPU can do so eagerly."""
+    paths: dict[str, Callable[[], Kernels]] = {
+        "cuda-graph": partial(trial.graph, if_safe=False),
+        "winograd": trial.winograd,
+        "channels-last": trial.channels_last,
+        "native": partial(trial.native, if_faster=False),
+    }
+    try:
+        return replace(paths[wanted](), why="asked for")
+    except Unsupported as reason:
+        if wanted == "cuda-graph" and trial.device.type == "cuda":
+            return _instead("recorded for the GPU", reason)
+        problem = f"--kernels {wanted} cannot train {trial.experiment.task.name}: {reason}; use --kernels torch"
+        raise UserError(problem) from None
+
+
+def _instead(what: str, reason: Unsupported) -> Kernels:
+    """Fall back to eager PyTorch, and say that the steps are not ``what`` was asked for."""
+    why = f"training steps are not {what}: {reason}"
+    terminal.warn([why])
+    return Kernels(name="torch", why=why)
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """Tries the fast paths for a run. Each method raises Unsupported if the run cannot take its path."""
+
+    experiment: Experiment
+    precision: Precision
+    device: torch.device
+    threads: int
+
+    def fastest(self) -> Kernels:
+        """The fastest path on a processor that needs no compiling."""
+        try:
+            return self.native(if_faster=True)
+        except Unsupported:
+            if not self._has_large_convolutions():
+                raise
+        try:
+            return self.winograd()
+        except Unsupported as reason:
+            return replace(self.channels_last(), why=f"auto: {reason}")
+
+    def winograd(self) -> Kernels:
+        self._check_processor()
+        native.library()
+        self._admit_layers(WinogradLearner)
+        return Kernels(name="winograd", why="auto: faster than PyTorch for convolutional networks")
+
+    def channels_last(self) -> Kernels:
+        self._check_processor()
+        self._admit_layers(ChannelsLastLearner)
+        return Kernels(name="channels-last", why="asked for")
+
+    def _has_large_convolutions(self) -> bool:
+        parameters = self.experiment.architecture.meta_module.parameters()
+        if not any(weight.dim() == 4 and min(weight.shape[:2]) >= PANEL for weight in parameters):
+            return False
+        return self._batch_flops() >= FEWEST_IMAGE_FLOPS
+
+    def _batch_flops(self) -> float:
+        typical = self.experiment.architecture.passes(FP32).typical
+        return typical.end.flops / typical.samples * max(self.experiment.batch_sizes)
+
+    def native(self, *, if_faster: bool) -> Kernels:
+        self._check_processor()
+        native.library()
+        tokens = takes_tokens(self.experiment.task)
+        if if_faster:
+            self._check_gain(tokens)
+        self._admit(self.learner(TransformerLearner if tokens else NativeLearner))
+        return Kernels(name="native", why="auto: faster than PyTorch for small models")
+
+    def graph(self, *, if_safe: bool) -> Kernels:
+        if self.device.type != "cuda":
+            raise Unsupported("only a CUDA GPU can record training steps")
+        check_whole_model(self.experiment)
+        if self.precision.name == "fp16":
+            raise Unsupported("the loss scale of fp16 changes during the run")
+        specification = self.experiment.specification
+        communicates = isinstance(specification.cluster, Processes) and specification.size > 1
+        if if_safe and communicates and self._batch_flops() > MOST_RECORDED_FLOPS:
+            raise Unsupported("steps this long gain little from a CUDA graph, which cannot overlap with communication")
+        check_features(GraphLearner, traits := self.experiment.task.traits)
+        if if_safe and not (traits and traits.known):  # no recording is checked again during a run
+            raise Unsupported("the model or its loss has code of its own, which may depend on a global variable")
+        self._admit(self.learner(GraphLearner))
+        return Kernels(name="cuda-graph", why="auto: a GPU gets a step in one call")
+
+    def traced(self) -> CompiledLearner:
+        self._check_processor()
+        check_pure_step(self.experiment, self.precision)
+        learner = self.learner(CompiledLearner)
+        if self.experiment.specification.accumulate > 1 and not learner.averages_samples:
+            raise Unsupported("--accumulate needs the loss of each sample")
+        return learner
+
+    def compile(self, learner: CompiledLearner, why: str) -> Kernels:
+        terminal.tell(f"manyhands: compiling the training step ({why}); the first time, this takes up to a minute")
+        try:
+            with torch_threads(self.threads), warnings.catch_warnings(action="ignore"):  # about torch's own code
+                admit(learner, learner, [probe(learner, learner.compiled.step.samples, 1)])
+        except Unsupported as reason:
+            return _instead("compiled", reason)
+        return Kernels(name="compiled", why=why)
+
+    def _check_processor(self) -> None:
+        if self.device.type != "cpu":
+            raise Unsupported("the run uses a GPU")
+        _check_float32(self.precision)
+        check_whole_model(self.experiment)
+        if getattr(self.experiment.specification.cluster, "executor", "") == "cohorts":
+            raise Unsupported("--cluster.executor cohorts computes with vmap")
+
+    def _check_gain(self, tokens: bool) -> None:
+        most = MOST_TRANSFORMER_WEIGHTS if tokens else MOST_WEIGHTS
+        if self.experiment.layout.parameters > most:
+            raise Unsupported(f"native kernels are no faster above {most:,} weights")
+        if tokens and self.experiment.task.example(FEW)[0].shape[1] > LONGEST_TEXT:
+            raise Unsupported(f"PyTorch needs less memory for texts of more than {LONGEST_TEXT} tokens")
+        if self.threads > MOST_THREADS:
+            raise Unsupported(f"each process has {self.threads} threads, and the kernels use only one")
+        if tokens and gradients_in(self.experiment) < FEWEST_TRANSFORMER_STEPS:
+            raise Unsupported(f"native kernels gain little in fewer than {FEWEST_TRANSFORMER_STEPS} steps")
+
+    def learner(self, kind: type[L]) -> L:
+        """A learner of this class, with the settings of the run."""
+        task, specification = self.experiment.task, self.experiment.specification
+        if issubclass(kind, FastLearner):
+            check_features(kind, task.traits)
+        if self.device.type == "cpu":
+            task = replace(task, model=partial(borrowed, task))
+        elif isinstance(task.loss, torch.nn.Module):
+            task = task.first(specification.batch_size).first_tests(1).to(self.device)
+        make = partial(
+            kind,
+            task,
+            loss=loss_of(task, specification.loss),
+            precision=self.precision,
+            device=self.device,
+            seed=specification.seed,
+            micro_batch=specification.batch_size,
+        )
+        try:
+            return make()
+        except (TypeError, IndexError, KeyError) as error:  # a layer is called in a way that the path does not know
+            raise Unsupported(reason_of(error)) from None
+
+    def _admit_layers(self, kind: type[ChannelsLastLearner]) -> None:
+        """Check a path that replaces single layers. It always runs the model's code, so a small batch is enough."""
+        learner = self.learner(kind)
+        admit(learner, learner, [probe(learner, EXAMPLES)])
+        if not learner.traits.known:
+            try:
+                learner.check_evaluation()
+            except Exception as error:
+                raise Unsupported(reason_of(error)) from None
+
+    def _admit(self, learner: FastLearner) -> None:
+        """Code of your own may depend on the size of a batch, so it is tried with the smallest and the largest."""
+        sizes = {EXAMPLES} if learner.traits.known else {pick(self.experiment.batch_sizes) for pick in (min, max)}
+        with repeatable(self.device):
+            admit(learner, learner, [probe(learner, samples) for samples in sorted(sizes)])
+
+
+def check_whole_model(experiment: Experiment) -> None:
+    """Raise Unsupported if the run needs PyTorch's own backward pass."""
+    if experiment.placement.divided:
+        raise Unsupported("no worker has the whole model")
+    if experiment.placement.recomputation():
+        raise Unsupported("the run recomputes blocks")
+    if experiment.synced_norms:
+        raise Unsupported("workers wait for each other in SyncBatchNorm")
+    if experiment.has_own_update:
+        raise Unsupported("your own code takes the steps")
+    if experiment.specification.strategy.contrastive:
+        raise Unsupported("clients have a contrastive loss")
+
+
+def check_pure_step(experiment: Experiment, precision: Precision) -> None:
+    """Raise Unsupported if the steps of the run can neither be compiled nor computed together on a processor."""
+    check_whole_model(experiment)
+    _check_float32(precision)
+    if (size := experiment.specification.batch_size) not in experiment.batch_sizes:
+        raise Unsupported(f"no worker has a full batch of {size} samples")
+
+
+def _check_float32(precision: Precision) -> None:
+    if precision.is_mixed:
+        raise Unsupported(f"the run computes in {precision.name}")
+
+
+def gradients_in(experiment: Experiment) -> int:
+    """About how many gradients all workers compute, unless the run stops early."""
+    specification, strategy = experiment.specification, experiment.specification.strategy
+    local_steps: int = getattr(strategy, "local_steps", 0)
+    if strategy.unit == "round" and local_steps:
+        return specification.total * strategy.cohort_size(specification.size) * local_steps
+    samples = specification.total * strategy.epochs_per_round() * len(experiment.task.train)
+    return round(samples / specification.batch_size)

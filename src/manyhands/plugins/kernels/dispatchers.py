@@ -1,0 +1,125 @@
+"""How a simulation uses the fast paths: which dispatcher suits a run, and those for the kernels of a processor."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from manyhands.clusters.simulated.dispatch import GROUPS_PER_THREAD, Dispatcher, DispatchProvider, Submit, deal
+from manyhands.clusters.simulated.queued import QueuedSteps
+from manyhands.learner.learner import Learner
+from manyhands.nodes.node import Node
+from manyhands.plugins.kernels.cohorts import cohort_dispatcher, why_no_cohorts
+from manyhands.plugins.kernels.images import updates
+from manyhands.plugins.kernels.images.team import Team, dismiss_idle_threads
+from manyhands.plugins.kernels.learners import VectorLearner, WinogradLearner
+from manyhands.plugins.kernels.native import Descent
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.system.forks import is_fork
+from manyhands.utils.system.machine_memory import keep_heaps_of_threads
+from manyhands.utils.system.tensors import without_gradient
+
+T = TypeVar("T")
+
+LEAST_WORK = 2**24
+"""samples times weights for which it pays to use another core, with native kernels; PyTorch takes longer"""
+
+
+class FastDispatch(DispatchProvider):
+    """The dispatchers for cohorts, and for native, Winograd and compiled kernels."""
+
+    def why_no_cohorts(self, runtime: Runtime) -> str:
+        return why_no_cohorts(runtime)
+
+    def dispatcher(self, runtime: Runtime, kind: str, cores: int) -> Dispatcher:
+        if kind == "cohorts":
+            return cohort_dispatcher(runtime)
+        match runtime.hardware.kernels.name:
+            case "native":
+                return NativeDispatcher()
+            case "compiled":
+                return VectorDispatcher()
+            case "winograd":
+                workers = runtime.experiment.specification.size
+                return WinogradDispatcher(cores, workers, shares_cores=kind == "threads")
+        return Dispatcher()
+
+
+class VectorDispatcher(Dispatcher):
+    """For kernels that do not run the model's code, and so would not notice if it changed."""
+
+    checks_kernels = True
+
+    def check_kernels(self, learner: Learner) -> None:
+        assert isinstance(learner, VectorLearner)
+        learner.check_again()
+
+
+class NativeDispatcher(VectorDispatcher):
+    """Keeps clients with little work in one thread: native kernels are done before another thread has started."""
+
+    def group(self, clients: Sequence[QueuedSteps], threads: int) -> list[Sequence[QueuedSteps]]:
+        worthwhile = max(1, sum(client.work for client in clients) // LEAST_WORK)
+        return deal(clients, min(worthwhile, len(clients), GROUPS_PER_THREAD * threads))
+
+
+class WinogradDispatcher(Dispatcher):
+    """Shares the cores evenly among the learners that are computing. No result depends on their number.
+
+    ``shares_cores``: False if other processes compute, each on one core.
+    """
+
+    def __init__(self, cores: int, workers: int, *, shares_cores: bool) -> None:
+        self._cores = cores
+        self._busy: set[Learner] = set()
+        self.shares_cores = shares_cores
+        self.descends = workers == 1  # with more workers, a step would wait for their gradients
+        self.takes_all_cores = shares_cores and workers == 1
+        self.computes_in_caller = self.takes_all_cores and not is_fork()
+
+    def attach(self, learner: Learner, pool_learners: Sequence[Learner]) -> None:
+        if self.computes_in_caller:
+            _team_of(learner).threads = lambda: self._cores
+        if self.shares_cores:
+            for pool_learner in pool_learners:
+                _team_of(pool_learner).threads = lambda: max(1, self._cores // len(self._busy))
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        if self.shares_cores:
+            keep_heaps_of_threads()
+            dismiss_idle_threads()
+        yield
+
+    def run(self, compute: Callable[[Learner], T], learner: Learner) -> T:
+        self._busy.add(learner)
+        result = compute(learner)
+        self._busy.discard(learner)
+        return result
+
+    def descend(self, node: Node, gradient: Tensor, lr: float, submit: Submit) -> bool:
+        optimizer, weights, state = node.optimizer, node.parameters, node.optimizer_state
+        if not Descent.takes(optimizer) or (optimizer.momentum and not state):
+            return False
+        if not all(_is_plain(vector, weights.shape) for vector in (weights, gradient, *state.values())):
+            return False
+        if not node.uses_all and any(without_gradient(gradient, node.layout.pieces(node.shard))):
+            return False
+
+        def step(learner: Learner) -> None:
+            updates.descend(_team_of(learner), optimizer, weights, gradient, state, lr)
+
+        submit(step).result()
+        return True
+
+
+def _team_of(learner: Learner) -> Team:
+    assert isinstance(learner, WinogradLearner)
+    return learner.team
+
+
+def _is_plain(vector: Tensor, shape: torch.Size) -> bool:
+    """Whether the kernels, which get only its address, can take a vector for contiguous float32 of this shape."""
+    return vector.shape == shape and vector.dtype == torch.float32 and vector.is_contiguous()

@@ -1,0 +1,126 @@
+"""The one gate for fast paths: a run uses one only if `admit` accepts it.
+
+A path declares which features of a task it supports. It must also give the gradients of eager PyTorch, tensor by
+tensor. Neither check is enough alone: a hook may change one weight in a thousand, and no list of features is complete.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import ClassVar, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands.learner.fallback import Unsupported
+from manyhands.learner.learner import Learner
+from manyhands.tasks.batches import on_device
+from manyhands.tasks.profile import EXAMPLES, Feature, Traits
+from manyhands.tasks.sampler import Batch
+from manyhands.tasks.sources import Samples
+from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.errors import RunError
+from manyhands.utils.system.tensors import floating
+
+Request = tuple[Tensor, Batch, int]
+"""for a gradient: the weights, float32 [P], the batch, and the rank of the worker"""
+
+TOLERANCE = {"fp32": 0.02, "tf32": 0.02, "bf16": 0.25}
+"""by precision: the relative difference in a tensor that needs no explanation: rounding can switch a ReLU"""
+ROUNDING = {"fp32": 2**-20, "tf32": 2**-10, "bf16": 2**-7}
+"""by precision: a relative change of the weights that has about the effect of all rounding"""
+
+
+class FastPath(Protocol):
+    """Another way to compute the gradients of a learner."""
+
+    supports: ClassVar[frozenset[Feature]]
+
+    def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
+        """The gradient and the loss for each request. Updates the batch statistics in its weights."""
+
+
+def check_features(path: type[FastPath], traits: Traits | None) -> None:
+    """Raise Unsupported if a task has a feature that a path lacks. Unlike `admit`, it needs no time and no model."""
+    lacking = traits.features - path.supports if traits else frozenset()
+    for feature in Feature:
+        if feature in lacking:
+            raise Unsupported(feature.value)
+
+
+def admit(path: FastPath, learner: Learner, requests: Sequence[Request], checked: Iterable[int] | None = None) -> None:
+    """Raise Unsupported unless a path supports the learner's task, and computes these requests as eager PyTorch does.
+
+    ``checked``: the indices of those that are compared; by default all. No request is changed.
+    """
+    check_features(type(path), learner.traits)
+    changed = [(weights.clone(), batch, rank) for weights, batch, rank in requests]
+    try:
+        found = path.gradients(changed)
+        for index in range(len(requests)) if checked is None else checked:
+            _compare(learner, requests[index], _named(learner, requests[index][0], changed[index][0], *found[index]))
+    except (Unsupported, torch.OutOfMemoryError):
+        raise
+    except Exception as error:
+        raise Unsupported(reason_of(error)) from None
+
+
+def probe(learner: Learner, samples: int, number: int = 0) -> Request:
+    """Weights and a batch to try a path with. Both are different for each number, and no weight is zero."""
+    noise = torch.randn(learner.parameters, generator=torch.Generator().manual_seed(number))
+    weights = learner.initial_weights.clone()
+    weights[: learner.parameters] += 0.01 * noise.to(weights.device)
+    read = samples + number if isinstance(learner.task.train, Samples) else EXAMPLES
+    rows = (np.arange(samples) + number) % read
+    data = on_device([tensor[torch.from_numpy(rows)] for tensor in learner.task.example(read)], learner.device)
+    return weights, Batch(rows, number, tensors=tuple(data)), 0
+
+
+def reason_of(error: BaseException) -> str:
+    """Why a path has failed, as a clause."""
+    if isinstance(error, RunError) and error.__cause__:
+        return reason_of(error.__cause__)
+    if "C++ compiler" in str(error):
+        return "this machine has no C++ compiler"
+    if "There is a performance drop" in str(error):
+        return "vmap does not know an operation of the model"
+    return str(error) if isinstance(error, Unsupported) else in_one_line(error)
+
+
+def _compare(learner: Learner, request: Request, found: dict[str, Tensor]) -> None:
+    """The gradient of a deep network can be chaotic. So a difference may also be as large as rounding makes it."""
+    right, rounded = _eager(learner, request, 1.0), None
+    least = ROUNDING["fp32"] * float(request[0].norm() + torch.stack([one.norm() for one in right.values()]).norm())
+    for name, tensor in right.items():
+        excess = (found[name] - tensor).norm() - TOLERANCE[learner.precision.name] * tensor.norm() - least
+        if excess <= 0 or not tensor.norm().isfinite():
+            continue
+        rounded = rounded or _eager(learner, request, 1 + ROUNDING[learner.precision.name])
+        if not excess <= 3 * (rounded[name] - tensor).norm():
+            raise Unsupported(f"{name} would not be that of eager PyTorch")
+
+
+def _eager(learner: Learner, request: Request, factor: float) -> dict[str, Tensor]:
+    """The results of PyTorch's own backward pass, at a multiple of the weights."""
+    weights, batch, rank = request
+    before = weights * factor
+    learner.bind(after := before.clone())
+    learner.collect(gradient := torch.zeros(learner.parameters, device=learner.device))
+    learner.eager = True
+    try:
+        return _named(learner, before, after, gradient, learner.autograd(batch, rank))
+    finally:
+        learner.eager = False
+
+
+def _named(learner: Learner, before: Tensor, after: Tensor, gradient: Tensor, loss: Tensor) -> dict[str, Tensor]:
+    """The results of a step that has changed the weights like this, by what a message calls them."""
+    module, changes = learner.module, (after - before)[learner.parameters :]
+    names = {tensor: name for name, tensor in (*module.named_parameters(), *module.named_buffers())}
+    found = {"the loss": loss.detach().float().cpu()}
+    for what, tensors, vector in (
+        ("gradient", learner.state.parameters, gradient),
+        ("change", floating(module), changes),
+    ):
+        parts = vector.detach().cpu().split_with_sizes([tensor.numel() for tensor in tensors])
+        found |= {f"the {what} of '{names[tensor]}'": part for tensor, part in zip(tensors, parts, strict=True)}
+    return found

@@ -1,0 +1,198 @@
+"""Computes the layers of any model faster inside a ``with`` block, without changing the model.
+
+PyTorch hands each function that the model calls to a mode. So it does not matter how the model is written.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+from weakref import ref
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from manyhands.plugins.kernels.images.convolution import convolve, dense
+from manyhands.plugins.kernels.images.layout import ChannelsLast, Function, is_eager, is_plain
+from manyhands.plugins.kernels.images.norm import Norm
+from manyhands.plugins.kernels.images.pooling import max_pool
+from manyhands.plugins.kernels.images.relu import relu
+from manyhands.plugins.kernels.images.team import PANEL, Team, channels_last
+
+_READS_NO_VALUES = {Tensor.dim, Tensor.size, Tensor.shape.__get__, Tensor.ndim.__get__}  # type: ignore[attr-defined]
+_IN_PLACE = {torch.relu_, Tensor.relu_, Tensor.add_, Tensor.__iadd__}
+_RELUS = {F.relu, torch.relu, torch.relu_, Tensor.relu, Tensor.relu_}
+_SUMS = {torch.add, Tensor.add, Tensor.add_, Tensor.__add__, Tensor.__iadd__}
+
+
+class ImageKernels(ChannelsLast):
+    """The kernels compute the layers that suit them, and PyTorch all others.
+
+    The output of a norm gets its values only when another function could read them. If a sum or a ReLU comes first,
+    one kernel computes them together.
+    """
+
+    def __init__(self, team: Team) -> None:
+        super().__init__()
+        self.team = team
+        self._unfilled: dict[int, tuple[ref[Tensor], Norm]] = {}
+        """by the id of the output. Most outputs are dropped by the model before they need values."""
+
+    def __enter__(self) -> "ImageKernels":
+        self._accumulated, self.team.accumulates = self.team.accumulates, False  # a step may call autograd.grad
+        super().__enter__()  # type: ignore[no-untyped-call]
+        return self
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)
+        self.team.accumulates = self._accumulated
+        self._fill_all()
+
+    def __torch_function__(self, function: Function, types: Any, arguments: Any = (), options: Any = None) -> Any:
+        options, result = options or {}, None
+        if function in _READS_NO_VALUES or (function is Tensor.add_ and arguments[0].dtype == torch.int64):
+            return function(*arguments, **options)  # the latter is batch norm's count of batches
+        if arguments and is_plain(arguments[0]) and is_eager():
+            if layer := _LAYERS.get(function):
+                for one in (*arguments, *options.values()) if self._unfilled else ():
+                    self._fill(one)
+                result = layer(self, *arguments, **options)
+            elif function in _RELUS:
+                result = self._relu(arguments[0], function in _IN_PLACE or options.get("inplace", False))
+            elif function in _SUMS and len(arguments) == 2 and not options:
+                result = self._sum(arguments[0], arguments[1], function in _IN_PLACE)
+        if result is not None:
+            return result
+        self._fill_all()
+        return super().__torch_function__(function, types, arguments, options)
+
+    # ---- layers, with PyTorch's arguments; each returns None to leave the call to PyTorch
+
+    def _conv2d(
+        self,
+        x: Tensor,
+        weight: Tensor,
+        bias: Tensor | None = None,
+        stride: Any = 1,
+        padding: Any = 0,
+        dilation: Any = 1,
+        groups: int = 1,
+    ) -> Tensor | None:
+        if not (is_plain(weight) and x.dim() == weight.dim() == 4 and _are_vectors(len(weight), bias)):
+            return None
+        stride, side = _square(stride), weight.shape[2]
+        if padding == "valid" or (padding == "same" and side % 2 and stride == 1):
+            padding = side // 2 * (padding == "same")
+        if not (stride and (padding := _pair(padding))) or groups != 1 or _square(dilation) != 1:
+            return None
+        return convolve(self.team, x, weight, bias, stride, padding)
+
+    def _linear(self, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor | None:
+        suits = is_plain(weight) and x.dim() == weight.dim() == 2 and _are_vectors(len(weight), bias)
+        return dense(self.team, x, weight, bias) if suits else None
+
+    def _max_pool2d(
+        self, x: Tensor, kernel_size: Any, stride: Any = None, padding: Any = 0, dilation: Any = 1, **switches: bool
+    ) -> Tensor | None:
+        side, stride, padding = map(_square, (kernel_size, stride or kernel_size, padding))
+        if not (_are_wide_images(x) and side and stride) or padding is None or _square(dilation) != 1:
+            return None
+        return None if any(switches.values()) else max_pool(self.team, x, side, stride, padding)
+
+    def _batch_norm(
+        self,
+        x: Tensor,
+        mean: Tensor | None,
+        variance: Tensor | None,
+        weight: Tensor | None,
+        bias: Tensor | None,
+        training: bool,
+        momentum: float,
+        eps: float,
+    ) -> Tensor | None:
+        if not (_are_wide_images(x) and _are_vectors(x.shape[1], mean, variance, weight, bias)):
+            return None
+        if x.numel() == x.shape[1] if training else mean is None or variance is None:
+            return None
+        running = mean, variance
+        norm = Norm.of(self.team, x, weight, bias, eps, running=running, momentum=momentum, measures=training)
+        return self._defer(norm)
+
+    def _group_norm(
+        self, x: Tensor, groups: int, weight: Tensor | None, bias: Tensor | None, eps: float
+    ) -> Tensor | None:
+        if not (_are_wide_images(x) and _are_vectors(x.shape[1], weight, bias)) or groups < 1 or x.shape[1] % groups:
+            return None
+        return self._defer(Norm.of(self.team, x, weight, bias, eps, groups=groups))
+
+    # ---- what follows a norm
+
+    def _relu(self, y: Tensor, in_place: bool) -> Tensor | None:
+        if not (norm := self._norm_of(y)):
+            self._fill(y)
+            return relu(self.team, y) if _are_wide_images(y) and not in_place else None
+        if in_place:
+            del self._unfilled[id(y)]
+        return norm.fill(y if in_place else norm.output(), relu=True)
+
+    def _sum(self, y: Tensor, other: Any, in_place: bool) -> Tensor | None:
+        if not (in_place or self._norm_of(y)):
+            y, other = other, y
+        norm = self._norm_of(y)
+        if not (norm and norm.other is None and is_plain(other) and other.shape == y.shape) or other is y:
+            return None
+        self._fill(other)
+        return self._defer(replace(norm, other=channels_last(other)), y if in_place else None)
+
+    def _defer(self, norm: Norm, replaced: Tensor | None = None) -> Tensor:
+        y, unfilled = norm.output(replaced), self._unfilled
+        key = id(y)
+        unfilled[key] = ref(y, lambda _: unfilled.pop(key, None)), norm
+        return y
+
+    def _norm_of(self, y: Any) -> Norm | None:
+        """The norm of an unfilled output, unless gradients were switched on or off since it was made."""
+        if id(y) not in self._unfilled or y.requires_grad != torch.is_grad_enabled():
+            return None
+        return self._unfilled[id(y)][1]
+
+    def _fill(self, y: Any) -> None:
+        if found := self._unfilled.pop(id(y), None):
+            found[1].fill(y)
+
+    def _fill_all(self) -> None:
+        for output, _ in list(self._unfilled.values()):
+            self._fill(output())
+
+
+_LAYERS: dict[Function, Callable[..., Tensor | None]] = {
+    torch.conv2d: ImageKernels._conv2d,
+    F.linear: ImageKernels._linear,
+    F.max_pool2d: ImageKernels._max_pool2d,
+    F.batch_norm: ImageKernels._batch_norm,
+    F.group_norm: ImageKernels._group_norm,
+}
+
+
+def _are_wide_images(x: Tensor) -> bool:
+    return x.dim() == 4 and not x.shape[1] % PANEL
+
+
+def _are_vectors(size: int, *tensors: Tensor | None) -> bool:
+    return all(one is None or (is_plain(one) and one.shape == (size,) and one.is_contiguous()) for one in tensors)
+
+
+def _pair(option: Any) -> tuple[int, int] | None:
+    """An option's numbers for rows and columns, unless it is something else."""
+    match (option, option) if isinstance(option, int) else option:
+        case (int(rows), int(columns)) if min(rows, columns) >= 0:
+            return rows, columns
+    return None
+
+
+def _square(option: Any) -> int | None:
+    """An option's number, if it has the same one for rows and columns."""
+    pair = _pair(option)
+    if pair and pair[0] == pair[1]:
+        return pair[0]
+    return None

@@ -1,0 +1,50 @@
+"""Max pooling, computed by `pooling.cpp`."""
+
+import ctypes
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from manyhands.plugins.kernels.images.team import Team, channels_last, empty_images, fields
+
+
+class _Arguments(ctypes.Structure):
+    """``Pooling`` in `pooling.cpp`."""
+
+    _fields_: ClassVar = [
+        *fields(ctypes.c_int64, "samples height width channels rows columns kernel stride padding"),
+        *fields(ctypes.c_void_p, "x y chosen"),
+    ]
+
+
+def max_pool(team: Team, x: Tensor, side: int, stride: int, padding: int) -> Tensor | None:
+    """Compute ``F.max_pool2d`` for float32 images [b, c, h, w]; None if PyTorch would refuse the sizes."""
+    samples, channels, height, width = x.shape
+    rows, columns = ((size + 2 * padding - side) // stride + 1 for size in (height, width))
+    if min(rows, columns, side) < 1 or 2 * padding > side:
+        return None
+    layer = _Arguments(samples, height, width, channels, rows, columns, side, stride, padding)
+    y: Tensor = _Pooling.apply(channels_last(x), team, layer)  # type: ignore[no-untyped-call]
+    return y
+
+
+class _Pooling(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, team: Team, layer: _Arguments) -> Tensor:
+        y = empty_images(layer.samples, layer.channels, layer.rows, layer.columns)
+        chosen = torch.empty_like(y, dtype=torch.int32)
+        team.run("pool", layer, x=x, y=y, chosen=chosen)
+        ctx.team, ctx.layer, ctx.shape = team, layer, x.shape
+        ctx.save_for_backward(chosen)
+        return y
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        (dy,), (chosen,) = gradients, ctx.saved_tensors
+        if torch.is_grad_enabled():  # for second derivatives
+            dx = dy.new_zeros(ctx.shape).flatten(2).scatter_add(2, chosen.flatten(2).long(), dy.flatten(2))
+            return dx.view(ctx.shape), None, None
+        dx = empty_images(*ctx.shape)
+        ctx.team.run("pool_backward", ctx.layer, x=dx, y=channels_last(dy), chosen=channels_last(chosen))
+        return dx, None, None

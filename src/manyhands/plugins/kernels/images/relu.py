@@ -1,0 +1,47 @@
+"""A ReLU on all threads, computed by `relu.cpp`."""
+
+import ctypes
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor
+
+from manyhands.plugins.kernels.images.team import Team, channels_last, fields
+
+LEAST = 2**16
+"""numbers for which the kernel pays"""
+
+
+class _Arguments(ctypes.Structure):
+    """``Gate`` in `relu.cpp`."""
+
+    _fields_: ClassVar = [("size", ctypes.c_int64), *fields(ctypes.c_void_p, "signs values result")]
+
+
+def relu(team: Team, x: Tensor) -> Tensor | None:
+    """Compute ``F.relu`` for float32 images [b, c, h, w]; None if they are few or have another layout."""
+    if x.numel() < LEAST or not x.is_contiguous(memory_format=torch.channels_last):
+        return None
+    y: Tensor = _ReLU.apply(x, team)  # type: ignore[no-untyped-call]
+    return y
+
+
+def _gate(team: Team, signs: Tensor, values: Tensor) -> Tensor:
+    result = torch.empty_like(signs)
+    team.run("gate", _Arguments(signs.numel()), signs=signs, values=values, result=result)
+    return result
+
+
+class _ReLU(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, team: Team) -> Tensor:
+        ctx.team, y = team, _gate(team, x, x)
+        ctx.save_for_backward(y)
+        return y
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        (dy,), (y,) = gradients, ctx.saved_tensors
+        if torch.is_grad_enabled():  # for second derivatives
+            return dy.masked_fill(y <= 0, 0), None
+        return _gate(ctx.team, y, channels_last(dy)), None

@@ -1,0 +1,94 @@
+"""Calls the kernels with threads and memory, and gives them images in their layout."""
+
+import ctypes
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any, ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands.plugins.kernels.native import chosen_library
+from manyhands.utils.system.forks import is_fork
+from manyhands.utils.system.machine_memory import prefer_huge_pages
+
+PANEL = 16
+"""the kernels take multiples of so many channels"""
+
+
+def fields(kind: Any, names: str) -> list[tuple[str, Any]]:
+    """Fields of a C structure that have the same type."""
+    return [(name, kind) for name in names.split()]
+
+
+class _Team(ctypes.Structure):
+    """``Team`` in `team.h`."""
+
+    _fields_: ClassVar = [
+        *fields(ctypes.c_void_p, "launch thread_number"),
+        ("threads", ctypes.c_int64),
+        ("memory", ctypes.c_void_p),
+        *fields(ctypes.c_int64, "capacity shared own"),
+    ]
+
+
+class Team:
+    """The threads and the working memory of one learner. No result depends on the number of threads."""
+
+    def __init__(self) -> None:
+        self.threads: Callable[[], int] = torch.get_num_threads
+        """how many the next kernel may use"""
+        self.accumulates = False
+        """whether a backward pass may add to ``.grad`` itself, which saves a copy of each gradient"""
+        self._library, self._team = chosen_library(), _Team(_openmp("GOMP_parallel"), _openmp("omp_get_thread_num"))
+
+    def run(self, kernel: str, arguments: ctypes.Structure, **tensors: Tensor | None) -> None:
+        """Call a kernel. The addresses of the ``tensors`` are written into its ``arguments`` first."""
+        for name, tensor in tensors.items():
+            setattr(arguments, name, None if tensor is None else tensor.data_ptr())
+        team, function = self._team, getattr(self._library, f"manyhands_{kernel}")
+        function.restype, team.threads = ctypes.c_bool, self.threads() if team.launch else 1
+        while not function(ctypes.byref(team), ctypes.byref(arguments)):
+            team.capacity = team.shared + team.threads * team.own
+            self._memory = np.empty(team.capacity + PANEL, np.float32)  # unlike torch, NumPy asks for huge pages
+            team.memory = -(-self._memory.ctypes.data // 64) * 64
+
+
+def dismiss_idle_threads() -> None:
+    """End the threads that PyTorch keeps for the calling one. It starts them again if it needs them.
+
+    If GNU OpenMP has more threads than cores, even idle ones, all of them go to sleep between two kernels.
+    """
+    is_gnu, pause = _openmp("acc_init"), _openmp("omp_pause_resource_all")
+    if is_gnu and pause and not is_fork():
+        ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int)(pause)(1)  # omp_pause_soft
+
+
+@cache
+def _openmp(name: str) -> int | None:
+    """The address of a function of PyTorch's OpenMP, if it can be found. Other threads would compete with its own."""
+    with suppress(OSError, AttributeError):
+        return ctypes.cast(ctypes.CDLL(torch._C.__file__)[name], ctypes.c_void_p).value
+    return None
+
+
+def channels_last(images: Tensor) -> Tensor:
+    """Images [b, c, h, w] that are stored pixel by pixel."""
+    return images.contiguous(memory_format=torch.channels_last)
+
+
+def empty_images(*shape: int) -> Tensor:
+    """New ones with any values, or vectors [b, c]."""
+    layout = torch.channels_last if len(shape) == 4 else torch.contiguous_format
+    images = torch.empty(shape, dtype=torch.float32, memory_format=layout)
+    prefer_huge_pages(images.data_ptr(), images.nbytes)
+    return images
+
+
+def differentiable_gradients(y: Tensor, inputs: Sequence[Tensor | None], dy: Tensor) -> list[Tensor | None]:
+    """PyTorch's gradient for each input that needs one. The kernels have no second derivatives."""
+    wanted = [one for one in inputs if one is not None and one.requires_grad]
+    found = iter(torch.autograd.grad(y, wanted, dy, create_graph=True))
+    return [next(found) if one is not None and one.requires_grad else None for one in inputs]

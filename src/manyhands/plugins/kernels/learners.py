@@ -1,0 +1,296 @@
+"""Learners with a faster way to compute gradients than eager PyTorch. `gate` says which of them a run may use."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
+from math import isfinite, isnan, prod
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.learner.fallback import Unsupported, fall_back
+from manyhands.learner.learner import Learner, total_loss
+from manyhands.learner.loss import PLAIN, Contrast, CrossEntropy, Objective
+from manyhands.optim.optimizers import Optimizer
+from manyhands.plugins.kernels.compiled import CompiledGradient
+from manyhands.plugins.kernels.cuda_graph import CudaGraph
+from manyhands.plugins.kernels.gate import Request, admit, probe
+from manyhands.plugins.kernels.images import updates
+from manyhands.plugins.kernels.images.layout import ChannelsLast
+from manyhands.plugins.kernels.images.mode import ImageKernels
+from manyhands.plugins.kernels.images.team import Team
+from manyhands.plugins.kernels.native import NativeGradient, TransformerGradient
+from manyhands.plugins.kernels.pure_step import SUPPORTED
+from manyhands.tasks.batches import is_flat
+from manyhands.tasks.profile import FEW, Feature
+from manyhands.tasks.sampler import Batch
+from manyhands.tasks.task import Task
+from manyhands.utils.system.redirection import redirected
+from manyhands.utils.system.tensors import evaluation_mode
+
+FETCHED = 2**20
+"""the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
+
+
+class FastLearner(Learner):
+    """A learner that is a `gate.FastPath`."""
+
+    supports: ClassVar[frozenset[Feature]] = frozenset()
+
+    def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
+        return [self.gradient(*request) for request in requests]
+
+
+class VectorLearner(FastLearner, ABC):
+    """Computes with kernels that need no module: they work on the vector of weights."""
+
+    @property
+    def overlaps(self) -> bool:
+        return False
+
+    def gradient(self, weights: Tensor, batch: Batch, rank: int) -> tuple[Tensor, Tensor]:
+        gradient = self._new_gradient()
+        add = self._add_eagerly if self.fallbacks.kernels else self._add
+        return gradient, add(gradient, weights, batch, rank)
+
+    def backward(self, batch: Batch, rank: int) -> Tensor:
+        assert self.state.weights is not None
+        if self.fallbacks.kernels:
+            return self.autograd(batch, rank)
+        return self._add(self.state.gradient, self.state.weights, batch, rank)
+
+    def check_again(self) -> None:
+        """Leave the rest of the run to PyTorch if the model has changed, for example with a global variable."""
+        if not (self.traits.known or self.fallbacks.kernels):
+            try:
+                admit(self, self, [probe(self, self.loader.micro_batch or FEW)])
+            except Unsupported as error:
+                self.fallbacks.kernels = fall_back("the model has changed, so PyTorch computes from now on", error)
+
+    @abstractmethod
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """Add the gradient of a batch at ``weights`` to ``gradient``, which is zero; returns the loss."""
+
+    def _add_eagerly(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """Add the gradient of a batch to ``gradient`` with PyTorch's backward pass; returns the loss."""
+        self.bind(weights)
+        self.collect(gradient)
+        return self.autograd(batch, rank)
+
+
+class NativeLearner(VectorLearner):
+    """Computes with the native kernels for chains of layers."""
+
+    supports = frozenset({Feature.SEEDED_DROPOUT, Feature.TORCH_RANDOM, Feature.SUMMED_LOSS})
+
+    def _prepare(self) -> None:
+        self._native = NativeGradient(self.module, self.task, self.loss)
+        self.stochastic = self.traits.draws_in_evaluation  # its dropouts have generators of their own
+        self.loader.input_shape = self._native.input_shape
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        losses, parts = [], self.loader.micro_batches(batch)
+        self.loader.read_ahead(parts, rank)
+        whole = 1 if self.traits.sums else len(batch)
+        for part in parts:
+            inputs, targets = self.loader.inputs(part, rank)
+            if self.task.loss is not None and not self._native.knows(targets):
+                return self._add_eagerly(self.clear(gradient), weights, batch, rank)
+            self._seed_dropouts(part, rank)
+            seed = part.seed(self.seed, rank, "dropout") if self.traits.draws else 0
+            losses.append(self._native.add(gradient, weights[: self.parameters], inputs, targets, whole, seed))
+        return total_loss(losses) / len(batch) if self.traits.sums else total_loss(losses)
+
+    def train(
+        self,
+        weights: Tensor,
+        batches: Iterable[Batch],
+        rank: int,
+        optimizer: Optimizer,
+        lr: float,
+        mask: Tensor | None,
+        objective: Objective = PLAIN,
+        contrast: Contrast | None = None,
+    ) -> list[float]:
+        """Takes many steps in each call of the kernels, if they have the optimizer and the objective."""
+        plain = not (contrast or objective.fixed or self.traits.sums or self.fallbacks.kernels)
+        if not (plain and self._native.takes(optimizer)):
+            return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
+        parameters, batches = weights[: self.parameters], list(batches)
+        state, losses = optimizer.init(parameters), list[float]()
+        begun = weights if self.task.loss is None else weights.clone()  # that loss may ignore some targets
+        most = max(1, FETCHED // max(1, len(batches[0]) * prod(self._native.input_shape))) if batches else 1
+        for start in range(0, len(batches), most):
+            some = batches[start : start + most]
+            (inputs, targets, rows), sizes = self.loader.joined(some, rank), [len(batch) for batch in some]
+            if self.task.loss is not None and not self._native.knows(targets[rows]):
+                weights.copy_(begun)
+                return super().train(weights, batches, rank, optimizer, lr, mask, objective, contrast)
+            losses += self._native.train(parameters, inputs, targets, rows, sizes, optimizer, state, lr, objective)
+            if not isfinite(losses[-1]):
+                break
+        return losses
+
+
+class TransformerLearner(VectorLearner):
+    """Computes with the native kernels for transformers. They take a few texts at a time, so no batch is split."""
+
+    def _prepare(self) -> None:
+        self._native = TransformerGradient(self.module, self.task, self.loss)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        """PyTorch computes texts of another length and batches without targets, and reports unknown tokens."""
+        parts = self.loader.micro_batches(batch)
+        self.loader.read_ahead(parts, rank)
+        loss = self._native.add(gradient, weights, [self.loader.inputs(part, rank) for part in parts])
+        return self._add_eagerly(gradient.zero_(), weights, batch, rank) if loss is None or isnan(loss) else loss
+
+
+class ChannelsLastLearner(FastLearner):
+    """Runs the model's own code in every step and evaluation, with images in PyTorch's faster layout."""
+
+    supports = frozenset(Feature) - {Feature.ACTING, Feature.IRREGULAR_GRADIENTS}
+
+    def _prepare(self) -> None:
+        if any(map(_is_compiled, self.module.modules())):
+            raise Unsupported("the model is compiled")
+        self._mode = ChannelsLast()
+
+    def _computing(self) -> AbstractContextManager[Any]:
+        return nullcontext() if self.eager else self._mode
+
+    def check_evaluation(self) -> None:
+        """Raise Unsupported unless the loss is that of eager PyTorch in evaluation mode too, where code may differ."""
+        losses, (weights, batch, rank) = [], probe(self, FEW)
+        for context in (nullcontext(), self._mode):
+            self.bind(weights.clone())
+            with torch.set_grad_enabled(self.traits.differentiates), evaluation_mode(self.module), context:
+                losses.append(self.batch_loss(deepcopy(batch), rank).detach())
+        if not losses[1].allclose(losses[0], rtol=1e-3, atol=1e-5, equal_nan=True):
+            raise Unsupported("the loss of an evaluation would not be that of eager PyTorch")
+
+
+class WinogradLearner(ChannelsLastLearner):
+    """Runs the model's own code, with native kernels for the layers of convolutional networks."""
+
+    def _prepare(self) -> None:
+        super()._prepare()
+        self.team = Team()
+        self.team.accumulates = True
+        self._mode = ImageKernels(self.team)
+        self._gradients = updates.Recycling(self.parameters)
+
+    def _new_gradient(self) -> Tensor:
+        return updates.clear(self.team, self._gradients.empty(), 0.0 if self.traits.known else -0.0)
+
+
+def _is_compiled(layer: nn.Module) -> bool:
+    return isinstance(layer, torch.jit.ScriptModule) or hasattr(layer, "_orig_mod") or bool(layer._compiled_call_impl)
+
+
+class CompiledLearner(VectorLearner):
+    """Computes full batches with a compiled function, and all others eagerly: each shape would be compiled anew."""
+
+    supports = SUPPORTED
+
+    def _prepare(self) -> None:
+        self.compiled = CompiledGradient(self)
+
+    def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
+        parts, step = self.loader.micro_batches(batch), self.compiled.step
+        if any(len(part) != step.samples for part in parts) or (len(parts) > 1 and not self.averages_samples):
+            return self._add_eagerly(gradient, weights, batch, rank)
+        self.loader.read_ahead(parts, rank)
+        tensors = [self.loader.inputs(part, rank) for part in parts]
+        if not all(map(step.takes, tensors)):
+            return self._add_eagerly(gradient, weights, batch, rank)
+        losses, statistics = [], weights[self.parameters :].clone()
+        for part, data in zip(parts, tensors, strict=True):
+            with step.naming_faults([(weights, part, rank)]):
+                own, loss, weights[self.parameters :] = self.compiled(weights, data)
+            if self.traits.weighs and loss.isnan():  # perhaps a mean over nothing
+                weights[self.parameters :] = statistics
+                return self._add_eagerly(self.clear(gradient), weights, batch, rank)
+            step.check_numbers(loss, part, rank)
+            gradient.add_(own, alpha=1 / len(parts))
+            losses.append(loss / len(parts))
+        return total_loss(losses)
+
+    @property
+    def averages_samples(self) -> bool:
+        """Whether the loss is known to be a mean in which all samples count the same."""
+        targets, _ = self.compiled.step.shapes[-1]
+        return _averages_samples(self, len(targets))
+
+
+class GraphLearner(FastLearner):
+    """Gives a GPU all the work of a gradient in one call, as a CUDA graph. Python runs only while that is recorded."""
+
+    supports = frozenset({Feature.ADAPTERS, Feature.CUSTOM_BACKWARD, Feature.NAMES_DEVICE})
+
+    @property
+    def overlaps(self) -> bool:
+        return False  # DistributedDataParallel would compute eagerly
+
+    def _prepare(self) -> None:
+        self._recorded = CudaGraph(self._compute, changes=slice(1), fallbacks=self.fallbacks)
+        self._accumulates = _averages_samples(self, self.task.example(1)[-1].dim())
+
+    def backward(self, batch: Batch, rank: int) -> Tensor:
+        weights, total, parts = self.state.weights, self.state.gradient, self.loader.micro_batches(batch)
+        assert weights is not None
+        if len(parts) > 1 and not self._accumulates:
+            return self.autograd(batch, rank)
+        self.loader.read_ahead(parts, rank)
+        losses, statistics = [], weights[self.parameters :].clone() if self.traits.weighs else None
+        for part in parts:
+            share = len(part) / len(batch)
+            gradient, loss = self._recorded(weights, *self.loader.inputs(part, rank))
+            total.add_(gradient, alpha=share)
+            losses.append(loss * share)
+            self.bind(weights)  # a recording has its own
+            if statistics is not None and loss.isnan():  # perhaps a mean over nothing
+                weights[self.parameters :] = statistics
+                self.clear(total)
+                return self.autograd(batch, rank)
+        return total_loss(losses)
+
+    def _compute(self, weights: Tensor, *data: Tensor) -> tuple[Tensor, Tensor]:
+        """The gradient, float32 [T], and the loss of samples on the device; changes batch statistics in ``weights``."""
+        self.bind(weights)
+        with redirected(self.device, self.traits.devices), self.precision.autocast(self.device):
+            loss = self.loss(self.module(*data[:-1]), data[-1])
+        pieces = torch.autograd.grad(loss, self.state.parameters, materialize_grads=True)
+        return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
+
+
+def _averages_samples(learner: Learner, dimensions: int) -> bool:
+    """Whether the loss is known to be a mean in which all samples count the same. ``dimensions``: of the targets.
+
+    Otherwise, only PyTorch's own pass finds out how much each micro-batch weighs.
+    """
+    return learner.traits.per_sample or (type(learner.loss) is CrossEntropy and dimensions == 1)
+
+
+LEARNERS: dict[str, type[Learner]] = {
+    "torch": Learner,
+    "native": NativeLearner,
+    "winograd": WinogradLearner,
+    "channels-last": ChannelsLastLearner,
+    "compiled": CompiledLearner,
+    "cuda-graph": GraphLearner,
+}
+"""by the name of their kernels"""
+
+
+def takes_tokens(task: Task) -> bool:
+    """Whether the inputs are sequences of whole numbers, so that only the kernels for transformers may suit."""
+    batch = task.example(FEW)
+    return is_flat(batch) and batch[0].dim() == 2 and not batch[0].is_floating_point()
+
+
+def learner_for(kernels: str, task: Task) -> type[Learner]:
+    """The kind of learner that computes a task with the kernels of this name."""
+    return TransformerLearner if kernels == "native" and takes_tokens(task) else LEARNERS[kernels]

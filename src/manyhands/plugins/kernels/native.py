@@ -1,0 +1,246 @@
+"""Gradients of small networks, two to four times as fast as PyTorch computes them on a processor.
+
+`kernels.cpp` and `transformer.cpp` compute them. This module loads and calls these.
+"""
+
+import ctypes
+import hashlib
+import platform
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, cached_property
+from math import isfinite
+from pathlib import Path
+from typing import Any, ClassVar, Self, TypeGuard
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from manyhands.learner.fallback import Unsupported
+from manyhands.learner.loss import PLAIN, Objective
+from manyhands.optim.optimizers import SGD, Optimizer
+from manyhands.plugins.kernels.layer_table import describe
+from manyhands.plugins.kernels.transformer_table import describe_transformer
+from manyhands.tasks.task import Task
+from manyhands.utils.errors import UserError
+
+TOGETHER = 32
+"""samples that the kernels compute at once; more would not fit into the processor's caches"""
+
+
+class NativeGradient:
+    """Computes gradients of one module with the kernels. Each thread needs its own.
+
+    The results have the same bits on every processor. They differ from PyTorch's by rounding. Raises UserError if this
+    machine lacks the kernels, which another one has chosen.
+    """
+
+    def __init__(self, module: nn.Module, task: Task, loss: Callable[[Any, Tensor], Tensor]) -> None:
+        self._table = describe(module, task, loss)
+        self.input_shape, self._smoothing = task.input_shape, self._table.smoothing
+        self._library = chosen_library()
+        self._layers = torch.tensor(self._table.layers)
+        self._network = self._layers.data_ptr(), len(self._layers), self._table.numbers
+        self._memory, self._arena = _arena((2 * self._table.numbers + self._table.scratch) * TOGETHER)
+        self._gradient: Tensor | None = None
+        """zeros for `train`; each finished step clears them again"""
+        self._batch = _Samples()
+        """room for a batch of `train`"""
+
+    def knows(self, targets: Tensor) -> bool:
+        """Whether all targets are classes of the model. PyTorch ignores others, or reports them."""
+        least, most = targets.aminmax()
+        return int(least) >= 0 and int(most) < self._table.classes
+
+    def add(self, gradient: Tensor, weights: Tensor, inputs: Tensor, targets: Tensor, whole: int, seed: int) -> Tensor:
+        """Add the gradient of some samples to ``gradient``, float32 [T], and return their loss, a scalar.
+
+        Both are the samples' part of the mean over a batch of ``whole`` samples. ``weights`` are float32 [T],
+        ``inputs`` float32 [b, …] and ``targets`` int64 [b]. torch's dropouts draw as they would with this ``seed``.
+        """
+        assert gradient.stride() == weights.stride() == (1,)
+        self._check(inputs, targets)
+        inputs, targets, samples = inputs.contiguous(), targets.contiguous(), len(targets)
+        masks = self._table.masks(samples, seed)
+        vectors = _addresses(weights, gradient, inputs, targets)
+        dropped = (ctypes.c_void_p * len(masks))(*_addresses(*masks))
+        loss = self._library.manyhands_gradient(
+            *self._network, *vectors, samples, 1 / whole, self._smoothing, dropped, self._arena, TOGETHER
+        )
+        return torch.tensor(loss)
+
+    def _check(self, inputs: Tensor, targets: Tensor) -> None:
+        """The kernels get only addresses, and would read beyond other data."""
+        shape = (targets.numel(), *self.input_shape)
+        if inputs.shape != shape or inputs.dtype != torch.float32 or targets.dtype != torch.int64:
+            raise UserError(
+                f"a batch has inputs {list(inputs.shape)} of {inputs.dtype} and targets of {targets.dtype}, but native "
+                f"kernels need {list(shape)} of torch.float32, and torch.int64: use --kernels torch"
+            )
+
+    def takes(self, optimizer: Optimizer) -> bool:
+        """Whether `train` can make the steps of this optimizer."""
+        return Descent.takes(optimizer) and not self._table.dropouts
+
+    def train(
+        self,
+        weights: Tensor,
+        inputs: Tensor,
+        targets: Tensor,
+        rows: np.ndarray,
+        sizes: Sequence[int],
+        optimizer: Optimizer,
+        state: Mapping[str, Tensor],
+        lr: float,
+        objective: Objective,
+    ) -> list[float]:
+        """Make one step per batch, in one call; returns the losses, which end with the first that is not finite.
+
+        The batches have these sizes, and follow each other in ``rows`` int64 [s] of the contiguous ``inputs`` float32
+        [n, …] and ``targets`` int64 [n]. Changes ``weights``, float32 [T], and the optimizer's ``state`` in place.
+        """
+        assert isinstance(optimizer, SGD)
+        self._check(inputs, targets)
+        steps, data = len(sizes), _Samples.of(inputs, targets)
+        if self._batch.count < (largest := max(sizes)):
+            self._batch = _Samples.of(inputs.new_empty(largest, *self.input_shape), targets.new_empty(largest))
+        gradient = torch.zeros_like(weights) if self._gradient is None else self._gradient
+        losses, descent = (ctypes.c_float * steps)(), ctypes.byref(Descent.of(optimizer, state, lr, objective))
+        model = *_addresses(weights, gradient), weights.numel()
+        batches = data, self._batch, rows.tobytes(), (ctypes.c_int64 * steps)(*sizes), steps
+        done = self._library.manyhands_train(
+            *self._network, *model, *batches, self._smoothing, descent, losses, self._arena, TOGETHER
+        )
+        if not done:
+            self._gradient = None
+            raise IndexError(f"a batch names a sample outside the training set, which has {data.count:,}")
+        found: list[float] = losses[:done]
+        self._gradient = gradient if isfinite(found[-1]) else None
+        return found
+
+
+class TransformerGradient:
+    """Computes gradients of a transformer that predicts a class for each token. Each thread needs its own."""
+
+    def __init__(self, module: nn.Module, task: Task, loss: object) -> None:
+        self._network, self._numbers = describe_transformer(module, task, loss)
+        self._library = chosen_library()
+
+    @cached_property
+    def _memory(self) -> tuple[Tensor, int]:
+        """Learners that only evaluate need none."""
+        return _arena(self._numbers)
+
+    def add(self, gradient: Tensor, weights: Tensor, parts: Sequence[Sequence[Tensor]]) -> Tensor | None:
+        """Add the gradient of a whole batch to ``gradient``, float32 [T], and return its loss, a scalar.
+
+        ``weights`` are float32 [P]. Each of the ``parts`` of the batch has tokens and targets, int64 [b, t]. Returns
+        None, and adds nothing, if the kernels cannot take them.
+        """
+        assert gradient.stride() == weights.stride() == (1,)
+        context = self._network.context
+        if any(one.dtype != torch.int64 or one.shape != (len(part[0]), context) for part in parts for one in part):
+            return None
+        tokens, targets = (torch.cat(tensors).contiguous() for tensors in zip(*parts, strict=True))
+        loss = torch.empty((), dtype=torch.float32)
+        vectors = _addresses(weights, gradient, tokens, targets)
+        done = self._library.manyhands_transformer(
+            ctypes.byref(self._network), *vectors, len(tokens), self._memory[1], loss.data_ptr()
+        )
+        return loss if done else None
+
+
+def _arena(numbers: int) -> tuple[Tensor, int]:
+    """Zeros for the kernels to work in, and the address of the first."""
+    # Vectors are read as a whole, so there are 16 numbers after the end. 16 more let it begin at a multiple of 64.
+    memory = torch.zeros(numbers + 32, dtype=torch.float32)
+    return memory, -(-memory.data_ptr() // 64) * 64
+
+
+def chosen_library() -> ctypes.CDLL:
+    """The kernels of a run that has chosen them; raises UserError if this machine has none."""
+    try:
+        return library()
+    except Unsupported as reason:
+        raise UserError(f"{reason}, but node 0 has them: use --kernels torch") from None
+
+
+def _addresses(*tensors: Tensor | None) -> list[int | None]:
+    return [None if tensor is None else tensor.data_ptr() for tensor in tensors]
+
+
+class _Samples(ctypes.Structure):
+    """``Samples`` in `kernels.cpp`."""
+
+    _fields_: ClassVar = [("inputs", ctypes.c_void_p), ("targets", ctypes.c_void_p), ("count", ctypes.c_int64)]
+
+    @classmethod
+    def of(cls, inputs: Tensor, targets: Tensor) -> Self:
+        """The addresses of these tensors, which stay alive as long as the result."""
+        samples = cls(inputs.data_ptr(), targets.data_ptr(), targets.numel())
+        samples.tensors = inputs, targets
+        return samples
+
+
+class Descent(ctypes.Structure):
+    """``Descent`` in `descent.h`."""
+
+    _fields_: ClassVar = [
+        *((name, ctypes.c_void_p) for name in ("offset", "anchor", "velocity")),
+        *((name, ctypes.c_float) for name in ("pull", "lr", "momentum", "decay", "shrink", "push")),
+    ]
+
+    @staticmethod
+    def takes(optimizer: Optimizer) -> TypeGuard[SGD]:
+        """Whether it can make the steps of this optimizer."""
+        return type(optimizer) is SGD and optimizer.clip_norm is None and not optimizer.needs_decay_mask
+
+    @classmethod
+    def of(cls, optimizer: SGD, state: Mapping[str, Tensor], lr: float, objective: Objective = PLAIN) -> Self:
+        velocity, nesterov = state.get("momentum"), optimizer.nesterov
+        vectors = _addresses(objective.offset, objective.anchor if objective.pull else None, velocity)
+        momentum, decay = optimizer.momentum, optimizer.weight_decay
+        shrink, push = lr * decay * (nesterov or velocity is None), lr * momentum * nesterov
+        return cls(*vectors, objective.pull, lr, momentum, decay, shrink, push)
+
+
+# ---- the library
+
+
+def library_file() -> Path:
+    """The compiled kernels for this processor, if they exist; raises Unsupported if the processor is not suitable."""
+    if platform.machine().lower() in ("arm64", "aarch64"):
+        instructions = "neon"
+    else:  # PyTorch's name for what the processor has; the environment variable ATEN_CPU_CAPABILITY changes it
+        instructions = torch.backends.cpu.get_cpu_capability().lower()
+        if instructions not in ("avx2", "avx512"):
+            raise Unsupported("the kernels need a processor with AVX2")
+    folder = Path(__file__).parent
+    sources = sorted([*folder.rglob("*.cpp"), *folder.rglob("*.h")])
+    version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:8]
+    return folder / f"kernels-{instructions}-{version}.so"
+
+
+@cache
+def library() -> ctypes.CDLL:
+    """The compiled kernels; raises Unsupported if there are none."""
+    path = library_file()
+    if not path.exists():
+        raise Unsupported("the kernels are not compiled; run manyhands doctor")
+    try:
+        library = ctypes.CDLL(str(path))  # it releases the interpreter's lock during a call
+    except OSError as error:
+        raise Unsupported(f"the kernels cannot be loaded: {error}") from None
+    if not hasattr(library, "manyhands_gradient"):  # some compilers for Windows hide all functions
+        raise Unsupported("the kernels cannot be loaded: their compiler has exported no functions")
+    number, address, real = ctypes.c_int64, ctypes.c_void_p, ctypes.c_float
+    network, model = (address, number, number), (address, address, number)
+    batches = ctypes.POINTER(_Samples), ctypes.POINTER(_Samples), address, address, number
+    vectors, arena = (address, address, address, address), (address, number)
+    library.manyhands_gradient.restype = real
+    library.manyhands_gradient.argtypes = [*network, *vectors, number, real, real, address, *arena]
+    library.manyhands_train.restype = number
+    library.manyhands_train.argtypes = [*network, *model, *batches, real, address, address, *arena]
+    library.manyhands_transformer.restype = number
+    library.manyhands_transformer.argtypes = [address, *vectors, number, address, address]
+    return library

@@ -1,0 +1,1 @@
+"""Computes the gradients of simulated workers on a Ray cluster."""

@@ -1,0 +1,156 @@
+"""Environments of Gymnasium (https://gymnasium.farama.org) by name. Gymnasium is imported when one is made."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands.plugins.rl.copies import Copies, Transition, named_errors
+from manyhands.tasks.images import picture
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.device import CPU
+from manyhands.utils.system.packages import optional
+
+NO_LIMIT = 10_000
+"""steps after which an episode is cut off if Gymnasium sets no limit"""
+PIXELS = 200
+"""largest height and width of a picture in a report"""
+
+
+class GymEnvironment:
+    """An environment of Gymnasium, e.g. ``GymEnvironment("LunarLander-v3")``.
+
+    Its actions must be a choice among a few. Observations must be an array, or one of a few numbers, which becomes
+    one-hot. An environment of another package is MODULE:NAME, where importing the module registers it.
+    """
+
+    nanoseconds = 20_000
+    """how long a step takes per copy, for the simulated clock: that of CartPole-v1, and a guess for others"""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        environment = self._make()
+        self.limit: int = (environment.spec and environment.spec.max_episode_steps) or NO_LIMIT
+        seen, choices = environment.observation_space, environment.action_space
+        environment.close()
+        kind, form = type(choices).__name__, type(seen).__name__
+        if kind == "Box":
+            raise UserError(f"{name} has continuous actions, but the methods here need a choice among a few")
+        if kind != "Discrete":
+            raise UserError(f"{name} takes several actions at once ({kind}), but the methods here choose one")
+        if form not in ("Box", "Discrete"):
+            raise UserError(f"{name} has observations of the kind {form}, but the models here need one array")
+        self.actions = int(choices.n)
+        self.shape: tuple[int, ...] = seen.shape if form == "Box" else (int(seen.n),)
+        self._first_action = int(choices.start)
+        self._first_number = None if form == "Box" else int(seen.start)
+
+    def copies(self, seeds: Sequence[int], device: torch.device = CPU) -> Copies:
+        """A copy of the environment for each seed."""
+        return GymCopies(self, seeds, device)
+
+    def pictures(self, choose: Callable[[Tensor], Tensor], seed: int) -> Iterator[Tensor]:
+        """The pictures of one episode, uint8 [3, H, W]. ``choose`` maps observations [1, *shape] to actions [1]."""
+        environment = self._make(render_mode="rgb_array", max_episode_steps=self.limit)
+        seen, _ = environment.reset(seed=seed)
+        ended = False
+        while True:
+            yield torch.tensor(environment.render()).permute(2, 0, 1)
+            if ended:
+                break
+            action = self.gym_actions(choose(self.observations([seen])))[0]
+            seen, _, over, cut, _ = environment.step(action)
+            ended = over or cut
+        environment.close()
+
+    def film(self, choose: Callable[[Tensor], Tensor], seed: int, shown: range) -> Iterator[str]:
+        """The pictures after each of these numbers of steps, as SVG elements in a box of 100 × 60."""
+        for step, frame in enumerate(self.pictures(choose, seed)):
+            if step in shown:
+                yield f'<image href="data:image/png;base64,{picture(frame, PIXELS)}" width="100" height="60"/>'
+
+    def observations(self, seen: Any) -> Tensor:
+        """Observations of Gymnasium as float32 [n, *shape]."""
+        if self._first_number is None:
+            return torch.from_numpy(np.asarray(seen, np.float32))
+        return torch.from_numpy(np.eye(*self.shape, dtype=np.float32)[np.asarray(seen) - self._first_number])
+
+    def gym_actions(self, actions: Tensor) -> Any:
+        """Actions from 0 as Gymnasium numbers them."""
+        return actions.cpu().numpy() + self._first_action
+
+    def _make(self, **options: Any) -> Any:
+        """One copy, as Gymnasium makes it; raises UserError if that is impossible."""
+        gymnasium = _gymnasium()
+        try:
+            return gymnasium.make(_full_name(self.name), **options)
+        except (gymnasium.error.UnregisteredEnv, gymnasium.error.DeprecatedEnv):
+            names = [name for name in gymnasium.registry if name != self.name]
+            close = " or ".join(get_close_matches(self.name, names, 2))
+            hint = f"perhaps you meant {close}" if close else "see https://gymnasium.farama.org for their names"
+            raise UserError(f"Gymnasium has no environment '{self.name}'; {hint}") from None
+        except (gymnasium.error.Error, ImportError) as error:
+            if extra := re.search(r"gymnasium\[[\w-]+\]", str(error)):
+                missing = "Box2D" if "box2d" in extra[0] else "more packages"
+                raise UserError(f'{self.name} needs {missing}: pip install "{extra[0]}"') from None
+            if module := re.match(r"No module named '(\w+)", str(error)):
+                package = module[1].replace("_", "-")
+                raise UserError(f"{self.name} needs the module {module[1]}, e.g. pip install {package}") from None
+            raise UserError(f"Gymnasium cannot make '{self.name}': {' '.join(str(error).split())}") from None
+
+
+class GymCopies:
+    """Copies of a `GymEnvironment`. They cannot be saved, because Gymnasium's environments cannot."""
+
+    observations: Tensor
+
+    def __init__(self, environment: GymEnvironment, seeds: Sequence[int], device: torch.device = CPU) -> None:
+        gymnasium = _gymnasium()
+        self._environment = environment
+        self._device = device
+        self._copies = gymnasium.make_vec(
+            _full_name(environment.name),
+            len(seeds),
+            "sync",
+            {"autoreset_mode": gymnasium.vector.AutoresetMode.SAME_STEP},
+            max_episode_steps=environment.limit,
+        )
+        seen, _ = self._copies.reset(seed=[int(seed) for seed in seeds])
+        self.observations = environment.observations(seen).to(device)
+
+    def step(self, actions: Tensor) -> Transition:
+        """Take one action in each copy: int64 [n]."""
+        with named_errors(self._environment.name):
+            seen, rewards, over, cut, more = self._copies.step(self._environment.gym_actions(actions))
+        observations = last = self._environment.observations(seen)
+        ended = np.flatnonzero(over | cut)
+        if len(ended):
+            last = last.clone()
+            last[torch.from_numpy(ended)] = self._environment.observations(np.stack(more["final_obs"][ended]))
+        earned, finished, cut_off = map(torch.from_numpy, (rewards.astype(np.float32), over, cut & ~over))
+        transition = Transition(observations, earned, finished, cut_off, last).to(self._device)
+        self.observations = transition.observations
+        return transition
+
+    def state(self) -> dict[str, Tensor]:
+        """Nothing."""
+        return {}
+
+    def restore(self, state: Mapping[str, Tensor]) -> None:
+        """Do nothing: the environments go on from where they are."""
+
+
+def _gymnasium() -> Any:
+    """The package."""
+    return optional("gymnasium", "environments of Gymnasium need its package", install='"gymnasium[classic-control]"')
+
+
+def _full_name(name: str) -> str:
+    """The name with the module that registers it. Atari games are the only ones with a well-known module."""
+    return f"ale_py:{name}" if name.startswith("ALE/") else name

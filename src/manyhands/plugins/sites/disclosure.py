@@ -1,0 +1,90 @@
+"""What a site tells its user about a job before it takes part, in lines of text."""
+
+from collections.abc import Iterator
+from typing import cast
+
+from manyhands.plugins.sites import checks
+from manyhands.plugins.sites.account import Account
+from manyhands.plugins.sites.consent import code_of
+from manyhands.plugins.sites.messages import Offer, Terms
+from manyhands.plugins.sites.options import Shared
+from manyhands.plugins.tabular.summary import Summary, summary_lines
+from manyhands.strategies.federated import Federated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.record_privacy import record_privacy
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import flatten
+from manyhands.utils.measures import ACCURACY, LOSS
+
+
+def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iterator[str]:
+    strategy, usual = specification.strategy, flatten(checks.job_of(Specification().resolved()))
+    shown = ("strategy", "workers", "rounds", "epochs", "evaluate_untrained")
+    options = [
+        f"{name.replace('_', '-')} {','.join(value) if isinstance(value, list) else value}"
+        for name, value in flatten(checks.job_of(specification)).items()
+        if name.partition(".")[0] not in shown and (usual.get(name) != value or name in ("batch_size", "lr"))
+    ]
+    length = f"{specification.total:,} {strategy.unit}{'s' * (specification.total > 1)}"
+    sites = f"{specification.size} sites, at least {terms['fewest_sites']} in each {strategy.unit}"
+    yield f"the server asks {site} for {length} of {strategy} with {sites}"
+    yield f"options: {', '.join(options)}"
+    if terms["table"]:
+        yield f"table: {', '.join(f'{name}={value}' for name, value in terms['table'].items())}"
+    if privacy := record_privacy(specification):
+        yield (
+            f"privacy: this site's updates have ε = {privacy.epsilon:g} at δ = {privacy.delta:g} for each training "
+            "record; all else that leaves it has no noise"
+        )
+    yield f"to accept only these options, join with --job {code_of(terms)}"
+
+
+def what_is_offered(offer: Offer) -> Iterator[str]:
+    if offer["summary"] is None:
+        yield "for the schema, this site sends no statistics" + ", only a checksum of its own" * bool(offer["schema"])
+    else:
+        yield "for the schema, this site sends:"
+        yield from (f"  {line}" for line in summary_lines(cast(Summary, offer["summary"])))
+
+
+def what_leaves_later(specification: Specification, shared: Shared) -> str:
+    """As `what_leaves`, while there is no schema, and so no model."""
+    results = _results(specification, shared, "the loss, and the accuracy or error, on its test rows", classifies=True)
+    return f"what leaves this site after that: updates of the model; the numbers of samples; {'; '.join(results)}"
+
+
+def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies: bool) -> str:
+    task, layout, split, specification = experiment.task, experiment.layout, experiment.split, experiment.specification
+    strategy = specification.strategy
+    statistics = strategy.shared_statistics(layout) if isinstance(strategy, Federated) else layout.buffers
+    metrics = dict.fromkeys(metric.name for metric in [LOSS, *[ACCURACY] * classifies, *task.metrics])
+    validated = 0 if task.validation is None else len(split.validation[rank])
+    samples = f"{len(split.test[rank]):,} test{f' and {validated:,} validation' * bool(validated)} samples"
+    parts = [
+        f"updates of a model with {layout.parameters:,} parameters",
+        *[f"{statistics:,} statistics that it collects from the data, as batch norm does"] * bool(statistics),
+        f"the number of samples ({len(split.train[rank]):,})",
+        *["the names of the classes"] * classifies,
+        *["a checksum of the schema"] * bool(task.schema),
+        *_results(specification, shared, f"{' and '.join(metrics)} on {samples}", classifies),
+    ]
+    return f"what leaves this site: {'; '.join(parts)}"
+
+
+def _results(specification: Specification, shared: Shared, tested: str, classifies: bool) -> Iterator[str]:
+    yield "computing times"
+    if shared != "none":
+        if not record_privacy(specification):
+            yield "the training loss and logged values"
+        yield tested
+    if shared == "confusion" and classifies:
+        yield "the confusion matrix"
+
+
+def what_is_spent(account: Account, delta: float) -> Iterator[str]:
+    noise, rate, steps = account.planned
+    yield f"DP-SGD: at most {steps:,} steps, with a sampling rate of {rate:.3g} and a noise multiplier of {noise:.3g}"
+    yield (
+        f"{account.file}: jobs with DP-SGD have spent ε = {account.spent(delta):.3g} at δ = {delta:g}; "
+        f"after this one, at most {account.at_the_end(delta):.3g}"
+    )

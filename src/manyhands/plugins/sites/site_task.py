@@ -1,0 +1,94 @@
+"""The task of a site. That of a table is complete only with the schema in the server's job."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from manyhands.plugins.sites.consent import Objection
+from manyhands.plugins.sites.experiments import SitesExperiment, of_client, with_names
+from manyhands.plugins.sites.messages import OTHER_SCHEMA, BadMessageError, Job, Offer, Terms
+from manyhands.plugins.tabular.summary import merge
+from manyhands.tasks.names import is_table
+from manyhands.tasks.registry import load_task
+from manyhands.tasks.schema import Schema
+from manyhands.tasks.task import Task
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from manyhands.plugins.tabular.task import TableFiles
+
+Prepare = Callable[[Callable[..., Experiment], Specification, Task], Experiment]
+"""makes an experiment of some kind, after all checks"""
+
+
+class SiteTask:
+    """Loads the data at once, so that a mistake shows before the site connects. For ``part``, see `SiteOptions`."""
+
+    def __init__(self, site: str, given: Task | str, prepare: Prepare, *, part: bool, data_dir: Path | None) -> None:
+        self._site, self._given, self._prepare, self._part, self._data_dir = site, given, prepare, part, data_dir
+        self._task: Task | None = None
+        self._opened: tuple[dict[str, str], TableFiles] | None = None
+        if isinstance(given, str) and is_table(given) and not part:
+            self._table({})
+        else:
+            self._task = self._own(load_task(given, data_dir) if isinstance(given, str) else given)
+
+    def offer(self, terms: Terms) -> Offer:
+        """The answer to a survey."""
+        if self._task:
+            return {"summary": None, "schema": self._task.schema.digest if self._task.schema else ""}
+        if (table := self._table(terms["table"])).given:
+            return {"summary": None, "schema": table.given.digest}
+        return {"summary": dict(table.summary()), "schema": ""}
+
+    def _table(self, options: dict[str, str]) -> "TableFiles":
+        """The site's files, with the server's options as defaults."""
+        from manyhands.plugins.tabular.task import open_table
+
+        if not self._opened or self._opened[0] != options:
+            self._opened = None  # frees its memory first
+            self._opened = options, open_table(str(self._given), options)
+        return self._opened[1]
+
+    def _for_job(self, job: Job) -> Task:
+        if job["before_schemas"] and isinstance(self._given, str) and is_table(self._given):
+            from manyhands._compat.earlier_tables import earlier_task
+
+            return earlier_task(self._given)
+        try:
+            schema = Schema.from_json(job["schema"]) if job["schema"] else None
+        except UserError as error:
+            raise BadMessageError(f"its schema is damaged: {error}") from None
+        task = self._task or self._of_table(job["table"], schema)
+        if schema and task.schema and task.schema.digest != schema.digest:
+            raise Objection(OTHER_SCHEMA)
+        return task
+
+    def _of_table(self, options: dict[str, str], schema: Schema | None) -> Task:
+        from manyhands.plugins.tabular.task import check_schema
+
+        table = self._table(options)
+        self._opened = None  # only the samples are needed from now on
+        if schema and not table.given:  # it must not use a column that the site has skipped
+            check_schema(str(self._given), schema, "the server's schema")
+        return table.task(table.given or schema or merge({self._site: table.summary()}))
+
+    def _own(self, task: Task) -> Task:
+        if task.acting or not task.has_data:
+            raise UserError(f"a site needs data, but {task.name} has none: give it train= and test=")
+        return task if self._part else of_client(task, self._site)
+
+    def experiment(self, specification: Specification, job: Job) -> Experiment:
+        """Raises UserError, which may quote data, if the task does not suit the job."""
+        task, rank = self._for_job(job), job["rank"]
+        if specification.augment and isinstance(self._given, str):
+            task = replace(task, augmentation=load_task(self._given, self._data_dir, augment=True).augmentation)
+        experiment = self._prepare(
+            Experiment if self._part else partial(SitesExperiment, rank=rank), specification, task
+        )
+        named = with_names(experiment.task, task)
+        return experiment if named is experiment.task else replace(experiment, task=named)  # a copy builds models again

@@ -1,0 +1,145 @@
+"""Aligns a table to a schema by the names of its columns, and makes the inputs and targets of a model."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.plugins.tabular.cells import Numbers, Places
+from manyhands.plugins.tabular.layout import UNNAMED
+from manyhands.plugins.tabular.rows import Rows
+from manyhands.plugins.tabular.summary import OTHER_UNIT
+from manyhands.plugins.tabular.table import Table, raise_all
+from manyhands.plugins.tabular.words import GAP_CODES, places_among
+from manyhands.tasks.schema import Column, Encoding, Schema
+from manyhands.tasks.spelling import listed
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.machine_memory import check_memory
+from manyhands.utils.system.terminal import warn
+
+_AT_ONCE = 4096
+"""rows that are written together, so that they stay in the processor's cache"""
+_RARE = 5
+"""standard deviations from the mean, where hardly any measurement is"""
+_FAR = 10
+"""standard deviations between the training rows and most new ones, from which the unit is probably another"""
+
+
+def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> Table:
+    """The table of rows that a schema was not made from; ``options`` are those of `SPELLING`."""
+    names = {schema.target.name, *(column.name for column in schema.inputs), *schema.skipped}
+    numbered = [f"{UNNAMED}{place + 1}" for place in range(len(names))]
+    if not rows.has_header and names == set(numbered) and len(rows.columns) != len(names):
+        if len(rows.columns) != len(names) - 1:
+            raise UserError(f"{rows.file} has {len(rows.columns)} columns without names, but it needs {len(names)}")
+        numbered.remove(schema.target.name)
+        rows = replace(
+            rows, columns=dict(zip(numbered, rows.columns.values(), strict=True)), unnamed=frozenset(numbered)
+        )
+    used = [rows.find([column.name]) for column in (schema.target, *schema.inputs) if column.type == "number"]
+    return Table(rows, options, list(filter(None, used)), schema.missing)
+
+
+def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) -> NDArray[Any]:
+    """The model's inputs for some rows, [rows, schema.width]. Warns of missing cells and unknown categories.
+
+    Raises one UserError for all columns that the table lacks, or for all that have wrong cells.
+    """
+    own = _own_names(table.rows, schema)
+    check_memory(4 * len(rows) * schema.width, f"the inputs from {table.rows.file} need", "file")
+    converted: list[Numbers | Places] = []
+    problems, gaps = [], []
+    for column, name in zip(schema.inputs, own, strict=True):
+        try:
+            if column.categories:
+                values, missing = _categories(table, name, column, rows, "so it counts as none of them")
+                converted.append(values)
+            else:
+                converted.append(table.checked(name, column.type))
+                missing = np.isnan(converted[-1])
+                _warn_of_other_meaning(table, name, column, rows)
+                if encoding.whole and (broken := converted[-1] % 1 != 0).any():
+                    raise UserError(f"{table.cell(name, broken.argmax())} is not a whole number")
+            if column.fill is not None and (count := np.count_nonzero(missing[rows])):
+                gaps.append(f"'{name}' ({count:,})")
+        except UserError as error:
+            problems.append(error)
+    raise_all(problems, table.rows, "Correct such cells, or name those that mean missing with na=WORD+WORD")
+    if gaps:
+        warn([f"{table.rows.file}: missing cells are filled in {listed(gaps)}"])
+    inputs = np.empty((len(rows), schema.width), np.int64 if encoding.whole else np.float32)
+    scaled, ends = encoding.scaled and schema.normalise, np.cumsum([one.width for one in schema.inputs])
+    for start in range(0, len(rows), _AT_ONCE):
+        some = slice(start, start + _AT_ONCE)
+        for column, whole, end in zip(schema.inputs, converted, ends, strict=True):
+            inputs[some, end - column.width : end] = _encoded(column, whole[rows[some], None], scaled)
+    return inputs
+
+
+def _warn_of_other_meaning(table: Table, name: str, column: Column, rows: Places) -> None:
+    """Numbers can mean something else than in the training."""
+    values = table.values(name, column.type)
+    for end in (np.fmin.reduce(values), np.fmax.reduce(values)):
+        if end in GAP_CODES and column.std != 1 and abs(end - column.mean) > _RARE * column.std:
+            table.warn_of_code(name, end)
+    if _has_other_unit(column, values[rows[:: 1 + len(rows) // _AT_ONCE]]):
+        warn([f"{table.rows.file}: '{name}' was near {column.mean:.3g} in training: check its unit"])
+
+
+def _has_other_unit(column: Column, values: NDArray[Any]) -> bool:
+    """Whether most numbers are far from those of the training, or many are all a small fraction of them."""
+    values = values[~np.isnan(values)]
+    if column.type != "number" or column.std == 1 or not len(values):
+        return False
+    are_small = len(values) >= 10 and 0 < OTHER_UNIT * np.abs(values).max() < abs(column.mean) - column.std
+    return bool(are_small or np.median(np.abs(values - column.mean)) > _FAR * column.std)
+
+
+def _encoded(column: Column, values: NDArray[Any], scaled: bool) -> NDArray[Any]:
+    if column.categories:
+        return np.asarray(values == np.arange(column.width))
+    if column.fill is not None:
+        values[np.isnan(values)] = column.fill
+    return (values - column.mean) / column.std if scaled else values
+
+
+def targets_of(table: Table, schema: Schema, rows: Places) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+    """The classes of these rows, int64 [n], or their amounts, float64 [n, 1]; and which rows have one."""
+    name = table.rows.column("targets", [schema.target.name])
+    if schema.classes:
+        classes = _categories(table, name, schema.target, rows, "so its row does not count")[0][rows]
+        return classes, classes >= 0
+    amounts = table.checked(name, "number")[rows]
+    return amounts[:, None], ~np.isnan(amounts)
+
+
+def _own_names(rows: Rows, schema: Schema) -> list[str]:
+    """What a table calls each input."""
+    exact = {schema.target.name, *(column.name for column in schema.inputs)}
+    spellings = {column.name: rows.find([column.name]) or "" for column in schema.inputs}
+    lacking = [
+        f"'{name}'" for name, spelled in spellings.items() if not spelled or (spelled != name and spelled in exact)
+    ]
+    if not lacking:
+        return list(spellings.values())
+    known = {*spellings.values(), *(rows.find([name]) for name in (schema.target.name, *schema.skipped))}
+    noun = "columns" if len(lacking) > 1 else "column"
+    problem = f"{rows.file} lacks the {noun} {listed(lacking, 30)}"
+    if not rows.has_header:
+        problem += ": add a line with the names"
+    elif others := listed(f"'{name}'" for name in rows.columns if name not in known):
+        problem += f"; its other columns are {others}"
+    raise UserError(problem)
+
+
+def _categories(table: Table, name: str, column: Column, rows: Places, result: str) -> tuple[Places, NDArray[np.bool_]]:
+    """The place of each cell among the categories, or -1; and which cells are missing. Warns of the other ``rows``."""
+    names = table.names(name)
+    places = np.array(places_among(column.categories, names.texts))
+    missing = names.missing & (places < 0)
+    if len(unknown := rows[((places < 0) & ~missing)[names.places[rows]]]):
+        known = f"is not one of {listed(column.categories, 4)}"
+        warn([f"{table.cell(name, unknown.min())} {known}, {result} ({len(unknown):,} in all)"])
+    return places[names.places], missing[names.places]

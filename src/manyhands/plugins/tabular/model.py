@@ -1,0 +1,61 @@
+"""The built-in models for tables, with their loss and metrics."""
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import sqrt
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.tasks.plugins import zoo
+from manyhands.tasks.schema import Encoding, Schema
+from manyhands.tasks.task import Metric, Task
+from manyhands.utils.measures import LOSS
+
+
+class Standardise(nn.Module):
+    """(x − mean) / std for x [b, columns], or its inverse. As a layer it is saved, so the model takes plain rows."""
+
+    mean: Tensor
+    std: Tensor
+
+    def __init__(self, mean: Sequence[float], std: Sequence[float], inverse: bool = False) -> None:
+        super().__init__()
+        self.inverse = inverse
+        self.register_buffer("mean", torch.tensor(mean))
+        self.register_buffer("std", torch.tensor(std))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x * self.std + self.mean if self.inverse else (x - self.mean) / self.std
+
+
+@dataclass(frozen=True, eq=False)
+class TableModel:
+    """Makes the built-in model with this name, between the scalings of a schema."""
+
+    name: str
+    schema: Schema
+
+    def __call__(self) -> nn.Sequential:
+        schema, target = self.schema, self.schema.target
+        layers = {
+            "inputs": Standardise(*schema.scaling) if schema.normalise else None,
+            "layers": zoo().build(self.name, (schema.width,), target.width),
+            "targets": None if schema.classes else Standardise([target.mean], [target.std], inverse=True),
+        }
+        return nn.Sequential(OrderedDict((key, layer) for key, layer in layers.items() if layer is not None))
+
+    def task(self, name: str) -> Task:
+        """The task of this model, without data."""
+        schema = self.schema
+        if schema.classes:
+            return Task(name=name, model=self, schema=schema, encoding=Encoding(), classes=schema.classes)
+        error = Metric(name="RMSE", of=_squared_error, finish=sqrt, higher_is_better=False)
+        loss = partial(_squared_error, unit=schema.target.std)
+        return Task(name=name, model=self, schema=schema, encoding=Encoding(), loss=loss, metrics=(error, LOSS))
+
+
+def _squared_error(outputs: Tensor, targets: Tensor, unit: float = 1.0) -> Tensor:
+    return ((outputs - targets) / unit).square().sum(1)

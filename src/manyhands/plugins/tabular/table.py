@@ -1,0 +1,171 @@
+"""A table whose columns can be read as numbers, dates or names, in the spelling of its file."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.plugins.tabular import cells
+from manyhands.plugins.tabular.cells import Numbers, Places
+from manyhands.plugins.tabular.readers import read_table
+from manyhands.plugins.tabular.rows import Ambiguous, Rows
+from manyhands.plugins.tabular.words import MISSING, NO_NAME, is_number, meaning, whole
+from manyhands.tasks.schema import LARGEST, Type
+from manyhands.tasks.spelling import tidy
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.terminal import warn
+
+SPELLING = {
+    "decimal": ("point", "comma"),
+    "dates": tuple(cells.ORDERS),
+    "header": ("true", "false"),
+    "sheet": (),
+    "na": (),
+}
+"""the options that say how a file is written, with their values; empty if any text is allowed"""
+_WANTED = {"number": "a number", "boolean": "yes or no", "date": "a date"}
+
+
+def read_as(file: Path, options: Mapping[str, str]) -> Rows:
+    """The rows of a file with the options of `SPELLING`."""
+    header = options["header"] == "true" if "header" in options else None
+    return read_table(file, header=header, sheet=options.get("sheet", ""))
+
+
+def several(options: Mapping[str, str], option: str) -> list[str]:
+    """The values of an option such as ``na=unknown+-999``."""
+    return list(filter(None, map(tidy, options.get(option, "").split("+"))))
+
+
+@dataclass(frozen=True, eq=False)
+class Names:
+    """A column as categories."""
+
+    texts: list[str]
+    """the different cells, without stray spaces"""
+    missing: NDArray[np.bool_]
+    """for each of them, whether it means that there is no value"""
+    places: NDArray[np.int32]
+    """of each row among them"""
+
+    def counts(self, rows: Places | slice = slice(None)) -> Counter[str]:
+        """How many of these rows have each name. If all are whole numbers, 1.0 counts as 1."""
+        found = np.bincount(self.places[rows], minlength=len(self.texts)) * ~self.missing
+        used = [(text, count) for text, count in zip(self.texts, found.tolist(), strict=True) if count]
+        are_whole = all(whole(text) is not None for text, _ in used)
+        counts: Counter[str] = Counter()
+        for text, count in used:
+            counts[str(whole(text)) if are_whole else text] += count
+        return counts
+
+
+class Table:
+    """Rows with the options of `SPELLING`. Each column is converted once.
+
+    The ``used`` columns show the decimal mark.
+    """
+
+    def __init__(
+        self, rows: Rows, options: Mapping[str, str], used: Collection[str], missing: Sequence[str] = ()
+    ) -> None:
+        self.rows, self._options, self._used = rows, options, list(used)
+        self.missing = sorted({*several(options, "na"), *missing})
+        self._values: dict[tuple[str, Type], Numbers] = {}
+        self._names: dict[str, Names] = {}
+        self._codes: set[tuple[str, float]] = set()
+
+    def with_missing(self, words: Sequence[str]) -> "Table":
+        """A table in which cells with these words count as missing too."""
+        return self if set(words) <= set(self.missing) else Table(self.rows, self._options, self._used, words)
+
+    @cached_property
+    def decimal(self) -> str:
+        return self._options.get("decimal") or self.rows.decimal(self._used)
+
+    def cells(self, column: str) -> cells.Cells:
+        found = self.rows.cells(column)
+        return cells.without(found, self.missing) if self.missing and cells.is_text(found) else found
+
+    def names(self, column: str) -> Names:
+        if column not in self._names:
+            different, places = cells.distinct(self.rows.cells(column))
+            texts, own = list(map(tidy, different.to_pylist())), set(map(meaning, self.missing))
+            gaps = MISSING if all(text.lower() in MISSING or is_number(text) for text in texts) else NO_NAME
+            missing = [text.lower() in gaps or bool(own and meaning(text) in own) for text in texts]
+            self._names[column] = Names(texts, np.array(missing), places)
+        return self._names[column]
+
+    def gaps(self, column: str, classes: Collection[str]) -> NDArray[np.bool_]:
+        """Which cells of a column are missing, whatever its type. No name of the ``classes`` is."""
+        own = self.rows.cells(column)
+        if not classes and not self.missing and len(own[:1000].unique()) > 500:  # it would be slow to name amounts
+            return np.isnan(cells.numbers(own, "comma" if cells.may_have(own, b",") else "point"))
+        names = self.names(column)
+        return np.asarray(names.missing & [text not in classes for text in names.texts])[names.places]
+
+    def values(self, column: str, kind: Type) -> Numbers:
+        """The column as numbers: NaN where a cell is missing, and infinite where it is not of this type."""
+        if (column, kind) not in self._values:
+            convert = {"number": self._numbers, "boolean": self._truths, "date": self._days}[kind]
+            self._values[column, kind] = convert(column)
+        return self._values[column, kind]
+
+    def checked(self, column: str, kind: Type) -> Numbers:
+        """The column as numbers, with NaN where a cell is missing; raises UserError for a wrong cell."""
+        values = self.values(column, kind)
+        if len(wrong := np.flatnonzero((values > LARGEST) | (values < -LARGEST))):
+            problem = f"is not {_WANTED[kind]}" if np.isinf(values[wrong[0]]) else "is too large"
+            if len(wrong) > 1:
+                problem += f" ({len(wrong):,} cells)"
+            raise UserError(f"{self.cell(column, wrong[0])} {problem}")
+        return values
+
+    def cell(self, column: str, row: int | np.integer) -> str:
+        """``data.csv, line 7: 'tall' in 'height'``"""
+        return f"{self.rows.where(row)}: {self.rows.text(column, row)!r:.40} in '{column}'"
+
+    def warn_of_code(self, column: str, code: float) -> None:
+        """Say once that a number may stand for a missing one."""
+        if (column, code) not in self._codes:
+            self._codes.add((column, code))
+            warn([f"{self.rows.file}: '{column}' has {code:g}: if that stands for a missing value, add na={code:g}"])
+
+    def _numbers(self, column: str) -> Numbers:
+        values = cells.numbers(self.cells(column), self.decimal)
+        for word in filter(is_number, self.missing):
+            with suppress(ValueError):
+                values = np.where(values == float(word), np.nan, values)
+        return values
+
+    def _truths(self, column: str) -> Numbers:
+        names = self.names(column)
+        known = {"0": 0, "1": 1, "n": 0, "y": 1, "f": 0, "t": 1, "none": 0}
+        values = [known.get(meaning(text), np.nan if text.lower() in MISSING else np.inf) for text in names.texts]
+        return np.where(names.missing, np.nan, values)[names.places]
+
+    def _days(self, column: str) -> Numbers:
+        own = self.cells(column)
+        if "dates" in self._options:
+            return cells.days(own, self._options["dates"])
+        first, second = (cells.days(own, order, dotted="dmy") for order in cells.ORDERS)
+        if not len(differing := np.flatnonzero((first != second) & ~np.isnan(first))):
+            return first
+        if votes := np.isinf(second).sum() - np.isinf(first).sum():
+            return first if votes > 0 else second
+        raise Ambiguous(
+            f"{self.cell(column, differing[0])} can begin with the day or the month: add the option dates=dmy or "
+            "dates=mdy"
+        )
+
+
+def raise_all(problems: Sequence[UserError], rows: Rows, advice: str) -> None:
+    """Raise one UserError for the problems of all columns, if there are any. The ``advice`` is for wrong cells."""
+    if texts := list(dict.fromkeys(map(str, problems))):
+        short = [text.removeprefix(f"{rows.file}, ") for text in texts]
+        found = f"{len(texts)} columns of {rows.file} need a decision: {'; '.join(short)}" if texts[1:] else texts[0]
+        raise UserError(found if all(isinstance(one, Ambiguous) for one in problems) else f"{found}. {advice}")

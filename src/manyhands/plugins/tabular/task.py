@@ -1,0 +1,372 @@
+"""Tables as tasks: ``patients.csv/mlp:targets=diagnosis``, or a folder with one table for each site."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.plugins.tabular.cells import Places
+from manyhands.plugins.tabular.encoding import aligned, inputs_of, targets_of
+from manyhands.plugins.tabular.files import by_site, files_of
+from manyhands.plugins.tabular.inference import Roles, kinds_of, summed_up
+from manyhands.plugins.tabular.layout import UNNAMED
+from manyhands.plugins.tabular.model import TableModel
+from manyhands.plugins.tabular.parts import TARGETS, check_options, one_in_ten, part_named
+from manyhands.plugins.tabular.rows import Rows, names_in, where
+from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, Summary, merge
+from manyhands.plugins.tabular.table import SPELLING, Table, read_as, several
+from manyhands.plugins.tabular.totals import without_totals
+from manyhands.plugins.tabular.words import is_number, loose, places_among
+from manyhands.tasks.names import HUB, NO_TABLE, parse_name, whole_option
+from manyhands.tasks.plugins import zoo
+from manyhands.tasks.schema import Column, Encoding, Schema
+from manyhands.tasks.spelling import listed
+from manyhands.tasks.suffixes import SUFFIXES
+from manyhands.tasks.task import Samples, Task
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.terminal import tell, warn
+
+_MEANING = {
+    **dict.fromkeys(("targets", "inputs", "skip", "categories", "numbers", "classes"), ()),
+    **dict.fromkeys(("regression", "normalise"), ("true", "false")),
+}
+"""the options that shape a schema"""
+OPTIONS = {**_MEANING, **dict.fromkeys(("schema", "groups", "test", "least"), ()), **SPELLING, "missing": ("mean",)}
+"""with their values; empty if any text is allowed"""
+_ADVICE = "Correct such cells, name those that mean missing with na=WORD+WORD, or add categories=COLUMN or skip={}"
+
+
+@dataclass(frozen=True)
+class TaskName:
+    """The parts of a name such as ``patients.csv/mlp:targets=diagnosis``."""
+
+    whole: str
+    path: Path
+    model: str
+    options: Mapping[str, str]
+    missing: Sequence[str]
+    """the cells that are missing in every table. What a site adds with its own ``na`` holds only for its files"""
+
+    @classmethod
+    def parse(cls, name: str, defaults: Mapping[str, str] | None = None) -> "TaskName":
+        """A site has the ``defaults`` of its server. Raises UserError if the model or an option is wrong."""
+        dataset, model, options = parse_name(name)
+        path = Path(dataset.removeprefix(HUB)).expanduser()
+        if model not in (models := zoo().table_models):
+            raise UserError(f"{model} cannot read {path}: use {' or '.join(models)}, or hf:MODEL for texts")
+        missing = sorted(set(several(options if defaults is None else defaults, "na")))
+        options = {key: value for key, value in (defaults or {}).items() if key in _MEANING} | options
+        check_options(name, options, OPTIONS)
+        return cls(name, path, model, options, missing)
+
+    @property
+    def files(self) -> list[Path]:
+        """The file for training and any for the test; empty for a folder of sites."""
+        test = self.options.get("test")
+        if self.path.is_dir():
+            return files_of(str(self.path), test, SUFFIXES)
+        return [self.path, *([Path(test).expanduser()] if test else [])]
+
+
+def load_table_task(name: str, data_dir: Path | None) -> Task:
+    """The task ``FILE.csv/MODEL``, as the registry of tasks asks for it. Tables are never downloaded."""
+    return table_task(name)
+
+
+def table_task(name: str, schema: Schema | None = None) -> Task:
+    """The task with this name; ``schema`` replaces its own. Raises UserError if an option or a cell is wrong."""
+    named, schema = TaskName.parse(name), schema or given_schema(name)
+    if named.path == Path(NO_TABLE) and not named.path.exists():
+        if not schema:
+            raise UserError(
+                f"{name} has no data, which only --cluster sites can do without: name a file for '{NO_TABLE}'"
+            )
+        return task_without_data(name, schema)
+    if not named.files:
+        return _of_sites(named, schema)
+    own = TableFiles(named, named.files, schema)
+    return own.task(schema or own.schema_alone())
+
+
+def open_table(name: str, defaults: Mapping[str, str] | None = None, schema: Schema | None = None) -> "TableFiles":
+    """The table of one site. ``defaults`` are the server's `shared_options`, and ``schema`` a known one."""
+    named = TaskName.parse(name, defaults)
+    if not named.files:
+        raise UserError(f"{named.path} has the tables of several sites: name the file of this one")
+    return TableFiles(named, named.files, schema or given_schema(name))
+
+
+def shared_options(name: str) -> dict[str, str]:
+    """The options of a task that must be the same at all sites."""
+    return {key: value for key, value in TaskName.parse(name).options.items() if key in (*_MEANING, "na")}
+
+
+def options_of_files(name: str) -> list[str]:
+    """The options of a task that each site must state for itself."""
+    return [key for key in TaskName.parse(name).options if key not in (*_MEANING, "na", "schema", "missing")]
+
+
+def given_schema(name: str) -> Schema | None:
+    """The schema that the option ``schema`` names. Raises UserError if another option says something else."""
+    options = TaskName.parse(name).options
+    if "schema" not in options:
+        return None
+    schema = Schema.read(options["schema"])
+    check_schema(name, schema, options["schema"])
+    return schema
+
+
+def check_schema(name: str, schema: Schema, origin: str) -> None:
+    """Raise UserError if a schema, which comes from ``origin``, contradicts an option of a task."""
+    options, columns = TaskName.parse(name).options, (*schema.inputs, schema.target)
+
+    def named(option: str, among: Sequence[Column]) -> list[Column]:
+        names = set(map(loose, [options.get(option, ""), *several(options, option)]))
+        return [one for one in among if names & {loose(one.name), one.name.removeprefix(UNNAMED)}]
+
+    agrees = {
+        "targets": bool(named("targets", [schema.target])),
+        "inputs": len(named("inputs", schema.inputs)) == len(schema.inputs),
+        "skip": not named("skip", schema.inputs) and ("targets" in options or not named("skip", columns)),
+        "categories": all(column.categories for column in named("categories", columns)),
+        "numbers": not any(column.categories for column in named("numbers", columns)),
+        "classes": -1 not in places_among(schema.classes, several(options, "classes")),
+        "regression": (options.get("regression") == "true") != bool(schema.classes),
+        "normalise": (options.get("normalise") == "true") == schema.normalise,
+    }
+    if wrong := [f"{option}={value}" for option, value in options.items() if not agrees.get(option, True)]:
+        raise UserError(f"{origin} contradicts {' and '.join(wrong)}: change the schema or the option")
+
+
+def task_without_data(name: str, schema: Schema) -> Task:
+    """The task as a server of sites needs it."""
+    return TableModel(TaskName.parse(name).model, schema).task(name)
+
+
+class TableFiles:
+    """The table of one site, and any second one for its test. ``given`` is a schema that the user has chosen."""
+
+    def __init__(self, named: TaskName, files: Sequence[Path], given: Schema | None) -> None:
+        self._named, self._options, self.given = named, named.options, given
+        read = [read_as(file, named.options) for file in files]
+        self._sizes, self._files = list(map(len, read)), list(map(without_totals, read))
+        self._missing = named.missing
+        self._splits: dict[str, tuple[Places, Places, int]] = {}
+
+    def summary(self, least: int | None = None) -> Summary:
+        """What a schema needs to know, without values that fewer than ``least`` rows share; default: the option."""
+        least = least or whole_option("least", self._options.get("least", LEAST), 10**9)
+        roles, kinds, table = self._roles, self._kinds, self._table
+        if least > 1 and is_number(roles.target) and "header" not in self._options:  # the names may be a sample
+            raise UserError(f"say whether {table.rows.file} names its columns: add header=true or header=false")
+        self._check_target()
+        classes = several(self._options, "classes")
+        train, test, tested = self._split(roles.target, classes)
+        if classes:
+            target = ColumnSummary(name=roles.target, kind="category", values=dict.fromkeys(classes, 0))
+        else:
+            rows = np.concatenate([train, test]) if kinds[roles.target] == "category" and not tested else train
+            target = summed_up(table, roles.target, kinds[roles.target], rows, least)
+        others = [column for column in table.rows.columns if column not in kinds]
+        columns = [summed_up(table, column, kinds[column], train, least) for column in roles.inputs]
+        columns += [ColumnSummary(name=name, kind="groups" if name == roles.group else "left out") for name in others]
+        missing, normalise = list(self._named.missing), self._options.get("normalise") != "false"
+        return Summary(rows=len(train), target=target, columns=columns, missing=missing, normalise=normalise)
+
+    def _check_target(self) -> None:
+        """A server must not get the statistics of a column that this site skips by naming it as the target."""
+        own, rows, target = TaskName.parse(self._named.whole).options, self._files[0], self._roles.target
+        if "targets" in self._options and "targets" not in own and target in _columns(rows, own, "skip"):
+            raise UserError(f"the server's target '{target}' contradicts skip={own['skip']}: change one of them")
+
+    def schema_alone(self) -> Schema:
+        """The schema of this table if there are no other sites. It also has the classes that are only in the test."""
+        summary, file = self.summary(least=1), self._files[0].file
+        classes = summary["target"].get("values")
+        if classes and "classes" not in self._options and self._split(self._roles.target, ())[2]:
+            test = self._files[1]
+            names = Table(test, self._options, ()).names(test.column("targets", [self._roles.target])).counts()
+            new = [name for name, place in zip(names, places_among(list(classes), names), strict=True) if place < 0]
+            if new:
+                warn([f"{test.file}: no model can learn the classes that are only in the test: {listed(new)}"])
+            classes |= dict.fromkeys(new, 0)
+        try:
+            return merge({file.name: summary})
+        except UserError as error:
+            only_text = {self._kinds[column] for column in self._roles.inputs} == {"text"}
+            advice = f". To learn from text, write {file}/hf:MODEL" * only_text
+            raise UserError(f"{file}: {error}{advice}") from None
+
+    def task(self, schema: Schema) -> Task:
+        """The task with the rows of this table. Raises UserError if they do not fit the schema."""
+        self._missing = [*self._named.missing, *schema.missing]
+        tables = [aligned(rows, schema, self._options).with_missing(self._missing) for rows in self._files]
+        if "_kinds" in vars(self):  # its columns are converted already
+            tables[0] = self._table.with_missing(self._missing)
+        else:
+            self._warn_of_other_columns(schema)
+        train, test, tested = self._split(schema.target.name, schema.classes)
+        if tested:
+            parts = [*_samples(tables[0], schema, [train]), *_samples(tables[1], schema, [test])]
+        else:
+            parts = _samples(tables[0], schema, [train, test])
+        (trained, train), (held, test) = parts
+        groups = groups_of(self._files[: tested + 1], self._options, [train, test + tested * len(self._files[0])])
+        corrected = (
+            len(train) + len(test) != sum(self._sizes)
+            or bool(self._files[0].unnamed)
+            or "identifier" in schema.skipped.values()
+            or any(column.type in ("category", "date") for column in schema.inputs)
+        )
+        return replace(
+            TableModel(self._named.model, schema).task(self._named.whole),
+            train=trained,
+            test=held,
+            groups=groups[0],
+            test_groups=groups[1],
+            encoding=Encoding(corrected=corrected),
+        )
+
+    @cached_property
+    def _roles(self) -> Roles:
+        return roles_of(self._files[0], self._options)
+
+    @cached_property
+    def _table(self) -> Table:
+        used = [column for column in (self._roles.target, *self._roles.inputs) if column not in self._roles.categories]
+        return Table(self._files[0], self._options, used, self._named.missing)
+
+    @cached_property
+    def _kinds(self) -> dict[str, Kind]:
+        return kinds_of(self._table, self._roles, _ADVICE)
+
+    def _warn_of_other_columns(self, schema: Schema) -> None:
+        rows, names = self._files[0], [column.name for column in (schema.target, *schema.inputs)]
+        known = {rows.find([name]) for name in (*names, *schema.skipped, self._options.get("groups", ""))}
+        if others := [f"'{name}'" for name in rows.columns if name not in known]:
+            warn([f"{rows.file}: the schema does not have {listed(others)}, so the model does not learn from that"])
+
+    def _split(self, target: str, classes: Sequence[str]) -> tuple[Places, Places, int]:
+        """The rows for training, those for the test, and the place of the file with the latter."""
+        first, *others = self._files
+        if (target := first.column("targets", [target])) not in self._splits:
+            train, test = self._labelled(first, target, classes), np.arange(0)
+            if others and ("test" in self._options or others[0].find([target])):
+                test = self._labelled(others[0], others[0].column("targets", [target]), classes)
+            if not len(train) or ("test" in self._options and not len(test)):
+                raise UserError(f"{(others[0] if len(train) else first).file}: no row has a value in '{target}'")
+            if not (tested := int(len(test) > 0)):
+                if len(train) < 10:
+                    raise UserError(f"{first.file} has too few rows to keep one in ten for the test: add test=FILE")
+                warn(f"{rows.file} has no '{target}', so it cannot be the test" for rows in others)
+                train, test = (train[places] for places in one_in_ten(len(train)))
+            if self._named.path.is_dir() and self._named.files:
+                part = others[0].file.name if tested else "one in ten of its rows, which it keeps apart"
+                tell(f"{self._named.path}: the run trains on {first.file.name} and tests on {part}.")
+            shuffled = np.random.default_rng(0).permutation(test)  # for --test-samples: many tables are sorted
+            self._splits[target] = train, shuffled, tested
+        return self._splits[target]
+
+    def _labelled(self, rows: Rows, target: str, classes: Sequence[str]) -> Places:
+        """The rows that have a target; warns of the others. NA is one only if it is among the ``classes``."""
+        table = Table(rows, self._options, (), self._missing)
+        missing = table.gaps(target, classes)
+        for row in np.flatnonzero(missing)[:1]:
+            is_among_words = rows.text(target, row).isalpha() and not is_number(rows.text(target, missing.argmin()))
+            advice = "; if it is a class, list all with classes=A+B" if is_among_words else ""
+            warn([f"{table.cell(target, row)} is missing, so the row is skipped ({missing.sum():,} in all){advice}"])
+        return np.flatnonzero(~missing)
+
+
+def _columns(rows: Rows, options: Mapping[str, str], option: str) -> list[str]:
+    is_one = option in options and rows.find([options[option]])
+    return [rows.column(option, [name]) for name in ([options[option]] if is_one else several(options, option))]
+
+
+def roles_of(rows: Rows, options: Mapping[str, str]) -> Roles:
+    """The columns that the options name. Raises UserError if the table lacks one."""
+    columns = partial(_columns, rows, options)
+    usual = TARGETS if rows.has_header else list(rows.columns)[-1:]
+    if not rows.has_header and "header" not in options:
+        names = f"so its columns are called column1 to {usual[0]}; otherwise add header=true"
+        warn([f"{rows.where(0)} looks like data and not like names, {names}"])
+    try:
+        target = rows.column("targets", [options["targets"]] if "targets" in options else usual)
+    except UserError as error:
+        hint = "; if the file has no names, add header=false" if any(map(is_number, rows.columns)) else ""
+        raise UserError(f"{error}{hint}") from None
+    group = rows.column("groups", [options["groups"]]) if "groups" in options else ""
+    skipped, numbers, categories = columns("skip"), columns("numbers"), columns("categories")
+    chosen = columns("inputs") or [column for column in rows.columns if column not in (target, group)]
+    inputs = [column for column in dict.fromkeys(chosen) if column not in skipped]
+    if target in inputs:
+        raise UserError(f"{rows.file}: '{target}' is the target, so it cannot be one of the inputs")
+    if rows.has_header and (unnamed := [column for column in inputs if column in rows.unnamed]):
+        warn([f"{rows.file}: the inputs without a name are called {listed(unnamed)}"])
+    amounts = options.get("regression") == "true" or target in numbers
+    classes = options.get("regression") == "false" or target in categories or "classes" in options
+    both = [target] if amounts and classes else [column for column in numbers if column in categories]
+    if both:
+        raise UserError(f"the options say that '{both[0]}' has amounts, and also that it has categories: remove one")
+    return Roles(
+        target=target,
+        group=group,
+        inputs=inputs,
+        are_chosen="inputs" in options,
+        numbers=numbers,
+        categories=categories,
+        regression=amounts if amounts or classes else None,
+    )
+
+
+def groups_of(files: Sequence[Rows], options: Mapping[str, str], parts: Sequence[Places]) -> list[NDArray[Any] | None]:
+    """The groups of the rows in each part, which are counted through all files; None without the option."""
+    if "groups" not in options:
+        return [None] * len(parts)
+    names = names_in(files, "groups", options["groups"])
+    for row in np.sort(np.concatenate(parts)).tolist():
+        if names[row] is None:
+            raise UserError(f"{where(files, row)}: '{options['groups']}' is missing: fill it in, or remove the row")
+    return [np.array([names[row] for row in part.tolist()]) for part in parts]
+
+
+def _samples(table: Table, schema: Schema, parts: Sequence[Places]) -> list[tuple[Samples, Places]]:
+    """For each part, the samples and their rows: those whose class the schema has."""
+    rows = np.concatenate(parts)
+    targets, known = targets_of(table, schema, rows)
+    sizes = [int(own.sum()) for own in np.split(known, np.cumsum(list(map(len, parts)))[:-1])]
+    if not all(sizes):
+        raise UserError(f"{table.rows.file} has too few rows with one of the classes {listed(schema.classes)}")
+    wholes = inputs_of(table, schema, rows[known], Encoding()), targets[known], rows[known]
+    pieces = [np.split(one, np.cumsum(sizes)[:-1]) for one in wholes]
+    return [(Samples.of((inputs, targets)), own) for inputs, targets, own in zip(*pieces, strict=True)]
+
+
+def _of_sites(named: TaskName, schema: Schema | None) -> Task:
+    """The task with a client for each table in a folder. Each gets the samples that it would have as a real site."""
+    if "groups" in named.options:
+        raise UserError(f"each table in {named.path} is a client: remove the option groups")
+    files = {site: [file] for site, file in by_site(named.path).items()}
+    shared = None
+    if "test" in named.options:
+        test = Path(named.options["test"]).expanduser()
+        shared, tests = (None, by_site(test)) if test.is_dir() else (test, dict.fromkeys(files, test))
+        if lacking := [site for site in files if site not in tests]:
+            raise UserError(f"{test} has no table for {listed(lacking)}: give each site one, with the same name")
+        files = {site: [*own, tests[site]] for site, own in files.items() if own[0].resolve() != test.resolve()}
+    if not files:
+        raise UserError(f"{named.path} has no table to train on")
+    for site, (file, *_) in files.items():
+        if part_named(site) in ("test", "validation"):
+            raise UserError(f"{file} would be a site, and be trained on: move or rename it, or add test={file}")
+    sites = {site: TableFiles(named, own, schema) for site, own in files.items()}
+    schema = schema or merge({site: own.summary() for site, own in sites.items()})
+    tasks = {site: own.task(schema) for site, own in sites.items()}
+    data: dict[str, Any] = {
+        part: {site: getattr(task, part) for site, task in tasks.items()} for part in ("train", "test")
+    }
+    return replace(next(iter(tasks.values())), **data | ({"test": tasks[min(tasks)].test} if shared else {}))

@@ -1,0 +1,58 @@
+"""Finds the rows of sums and averages that people put below a table."""
+
+import numpy as np
+import pyarrow.compute as pc
+
+from manyhands.plugins.tabular.cells import Cells, as_text, is_text, numbers
+from manyhands.plugins.tabular.layout import SNIFFED
+from manyhands.plugins.tabular.rows import Rows
+from manyhands.plugins.tabular.words import MISSING, NUMBERS, is_number, loose
+from manyhands.utils.system.terminal import warn
+
+_SUMS = ("total", "totals", "grand_total", "subtotal", "sum", "sums", "summe", "gesamt")
+_STATISTICS = ("average", "avg", "mean", "median", "min", "max", "count", "sd", "std", "stdev")
+
+
+def without_totals(rows: Rows) -> Rows:
+    """The rows without those at the end that sum up the others. A warning names each, and any subtotal."""
+    while len(rows) > 2 and _ends_in_total(rows):
+        warn([f"{rows.where(-1)} has the totals or averages of the columns, so it is skipped"])
+        rows = rows.only(np.arange(len(rows)) < len(rows) - 1)
+    name, first = next(iter(rows.columns.items()))
+    if is_text(first) and not is_number(rows.text(name, 0)):  # among numbers, such a word is an error anyway
+        found = np.flatnonzero(pc.match_substring_regex(as_text(first), r"(?i)^(sub)?total\b| total$").to_numpy())
+        if 0 < len(found) < len(rows) / 4:
+            warn([f"{rows.where(found[0])} counts as a sample: if it has the totals of other rows, remove it"])
+    return rows
+
+
+def _ends_in_total(rows: Rows) -> bool:
+    last = {column: rows.text(column, len(rows) - 1).strip() for column in rows.columns}
+    words = {column: cell for column, cell in last.items() if cell.lower() not in MISSING and not is_number(cell)}
+    titles = [(rows.columns[column], cell) for column, cell in words.items()]
+    if rows.index is not None and not words:
+        titles.append((rows.index, str(rows.index[-1])))
+    if len(titles) == 1 and _is_title(*titles[0]):
+        return True
+    sums = sum(_ends_in_sum(rows.columns[column]) for column, cell in last.items() if is_number(cell))
+    return len(words) < 2 and sums >= (1 if "" in last.values() and len(rows) > 10 else 2)
+
+
+def _is_title(cells: Cells, cell: str) -> bool:
+    """Whether the last cell is a word such as Total, and no category: a rating can be average."""
+    word, above = loose(cell).rstrip(":."), as_text(cells[:-1]) if is_text(cells) else None
+    if above is None or word not in (*_SUMS, *_STATISTICS) or pc.any(pc.equal(above, cell)).as_py():
+        return False
+    if word in ("min", "max"):  # also the names of people
+        return any(loose(one) in (*_SUMS, *_STATISTICS) for one in above[-1:].to_pylist())
+    return word in _SUMS or len(above) >= 10 or is_number(str(above[0]))
+
+
+def _ends_in_sum(cells: Cells) -> bool:
+    for decimal in NUMBERS:
+        last = numbers(cells[-1:], decimal)[0]
+        if np.isfinite(last) and not (np.abs(numbers(cells[:-1][:SNIFFED], decimal)) >= abs(last)).any():
+            above = np.nan_to_num(numbers(cells[:-1], decimal), posinf=0, neginf=0)
+            if np.count_nonzero(above) > 3 and np.isclose(above.sum(), last, rtol=1e-3):
+                return True
+    return False

@@ -1,0 +1,1 @@
+"""The built-in models and datasets, and those of the Hugging Face hub."""

@@ -1,0 +1,140 @@
+"""Tasks from a built-in dataset and a built-in model, such as ``mnist/cnn``.
+
+The core looks up their names here, also for ``--help``. So torch is imported only when a task or a model is made.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS, Card
+from manyhands.plugins.zoo.models import FOR_TABLES, MODEL_NAMES, TEXT, build, text_option
+from manyhands.tasks.names import parse_name
+from manyhands.tasks.plugins import Zoo
+from manyhands.tasks.recipes import recipe_of
+from manyhands.utils.config.values import read
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from manyhands.tasks.task import Task
+
+
+class BuiltInZoo(Zoo):
+    """The datasets of the catalogue, and the models that `build` makes."""
+
+    image_datasets = CARDS.keys()
+    text_datasets = TEXTS.keys()
+    image_models = MODEL_NAMES
+    text_models = TEXT.keys()
+    table_models = FOR_TABLES
+
+    def build(self, model: str, input_shape: tuple[int, ...], outputs: int) -> nn.Module:
+        return build(model, input_shape, outputs)
+
+    def has_images(self, folder: Path) -> bool:
+        from manyhands.plugins.zoo.datasets.folders import files_in
+        from manyhands.plugins.zoo.datasets.image_folder import SUFFIXES
+
+        return any(file.suffix.lower() in SUFFIXES and len(file.parts) > 1 for file in files_in(folder))
+
+
+def load_built_in(name: str, data_dir: Path | None) -> Task:
+    """The task with this name, with its data in memory; downloads missing files first."""
+    task = outline_built_in(name)  # first, so that a wrong option is reported before anything is downloaded
+
+    from manyhands.plugins.zoo.datasets.registry import home, load
+    from manyhands.plugins.zoo.datasets.texts import speakers
+    from manyhands.tasks.task import Samples
+
+    card = card_of(name)
+    train, test = map(Samples.of, load(card, data_dir))
+    groups = speakers(card, home(card, data_dir)) if card.format == "text" else None
+    return replace(task, train=train, test=test, groups=groups)
+
+
+def augment_built_in(task: Task) -> Task:
+    """Add the dataset's usual crops and flips to a task; raises UserError if it has texts."""
+    from manyhands.tasks.task import Augmentation
+
+    card, recipe = card_of(task.name), recipe_of(task.name)
+    if card.name in TEXTS:
+        raise UserError(f"--augment changes images, but {card.name} has texts")
+    padding = recipe.shift if recipe else card.crop_padding
+    return replace(task, augmentation=Augmentation(padding, card.flip, reflect=bool(recipe)))
+
+
+def outline_built_in(name: str) -> Task:
+    """The task with this name, with blank samples. Raises UserError if the name or an option is wrong."""
+    dataset, model, options = parse_name(name)
+    normalise = read("normalise", bool, options.pop("normalise", "true"))
+
+    from manyhands.tasks.shapes import without_weights
+
+    card = card_of(name)
+    if card.format == "text":
+        options.pop("context", None)
+    make_model = partial(build, model, card.input_shape, len(card.classes), **options)
+    try:
+        without_weights(make_model)  # checks the options
+    except (RuntimeError, OverflowError, TypeError):  # a layer with more numbers than 64 bits can count
+        raise UserError(f"task '{name}' has too many parameters: use smaller options") from None
+    if dataset in TEXTS:
+        return _outline_of_texts(name, make_model, card)
+    return _outline_of_images(name, make_model, card, normalise=normalise)
+
+
+def card_of(name: str) -> Card:
+    """The dataset of a built-in task, in samples of the length that the task wants."""
+    dataset, _, options = parse_name(name)
+    card = (CARDS | TEXTS)[dataset]
+    if card.format != "text" or "context" not in options:
+        return card
+    from manyhands.plugins.zoo.datasets.texts import in_pieces
+
+    return in_pieces(card, text_option("context", options["context"]))
+
+
+def _outline_of_texts(name: str, make_model: Callable[[], nn.Module], card: Card) -> Task:
+    import torch
+
+    from manyhands.plugins.zoo.models.text import METRICS, next_character
+    from manyhands.tasks.task import Samples, Task
+
+    def blank(size: int) -> Samples:  # views of one character
+        inputs = torch.zeros((), dtype=torch.int64).expand(size, *card.input_shape)
+        return Samples(inputs, inputs)
+
+    return Task(
+        name=name,
+        model=make_model,
+        train=blank(card.train_size),
+        test=blank(card.test_size),
+        loss=next_character,
+        metrics=METRICS[card.format],
+    )
+
+
+def _outline_of_images(name: str, make_model: Callable[[], nn.Module], card: Card, *, normalise: bool) -> Task:
+    import torch
+
+    from manyhands.tasks.task import Samples, Task
+
+    def blank(size: int) -> Samples:  # views of one pixel and one label
+        inputs = torch.zeros((), dtype=torch.uint8).expand(size, *card.input_shape)
+        return Samples(inputs, torch.zeros((), dtype=torch.int64).expand(size))
+
+    return Task(
+        name=name,
+        model=make_model,
+        train=blank(card.train_size),
+        test=blank(card.test_size),
+        classes=card.classes,
+        mean=card.mean if normalise else None,
+        std=card.std if normalise else None,
+    )

@@ -1,0 +1,111 @@
+"""The file formats of datasets: one reader each, registered by the name that a dataset's card gives as its format."""
+
+import gzip
+import math
+import struct
+import zlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.utils.errors import UserError
+
+Bytes = NDArray[np.uint8]
+Reader = Callable[[Sequence[Path]], tuple[Bytes, Bytes]]
+"""Reads the files of the training set or the test set, in the order of the card.
+
+Returns images [n, C, H, W] and their labels [n]. Raises UserError if a file is damaged.
+"""
+
+READERS: dict[str, Reader] = {}
+
+
+def reader(name: str) -> Callable[[Reader], Reader]:
+    """Register a function as the reader of the format with this name."""
+
+    def register(read: Reader) -> Reader:
+        READERS[name] = read
+        return read
+
+    return register
+
+
+@reader("idx")
+def read_idx_pair(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
+    """MNIST and its descendants: an IDX file of grey images, then one of labels."""
+    images, labels = paths
+    return read_idx(images, 3)[:, None], read_idx(labels, 1)
+
+
+@reader("cifar10")
+def read_cifar10(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
+    """The binary version of CIFAR-10 (https://www.cs.toronto.edu/~kriz/cifar.html)."""
+    return _read_cifar(paths, label_bytes=1)
+
+
+@reader("cifar100")
+def read_cifar100(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
+    """The binary version of CIFAR-100: the label is the fine one, which follows the coarse one."""
+    return _read_cifar(paths, label_bytes=2)
+
+
+_UNSIGNED_BYTE = 0x0800
+
+
+def read_idx(path: Path, dimensions: int) -> Bytes:
+    """The array in a gzipped IDX file; raises UserError if the file is damaged or has other `dimensions`.
+
+    IDX (http://yann.lecun.com/exdb/mnist/) is big-endian: two zero bytes, a byte for the element type (8: unsigned
+    byte), a byte for the number of dimensions, the length of each dimension in 32 bits, then the elements, with the
+    last index changing fastest.
+    """
+    try:
+        with gzip.open(path) as file:
+            data = file.read()
+    except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+        raise UserError(f"{path} is not a complete gzip file ({error})") from None
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}") from None
+    header = 4 + 4 * dimensions
+    if len(data) < header:
+        raise UserError(f"{path} has {len(data)} bytes, but an IDX header needs {header}")
+    magic, *shape = struct.unpack_from(f">{1 + dimensions}I", data)
+    if magic != _UNSIGNED_BYTE + dimensions:
+        raise UserError(
+            f"{path} has the magic number {magic}, but IDX bytes in {dimensions} dimensions have "
+            f"{_UNSIGNED_BYTE + dimensions}"
+        )
+    if len(data) - header != math.prod(shape):
+        lengths = " x ".join(map(str, shape))
+        raise UserError(f"{path} has {len(data) - header:,} bytes of data, but its header says {lengths}")
+    return np.frombuffer(data, np.uint8, offset=header).reshape(shape).copy()  # the copy is writeable
+
+
+def write_idx(path: Path, array: Bytes) -> None:
+    """Write a file for `read_idx`. The same array always gives the same bytes: the gzip header has no time."""
+    with path.open("wb") as raw, gzip.GzipFile("", "wb", compresslevel=9, fileobj=raw, mtime=0) as file:
+        file.write(struct.pack(f">{1 + array.ndim}I", _UNSIGNED_BYTE + array.ndim, *array.shape))
+        file.write(array.tobytes())
+
+
+def _read_cifar(paths: Sequence[Path], label_bytes: int) -> tuple[Bytes, Bytes]:
+    parts = [read_records(path, label_bytes) for path in paths]
+    return np.concatenate([images for images, _ in parts]), np.concatenate([labels for _, labels in parts])
+
+
+def read_records(path: Path, label_bytes: int) -> tuple[Bytes, Bytes]:
+    """Images [n, 3, 32, 32] and labels [n], the last of each record's label bytes, as views of one array.
+
+    Raises UserError unless the file is a whole number of records: label bytes, then the pixels of an image.
+    """
+    record = label_bytes + 3 * 32 * 32
+    try:
+        data = np.fromfile(path, np.uint8)
+    except OSError as error:
+        raise UserError(f"cannot read {path}: {error.strerror}") from None
+    if len(data) == 0 or len(data) % record:
+        raise UserError(f"{path} has {len(data):,} bytes, which is not a whole number of records of {record:,} bytes")
+    records = data.reshape(-1, record)
+    return records[:, label_bytes:].reshape(-1, 3, 32, 32), records[:, label_bytes - 1]

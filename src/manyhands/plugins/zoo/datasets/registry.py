@@ -1,0 +1,197 @@
+"""Find, fetch, load, check and show datasets by name."""
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.plugins.zoo.datasets import texts
+from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS, Card, File
+from manyhands.plugins.zoo.datasets.fetch import fault, fetch_files
+from manyhands.plugins.zoo.datasets.formats import READERS
+from manyhands.utils.errors import UserError
+
+EMBEDDED = Path(__file__).parent
+"""folder of the datasets that are part of the package"""
+
+
+class Split(NamedTuple):
+    """Images uint8 [n, C, H, W] and their labels int64 [n]; or texts, both int64 [n, characters]."""
+
+    inputs: NDArray[Any]
+    targets: NDArray[np.int64]
+
+
+def find_card(name: str) -> Card:
+    """The card of a dataset; raises UserError with a list of names if there is none."""
+    known = CARDS | TEXTS
+    if name not in known:
+        raise UserError(f"unknown dataset '{name}': choose from {', '.join(known)}")
+    return known[name]
+
+
+def data_folder(data_dir: Path | None = None) -> Path:
+    """The folder of all datasets: `data_dir`, else MANYHANDS_DATA from the environment, else the user's cache."""
+    if data_dir is not None:
+        return data_dir
+    if named := os.environ.get("MANYHANDS_DATA"):
+        return Path(named)
+    import pooch  # slow to import, and rarely needed
+
+    return Path(pooch.os_cache("manyhands"))
+
+
+def home(card: Card, data_dir: Path | None = None) -> Path:
+    """The folder to which the paths in the card are relative."""
+    return EMBEDDED if card.embedded else data_folder(data_dir)
+
+
+def fetch(name: str, data_dir: Path | None = None) -> Path:
+    """Download the missing and damaged files of a dataset; returns the folder that contains them.
+
+    Raises UserError if the name is unknown, the download fails or the folder is not writeable.
+    """
+    card = find_card(name)
+    folder = home(card, data_dir)
+    if not card.embedded:
+        fetch_files(card, folder)
+    return folder
+
+
+def load(dataset: str | Card, data_dir: Path | None = None) -> tuple[Split, Split]:
+    """The training set and the test set; downloads the dataset first if a file is missing.
+
+    Raises UserError if a file is damaged, or missing and cannot be downloaded.
+    """
+    card = find_card(dataset) if isinstance(dataset, str) else dataset
+    folder = home(card, data_dir)
+    if not card.embedded and not all((folder / file.path).exists() for file in card.files):
+        fetch_files(card, folder)
+    try:
+        if card.name in TEXTS:
+            _check_files([folder / file.path for file in card.files], card.files)
+            train, test = texts.read(card, folder)
+            return Split(*train), Split(*test)
+        read = _read_embedded if card.embedded else _read
+        return (
+            read(card, folder, card.train_files, card.train_size),
+            read(card, folder, card.test_files, card.test_size),
+        )
+    except UserError as error:
+        remedy = "reinstall this package" if card.embedded else f"run `manyhands data fetch {card.name}`"
+        raise UserError(f"{error}: {remedy} to replace it") from None
+
+
+def _read(card: Card, folder: Path, files: Sequence[File], size: int) -> Split:
+    paths = [folder / file.path for file in files]
+    _check_files(paths, files)
+    images, labels = READERS[card.format](paths)
+    if images.shape != (size, *card.input_shape):
+        raise UserError(
+            f"{paths[0]} has {len(images):,} images of shape {images.shape[1:]}, "
+            f"but {card.name} has {size:,} of shape {card.input_shape}"
+        )
+    if len(labels) != size:
+        raise UserError(f"{paths[-1]} has {len(labels):,} labels, but {card.name} has {size:,}")
+    if labels.max() >= len(card.classes):
+        raise UserError(f"{paths[-1]} has a label {labels.max()}, but {card.name} ends at {len(card.classes) - 1}")
+    return Split(images, labels.astype(np.int64))
+
+
+_read_once = cache(_read)
+
+
+def _read_embedded(card: Card, folder: Path, files: tuple[File, ...], size: int) -> Split:
+    """Read a split that is part of the package, with a cache: unpacking it takes as long as a small run."""
+    images, labels = _read_once(card, folder, files, size)
+    return Split(images.copy(), labels.copy())
+
+
+def _check_files(paths: Sequence[Path], files: Sequence[File]) -> None:
+    for path, file in zip(paths, files, strict=True):
+        if path.suffix != ".gz" and (wrong := fault(path, file)):  # gzip checks its content itself
+            raise UserError(f"{path} {wrong}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Presence:
+    """Whether the files of a dataset exist; their contents are not checked."""
+
+    card: Card
+    folder: Path
+    missing: tuple[str, ...]
+    """paths in the folder that should exist"""
+
+
+def inventory(data_dir: Path | None = None) -> list[Presence]:
+    """Every known dataset, and which of its files are missing."""
+    return [_presence(card, home(card, data_dir)) for card in (*CARDS.values(), *TEXTS.values())]
+
+
+def _presence(card: Card, folder: Path) -> Presence:
+    missing = tuple(file.path for file in card.files if not (folder / file.path).is_file())
+    return Presence(card=card, folder=folder, missing=missing)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Verdict:
+    """One file compared with the published one."""
+
+    path: Path
+    fault: str | None
+    """e.g. "is missing"; None if the file is correct"""
+
+
+def check(name: str, data_dir: Path | None = None) -> list[Verdict]:
+    """Compare the size and checksum of each file with the published ones, then load the dataset.
+
+    Raises UserError if the name is unknown, or if files of the right size have the wrong content.
+    """
+    card = find_card(name)
+    folder = home(card, data_dir)
+    verdicts = [Verdict(path=folder / file.path, fault=fault(folder / file.path, file)) for file in card.files]
+    if not any(verdict.fault for verdict in verdicts):
+        load(name, data_dir)
+    return verdicts
+
+
+@dataclass(frozen=True, kw_only=True)
+class Summary:
+    """A dataset at a glance."""
+
+    card: Card
+    train_counts: tuple[int, ...]
+    """training images per class; of texts, how often each character occurs"""
+    test_counts: tuple[int, ...]
+    picture: str
+    """a few training images, drawn with characters"""
+
+
+def show(name: str, data_dir: Path | None = None, columns: int = 80) -> Summary:
+    """Card, class counts and a few images for a terminal with this many `columns`; raises UserError as `load` does."""
+    card = find_card(name)
+    train, test = load(name, data_dir)
+    counted = [split.inputs.ravel() if name in TEXTS else split.targets for split in (train, test)]
+    train_counts, test_counts = (tuple(np.bincount(one, minlength=len(card.classes)).tolist()) for one in counted)
+    if name in TEXTS:
+        beginning = texts.example(card, home(card, data_dir))
+        return Summary(card=card, train_counts=train_counts, test_counts=test_counts, picture=beginning)
+    across = max(1, columns // (card.input_shape[2] + 1))
+    return Summary(card=card, train_counts=train_counts, test_counts=test_counts, picture=sketch(train.inputs[:across]))
+
+
+_SHADES = np.array(list(" ░▒▓█"))
+
+
+def sketch(images: NDArray[np.uint8]) -> str:
+    """Images uint8 [n, C, H, W] side by side in shades of grey; a character is one pixel wide and two high."""
+    grey = images.mean(axis=1)
+    even = grey[:, : grey.shape[1] // 2 * 2]
+    halved = (even[:, ::2] + even[:, 1::2]) / 2
+    shades = _SHADES[(halved * len(_SHADES) / 256).astype(int)]
+    return "\n".join(" ".join("".join(row) for row in line) for line in shades.swapaxes(0, 1))

@@ -1,0 +1,199 @@
+"""Trains the runs of a benchmark, on real processes or in simulation, and returns what each run costs."""
+
+import re
+import shutil
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+from manyhands import lab
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.runs.folder import RunFolder
+from manyhands.runs.reading import RunView, final, seconds
+from manyhands.studies.bench.results import BenchFolder, Progress
+from manyhands.studies.bench.step_time import Overlap, time_alone, time_overlap
+from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import RunError
+
+if TYPE_CHECKING:
+    from manyhands.clusters.processes.pool import ProcessPool
+
+NOTHING = 1e-9
+"""factor that makes a duration negligible"""
+UNLIMITED = "1000000Tbit/s"
+WARM_UP_STEPS = 10
+
+
+@dataclass(frozen=True)
+class RunCost:
+    """What a run costs. ``nodes`` are as in ledger.json, for the whole run; all properties are per epoch."""
+
+    seconds: float
+    epochs: int
+    nodes: Sequence[Json]
+
+    def of_workers(self, part: str) -> float:
+        """Mean seconds of the workers in one part of the ledger, e.g. ``compute``."""
+        return self._mean([node["seconds"].get(part, 0.0) for node in self.nodes if node["role"] == "worker"])
+
+    @property
+    def bytes_sent(self) -> float:
+        """Mean bytes that a worker sends."""
+        return self._mean([node["bytes_sent"] for node in self.nodes if node["role"] == "worker"])
+
+    def _mean(self, values: Sequence[float]) -> float:
+        return sum(values) / len(values) / self.epochs
+
+    def load(self, role: str, steps: int, kind: str = "algorithmic") -> float | None:
+        """Bytes per step that the busiest node of a role sends and receives. None if they were not counted."""
+        loads = []
+        for node in self.nodes:
+            if node["role"] == role:
+                if kind == "algorithmic":
+                    loads.append(node["bytes_sent"] + node["bytes_received"])
+                elif (counted := (node.get("bytes") or {}).get(kind)) is not None:
+                    loads.append(counted["sent"] + counted["received"])
+        return max(loads) / steps / self.epochs if loads else None
+
+
+class Runner:
+    """A context in which one cluster trains many runs. Processes stay alive between runs."""
+
+    def __init__(self, bench: BenchFolder, cluster: Cluster, nodes: int, task: Task, progress: Progress) -> None:
+        self.bench, self.cluster, self.nodes, self.task, self.progress = bench, cluster, nodes, task, progress
+        self.simulated = cluster.clock == "simulated"
+        self._stack = ExitStack()
+        self._pool: ProcessPool | None = None
+
+    def __enter__(self) -> Self:
+        self._scratch = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="manyhands-bench-")))
+        if not self.simulated:
+            from manyhands.clusters.processes.pool import ProcessPool
+
+            self.progress.expect(1)
+            self.progress(f"starting {self.nodes} processes")
+            self._pool = self._stack.enter_context(
+                ProcessPool(self.nodes, self.cluster.require(Processes, "a benchmark"))
+            )
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+
+    @property
+    def conditions(self) -> dict[str, str]:
+        """The cluster in words."""
+        if self.simulated:
+            simulated = self.cluster.require(Simulated)
+            profile = DeviceProfile.load(simulated.profile)
+            network = f"{simulated.bandwidth}, {simulated.latency}"
+            if simulated.racks > 1:
+                network += f", {simulated.racks} racks with {simulated.uplink or simulated.bandwidth} uplinks"
+            return {"cluster": "simulated", "network": network, "profile": f"{profile.name} ({profile.digest})"}
+        real = self.cluster.require(Processes)
+        shown = {"cluster": "processes, over loopback", "threads per process": str(real.threads)}
+        if real.hosts:
+            shown["cluster"] = f"processes on {real.hosts} emulated hosts"
+            shown["network"] = f"{real.network} for each host, in each direction"
+        return shown
+
+    def samples(self, run: Specification) -> int:
+        """The number of training samples."""
+        return run.samples or len(self.task.train)
+
+    def steps_per_epoch(self, run: Specification) -> int:
+        return run.steps_per_epoch(self.samples(run))
+
+    def model_bytes(self, run: Specification) -> tuple[int, int]:
+        """Bytes of the parameters, and of the float buffers."""
+        layout = lab.prepare(run, self.task).layout
+        return 4 * layout.parameters, 4 * layout.buffers
+
+    # ---- runs
+
+    def run(self, run: Specification, name: str, label: str) -> RunCost:
+        """Train. On a simulated cluster, only do a dry run."""
+        self.progress(label)
+        if self.simulated:
+            return self._dry_run(run)
+        view = self._train(run, self.bench.run_path(plain(name)))
+        if view.ledger is None:
+            raise RunError(f"{view.folder} has no ledger: {'; '.join(view.problems)}")
+        total = seconds(view)
+        assert total is not None
+        return RunCost(total / run.total, run.total, view.ledger["nodes"])
+
+    def warm_up(self, run: Specification, name: str) -> None:
+        """Train on a few batches, and throw the result away."""
+        self.progress(f"{name}, to warm up")
+        folder = self._scratch / "warm-up"
+        self._train(replace(run, samples=min(self.samples(run), WARM_UP_STEPS * run.size * run.batch_size)), folder)
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def accuracy(self, run: Specification, name: str) -> float:
+        """Train, and return the test accuracy of the last evaluation."""
+        self.progress(name)
+        value = final(self._train(run, self.bench.run_path(plain(name))), "test_accuracy")
+        assert value is not None
+        return float(value)
+
+    def _train(self, run: Specification, out: Path) -> RunView:
+        lab.train(run, task=self.task, out=out, pool=self._pool, quiet=True)
+        shutil.rmtree(out / "checkpoints", ignore_errors=True)  # nobody resumes these runs
+        return RunView.read(out)
+
+    def _dry_run(self, run: Specification) -> RunCost:
+        result = lab.dry_run(run, task=self.task)
+        nodes = [
+            {"role": "worker" if rank < run.size else "server", **ledger.to_json()}
+            for rank, ledger in sorted(result.ledgers.items())
+        ]
+        return RunCost(result.seconds / run.total, run.total, nodes)
+
+    # ---- steps
+
+    def alone(self, run: Specification) -> float:
+        """Seconds of a step without communication, with as many workers at once. The slowest worker counts."""
+        self.progress(f"steps without communication on {run.size}, batch {run.batch_size}")
+        if self.simulated:
+            return self._dry_run(self._without(run, link=True)).seconds / self.steps_per_epoch(run)
+        return float(max(times[0] for times in self._call(time_alone, run, 1)))
+
+    def overlap(self, run: Specification, repeats: int) -> Overlap:
+        """The three times from which the overlap of all-reduce follows."""
+        self.progress(f"overlap on {run.size}")
+        if not self.simulated:
+            return Overlap.of(self._call(time_overlap, run, repeats))
+        runs = (run, self._without(run, link=True), self._without(run, compute=True))
+        step, computing, communication = ([self._dry_run(one).seconds / self.steps_per_epoch(run)] for one in runs)
+        return Overlap(step, computing, communication)
+
+    def _call(self, function: Callable[..., Any], run: Specification, repeats: int) -> list[Any]:
+        assert self._pool
+        experiment: Experiment = lab.prepare(run, self.task)
+        return self._pool.call(function, experiment, repeats, nodes=run.size)
+
+    def _without(self, run: Specification, *, link: bool = False, compute: bool = False) -> Specification:
+        """A copy of a simulated run in which communication (``link``) or computation takes no time."""
+        cluster = run.cluster.require(Simulated)
+        scaled = DeviceProfile.load(cluster.profile).scaled(
+            compute=NOTHING if compute else 1.0, link=NOTHING if link else 1.0
+        )
+        file = self._scratch / f"{'link' if link else 'compute'}.json"
+        RunFolder(self._scratch).write_json(file.name, scaled.to_json())
+        changed = replace(cluster, profile=str(file))
+        if link:
+            changed = replace(changed, bandwidth=UNLIMITED, latency="1ns", racks=1, uplink="")
+        return replace(run, cluster=changed)
+
+
+def plain(name: str) -> str:
+    """Replace what does not suit the name of a folder."""
+    return re.sub(r"[^\w.]+", "-", name).strip("-")

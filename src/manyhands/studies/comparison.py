@@ -1,0 +1,207 @@
+"""Compare runs from Python: ``study = compare(…)``. The command ``manyhands compare`` does the same."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Unpack, overload
+
+from manyhands.report import notebook, tidy
+from manyhands.report.contents import Contents
+from manyhands.report.page import write_page
+from manyhands.report.paper import SCREEN, WIDTH, Look, Picture, picture_of
+from manyhands.report.series import Bands
+from manyhands.runs import reading
+from manyhands.runs.briefing import Briefing
+from manyhands.runs.format import TrialRecord
+from manyhands.runs.reading import RunView
+from manyhands.studies.grid import StudyPlan, title, with_seeds
+from manyhands.studies.search import search
+from manyhands.trainer.specification import Specification
+from manyhands.utils.config.lists import Lists
+from manyhands.utils.config.values import accept
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import jupyter, terminal
+from manyhands.utils.system.packages import optional
+
+if TYPE_CHECKING:
+    import pandas
+
+    from manyhands.tasks.task import Task
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class Study:
+    """The runs of a comparison and what the report says about them. A notebook displays its first screen."""
+
+    folder: Path
+    report: Path
+    """the HTML page"""
+    contents: Contents
+
+    @classmethod
+    def read(cls, folder: Path | str) -> "Study":
+        """The study, the run, or all runs in a folder. Nothing is trained or written, not even the ``report``."""
+        folder = Path(accept("folder", Path, folder))
+        return cls(folder=folder, report=folder / "report.html", contents=Contents.read([folder]))
+
+    def __repr__(self) -> str:
+        return f"<Study: {self.contents.title}; {len(self.runs)} runs in {self.folder}>"
+
+    def _repr_html_(self) -> str:
+        note = f"The whole report is {self.report}." if self.report.exists() else ""
+        return notebook.study_html(self.contents, note)
+
+    @property
+    def summary(self) -> str:
+        """The answer with which the report begins."""
+        return "\n".join(notebook.study_sentences(self.contents)).replace("\u00a0", " ")
+
+    @property
+    def runs(self) -> tuple[RunView, ...]:
+        return self.contents.runs
+
+    @property
+    def trials(self) -> list[TrialRecord]:
+        """What the tuning has tried: for each trial its method, settings, validation score, and whether it won."""
+        return list(self.contents.study.record.get("trials", ())) if self.contents.study else []
+
+    def frame(self, *, history: bool = False) -> "pandas.DataFrame":
+        """A pandas data frame with a row per run or, with ``history``, a row per evaluation.
+
+        The first columns are the strategy, the number of workers, the seed, and all options in which the runs differ.
+        They have the names of the command line: ``lr``, ``strategy.period``. The other columns are results in SI units:
+        ``accuracy`` (0 to 1) or the first metric of another task, ``loss``, ``seconds``, ``bytes_per_worker`` and, if
+        the study has a target, ``seconds_to_target``. That is missing if the evaluations before and after,
+        ``seconds_to_target_low`` and ``seconds_to_target_high``, are too far apart. With ``history``, the results are
+        those of ``history.jsonl``.
+        Each name that the strategy has passed to ``node.log`` is a column too; in the row of a run, its last value.
+        """
+        make_frame = optional("pandas", "frame() needs pandas", install="pandas").DataFrame
+        if history:
+            return make_frame(tidy.with_options(self.runs, lambda run: map(tidy.flat, run.history)))
+        return make_frame(tidy.with_options(self.runs, lambda run: [tidy.results(run, self.contents.rows)]))
+
+    @overload
+    def figure(
+        self, name: str, out: Path | str, width: str = "", *, bands: Bands = "range", **look: Unpack[Look]
+    ) -> Path: ...
+    @overload
+    def figure(self, name: str, *, width: str = "", bands: Bands = "range", **look: Unpack[Look]) -> Picture: ...
+    def figure(
+        self, name: str, out: Path | str | None = None, width: str = "", *, bands: Bands = "range", **look: Unpack[Look]
+    ) -> Path | Picture:
+        """One figure of the report, which a notebook displays. With ``out``, this writes it and returns the file.
+
+        `manyhands.write_figure` explains the options. The default ``width`` is 3.3in for a file, and otherwise 6in.
+        """
+        picture = picture_of(self.contents, name, width or (SCREEN if out is None else WIDTH), bands, look)
+        return picture if out is None else picture.save(out)
+
+
+def compare(
+    runs: Iterable[Specification],
+    *,
+    seeds: Sequence[int] | str = (),
+    out: Path | str = "runs/compare",
+    name: str = "",
+    target: float | None = None,
+    networks: Sequence[str] = (),
+    task: "Task | None" = None,
+    data_dir: Path | str | None = None,
+    jobs: int | None = None,
+    quiet: bool = False,
+    tune: bool | Lists = False,
+) -> Study:
+    """Train each of the runs, with each of the ``seeds`` if there are any, and write a report about them.
+
+    The folder ``out`` keeps the runs. A call computes only what is missing there, so you can run a cell of a notebook
+    again: it continues after an interruption, and adds what you have added. If you change the code of a strategy, its
+    runs are trained again.
+
+    ``name`` is the title of the report, and ``target`` the accuracy to which it measures times. It also gives the times
+    on the ``networks``, such as ``home-dsl`` and ``10G``. Runs without a network of their own train on the first of
+    these, or on ``1G`` if that is among them.
+
+    ``task`` replaces the tasks that the runs name. ``jobs`` is how many simulated runs to compute side by side, by
+    default one per core; it changes no result. ``quiet`` shows no progress, nor what the runs have understood. Raises
+    UserError, before anything is trained, if a run is impossible. A run that fails does not stop the others: see its
+    ``status``.
+
+    ``tune`` first chooses the settings of each method on validation data, with equally many trials, as ``--tune`` does.
+    Give the values to try, as in ``{"lr": [0.01, 0.1], "strategy.period": [2, 8]}``, or True for five learning rates.
+    """
+    from manyhands.lab import check_arguments
+    from manyhands.studies.networks import on_named_network
+
+    runs = tuple(runs) if isinstance(runs, Iterable) else (runs,)
+    for run in runs:
+        check_arguments(run, task)
+    if isinstance(seeds, int) and seeds:
+        raise UserError(f"seeds takes a list: write seeds=range({seeds}) for so many, or seeds=[{seeds}] for this one")
+    chosen = accept("--seed", tuple[int, ...], () if seeds is None else seeds)
+    networks = accept("--network", tuple[str, ...], networks)
+    target, jobs = accept("--target", float | None, target), accept("--jobs", int | None, jobs)
+    specifications = with_seeds(runs, chosen) if chosen else runs
+    if not specifications:
+        raise UserError("there is nothing to compare: give at least one Specification")
+    values_to_try = {} if isinstance(tune, bool) else tune
+    described = StudyPlan(
+        name=name or title(specifications),
+        specifications=on_named_network(specifications, networks),
+        target=target,
+        networks=tuple(networks),
+        tuning=search(values_to_try, specifications) if tune else None,
+    )
+    with terminal.silenced(quiet), jupyter.interruptible(lambda _: "To continue the study, run the cell again."):
+        return run_and_report(described, Path(out), task=task, data_dir=Path(data_dir) if data_dir else None, jobs=jobs)
+
+
+def run_and_report(
+    study: StudyPlan,
+    out: Path,
+    *,
+    command: str = "",
+    task: "Task | None" = None,
+    data_dir: Path | None = None,
+    jobs: int | None = None,
+) -> Study:
+    """Compute what is missing of a study, and write its report, which shows the ``command`` that repeats it."""
+    from manyhands.lab import prepare
+    from manyhands.studies.networks import parse_network
+    from manyhands.studies.progress import watching
+    from manyhands.studies.retime import add_networks, retime_for
+    from manyhands.studies.study import run_study
+    from manyhands.studies.tuning import tune
+
+    networks = [parse_network(one) for one in study.networks]
+    briefing = Briefing(workers=False, rates=_shares_rate(study))
+
+    def run(plan: StudyPlan, folder: Path) -> None:
+        shown = partial(watching, scored_on=plan.scored_on, briefing=briefing)
+        run_study(
+            plan,
+            folder,
+            command=command,
+            task=task,
+            data_dir=data_dir,
+            jobs=jobs,
+            watching=shown,
+            tell=terminal.tell,
+            retime=retime_for if networks else None,
+        )
+
+    run(tune(study, out, run, terminal.tell, partial(prepare, task=task, data_dir=data_dir)), out)
+    if networks:
+        with terminal.bar("computing the times on other networks", None, ""):
+            add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)
+    with terminal.bar("making the report", None, ""):
+        contents = Contents.read([out])
+        report = write_page(contents, out / "report.html")
+    return Study(folder=out, report=report, contents=contents)
+
+
+def _shares_rate(study: StudyPlan) -> bool:
+    """Whether all runs with the same optimizer have the same learning rate."""
+    runs = study.specifications
+    return not study.tuning and all(run.lr == runs[0].lr and run.lr_scaling == "none" for run in runs)

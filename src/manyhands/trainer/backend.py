@@ -1,0 +1,87 @@
+"""`Backend`: all that the laboratory asks of a cluster.
+
+A kind of cluster is three classes: its options (`Cluster`), its `Backend`, and its `Node`.
+"""
+
+from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
+from pkgutil import resolve_name
+from typing import ClassVar
+
+from manyhands.nodes.calls import CALLS, Call
+from manyhands.runs.folder import RunFolder
+from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Cluster
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import Hardware, choose_hardware
+from manyhands.trainer.records import partition_json
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+from manyhands.trainer.writer import Run
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.errors import UserError
+
+
+class Backend(ABC):
+    """Checks, describes and runs experiments. The methods are called in their order here; only `run` is required."""
+
+    offers: ClassVar[frozenset[Call]] = frozenset()
+    """which of the optional calls of `Node` its nodes have"""
+    starts_processes: ClassVar[bool] = False
+    """whether it sends the task to a process for each node on this machine, where each needs memory of its own"""
+    begins_again: ClassVar[bool] = False
+    """whether it can `run` a second time, from the start, after a `LateChange`"""
+
+    def prepare(self, specification: Specification, task: Task | None) -> Experiment | None:
+        """The checked experiment, for a cluster whose data are elsewhere. With None, this process loads the data."""
+        return None
+
+    def check(self, experiment: Experiment) -> None:
+        """Raise UserError if this cluster cannot run the experiment. Nothing has been written yet."""
+        specification = experiment.specification
+        cluster = specification.cluster
+        cluster.check(specification.nodes)
+        for call, who in experiment.needs.items():
+            if call not in self.offers:
+                raise UserError(f"--cluster {cluster.name} cannot {CALLS[call]}, which {who} needs: choose another")
+
+    def as_stored(self, experiment: Experiment, folder: RunFolder) -> Experiment:
+        """The experiment with what the cluster has added to its task when the run in this folder began."""
+        return experiment
+
+    def follow(self, experiment: Experiment) -> bool:
+        """Do this program's part of a run whose folder another program has, and return True; otherwise return False.
+
+        Only clusters on which several programs run the same command need this, as under torchrun.
+        """
+        return False
+
+    def opened(self, experiment: Experiment, folder: RunFolder) -> AbstractContextManager[Experiment]:
+        """The context of the run, whose folder is locked. It gives the experiment, with what only the cluster knows."""
+        return nullcontext(experiment)
+
+    def dismiss(self, experiment: Experiment) -> None:  # noqa: B027 - most clusters have nobody who follows
+        """Tell the programs that `follow` that the run has finished already."""
+
+    def choose_hardware(self, experiment: Experiment) -> Hardware:
+        """The hardware for the `Runtime` of this process. Other processes that train choose their own."""
+        return choose_hardware(experiment)
+
+    def describe(self, runtime: Runtime) -> Json:
+        """The cluster's entries in ``run.json``. May still raise UserError."""
+        return runtime.hardware.to_json()
+
+    def describe_data(self, experiment: Experiment) -> Json:
+        """The content of ``partition.json``."""
+        return partition_json(experiment)
+
+    @abstractmethod
+    def run(self, runtime: Runtime, run: Run) -> None:
+        """Make the nodes, run the strategy at each of them, and give a `RunWriter` the end of each epoch or round."""
+
+
+def backend_of(cluster: Cluster) -> Backend:
+    """A new backend for a cluster."""
+    make = type(cluster).backend
+    backend: Backend = (resolve_name(make) if isinstance(make, str) else make)()
+    return backend

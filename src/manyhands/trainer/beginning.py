@@ -1,0 +1,52 @@
+"""What a run keeps from its start, although a new run would find or do something else."""
+
+from dataclasses import dataclass, replace
+from functools import partial
+
+from torch import nn
+
+from manyhands.learner.state import mark
+from manyhands.tasks.profile import Feature
+from manyhands.tasks.task import Task
+from manyhands.utils.system.tensors import CALLED, MARKS
+
+
+@dataclass(frozen=True, kw_only=True)
+class Beginning:
+    """Overrides that a run keeps to its end, because its weights and checkpoints depend on them.
+
+    A new run has none, unless it begins again with more ``statistics``. `manyhands._compat.legacy` sets the others.
+    """
+
+    scales_bytes: bool | None = None
+    """whether inputs of type uint8 are divided by 255; None: as the profile says"""
+    statistics: tuple[str, ...] = ()
+    """the names of buffers that are in the vector of weights, although the examination has seen no change in them"""
+    all_buffers: bool = False
+    """whether that vector has all buffers of real numbers, and no others"""
+    one_block: bool = False
+    """whether ZeRO takes the whole model as one block"""
+    mixed_clock: bool = False
+    """whether a simulated GPU takes the time of mixed precision, whatever the run computes in"""
+
+    def applied_to(self, task: Task) -> Task:
+        """The task as the run trains it."""
+        if (profile := task.profile) and self.scales_bytes is not None:
+            profile = replace(profile, traits=replace(profile.traits, scales_bytes=self.scales_bytes, takes_bytes=True))
+            task = replace(task, profile=profile)
+        if profile and (marks := dict.fromkeys(self.statistics, True)):
+            features = profile.traits.features | {Feature.OWN_BUFFERS}
+            traits = replace(profile.traits, features=features, known=False, draws=True, draws_in_evaluation=True)
+            state = replace(profile.state, changes={**profile.state.changes, **marks})
+            task = replace(
+                task.with_model(partial(mark, marks=marks)), profile=replace(profile, state=state, traits=traits)
+            )
+        return task.with_model(unmark) if self.all_buffers else task
+
+
+def unmark(module: nn.Module) -> nn.Module:
+    """The model with all its buffers of real numbers as statistics, as in the checkpoints of version 0.1.0."""
+    for layer in module.modules():
+        vars(layer).pop(MARKS, None)
+        vars(layer).pop(CALLED, None)
+    return module

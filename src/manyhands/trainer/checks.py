@@ -1,0 +1,225 @@
+"""Checks that the parts of an experiment work together, before anything is written. All of them raise UserError."""
+
+from torch import Tensor, nn
+
+from manyhands.learner.inspection.examination import try_model
+from manyhands.learner.known_layers import is_known, is_ordinary
+from manyhands.learner.lightning import trainer_of
+from manyhands.learner.loss import CrossEntropy
+from manyhands.learner.parallel.traced_division import TracedDivision
+from manyhands.learner.parallel.traced_stage import try_pipeline
+from manyhands.learner.torch_optimizer import TorchOptimizer
+from manyhands.nodes.faults import LabelFlip
+from manyhands.nodes.layout import NORMS
+from manyhands.optim.optimizers import FromTask
+from manyhands.strategies.base import DividedModel
+from manyhands.strategies.pipeline_timeline import check_schedule
+from manyhands.tasks.batches import leaves
+from manyhands.tasks.metrics import require_direction
+from manyhands.tasks.partition import Iid
+from manyhands.tasks.task import Guess, Task
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.kernel_choice import kernels_for
+from manyhands.trainer.precision_choice import check_loss_scaling
+from manyhands.trainer.record_privacy import check_record_privacy
+from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import statistics_of
+
+
+def check_task(experiment: Experiment) -> None:
+    """Options and strategies that do not suit the task, for example because it has no classes or no dataset."""
+    spec, task = experiment.specification, experiment.task
+    if task.acting:
+        _check_acting(spec, task)
+    elif spec.strategy.algorithm:
+        raise UserError(
+            f"{spec.strategy.name} learns from actions: use it with a task that has an environment, such as "
+            "--task cartpole/mlp"
+        )
+    spec.strategy.check_task(task)
+    if spec.lora and experiment.mesh.tensor > 1:
+        raise UserError("tensor parallelism cannot split layers that have the adapters of --lora: use zero or pipeline")
+    can_be_exact = spec.nodes == 1 or spec.strategy.averages_gradients or spec.strategy.adds_mean
+    if spec.lora and spec.lora.exact and not can_be_exact:
+        raise UserError(
+            "--lora exact=true needs gradients that workers average, or a server that adds the mean change of its "
+            "clients: use all-reduce, or fedavg, fedprox or moon with --strategy.aggregation mean or uniform, without "
+            "--strategy.privacy and --strategy.secure"
+        )
+    task.metrics[0].check_target(spec.until, "--until")
+    if spec.loss != CrossEntropy() and (task.loss is not None or (task.traits and task.traits.own_loss)):
+        raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
+    if task.classes:
+        return
+    if spec.partition.assigning.by_class:
+        raise UserError(f"partition '{spec.partition}' divides classes, but {task.name} has none: use iid")
+    if any(isinstance(fault, LabelFlip) for fault in spec.faults):
+        raise UserError(f"label-flip changes classes, but {task.name} has none")
+
+
+def _check_acting(spec: Specification, task: Task) -> None:
+    """Options and strategies that need a dataset, or another model than one that chooses actions."""
+    if isinstance(spec.strategy, DividedModel) or (spec.mesh and spec.mesh.of(spec.size).holders > 1):
+        raise UserError(
+            f"the workers of {task.name} need the whole model to choose their actions: use a strategy that does not "
+            "divide it, such as all-reduce, without --mesh"
+        )
+    if spec.strategy.needs_last_layer:
+        raise UserError(
+            f"{spec.strategy.name} needs a model with one last layer, but models for {task.name} have two, for the "
+            "actions and for the value of a state: use fedavg"
+        )
+    own_data = f"a dataset, but the workers of {task.name} make their own data"
+    if spec.samples:
+        raise UserError(f"--samples shortens {own_data}: remove it")
+    if spec.partition != Iid():
+        raise UserError(f"partition '{spec.partition}' divides {own_data}: remove --partition")
+
+
+def check_strategy(experiment: Experiment) -> None:
+    """A strategy, optimizer, partition or kernels that do not work with the model or the data."""
+    spec, task = experiment.specification, experiment.task
+    if spec.partition.skews:
+        spec.partition.check_inputs(task.train.first(1).in_memory.inputs)
+    strategy, optimizer = spec.strategy, spec.chosen_optimizer
+    strategy.check_model(experiment.layout)
+    check_record_privacy(experiment)
+    _check_own_optimizer(experiment)
+    _check_validation(experiment)
+    _check_messages(experiment)
+    if strategy.sharded and not optimizer.elementwise:
+        needs = "norms of whole layers" if optimizer.layerwise else "the norm of the whole gradient to clip it"
+        raise UserError(
+            f"{optimizer.name} needs {needs}, but each server has only a part of it: use --strategy.servers 1"
+        )
+    check_division(experiment)
+    check_loss_scaling(experiment)
+    if spec.kernels in ("native", "winograd", "channels-last"):
+        kernels_for(experiment)
+
+
+def check_server(experiment: Experiment) -> None:
+    """Those of these checks that need no samples, for the server of sites."""
+    spec, task = experiment.specification, experiment.task
+    spec.strategy.check_task(task)
+    check_record_privacy(experiment)
+    if not experiment.layout.buffers or is_ordinary(experiment.architecture.meta_module):
+        spec.strategy.check_model(experiment.layout)  # otherwise, only a trial shows which buffers are statistics
+    if spec.keep == "best" and spec.strategy.personal(experiment.layout) is not None:
+        raise UserError(f"with {spec.strategy.name}, sites keep only their newest own weights: remove --keep best")
+    if not isinstance(task.metrics, Guess):
+        if spec.may_stop_early or spec.keep == "best":
+            require_direction(task.metrics[0])
+        task.metrics[0].check_target(spec.until, "--until")
+    if isinstance(spec.chosen_optimizer, FromTask) and not callable(task.optimizer):
+        _check_own_optimizer(experiment)
+
+
+def _check_own_optimizer(experiment: Experiment) -> None:
+    """An optimizer of torch, if nodes do not step with whole parameters, or must know how far a step goes."""
+    spec, task = experiment.specification, experiment.task
+    if not isinstance(spec.chosen_optimizer, FromTask):
+        return
+    name, instead = spec.strategy.name, "use a built-in one, such as --optimizer sgd or adamw, with --schedule"
+    if not callable(task.optimizer):
+        raise UserError(f"--optimizer torch is the optimizer of the task, but {task.name} has none: {instead}")
+    if experiment.placement.divided or spec.strategy.sharded:
+        raise UserError(f"the optimizer of {task.name} needs the whole model, but {name} divides it here: {instead}")
+    optimizer = experiment.optimizer
+    assert isinstance(optimizer, TorchOptimizer)
+    if spec.strategy.divides_by_lr and (task.scheduler or not optimizer.has_one_rate):
+        raise UserError(
+            f"{name} divides steps by their learning rate, but the optimizer of {task.name} has several, from its "
+            f"groups or its scheduler: {instead}"
+        )
+    if experiment.follows and spec.strategy.evaluates_while_training:
+        raise UserError(
+            f"ReduceLROnPlateau needs workers that wait for each evaluation, unlike those of {name}: {instead}"
+        )
+
+
+def _check_validation(experiment: Experiment) -> None:
+    """Options that need validation data."""
+    spec, task = experiment.specification, experiment.task
+    needs = {"--patience": spec.patience, "--keep best": spec.keep == "best", "ReduceLROnPlateau": experiment.follows}
+    if task.validation is None and (option := next((option for option, given in needs.items() if given), None)):
+        raise UserError(f"{option} needs validation data: add --validation 0.1, or give the task validation=")
+    if spec.may_stop_early or spec.keep == "best":
+        require_direction(task.metrics[0])
+    if experiment.follows == "min" and task.traits and not task.traits.has_test_loss:
+        raise UserError("ReduceLROnPlateau with mode='min' follows the validation loss: let test_step return one")
+
+
+def _check_messages(experiment: Experiment) -> None:
+    """Batches or statistics that the strategy could not send."""
+    spec, task = experiment.specification, experiment.task
+    if spec.strategy.pools_data and not task.acting:
+        parts = [leaf for _, leaf in leaves(task.example(2))]
+        if not all(isinstance(part, Tensor) and part.shape[:1] == (2,) for part in parts):
+            raise UserError(
+                f"{spec.strategy.name} cuts batches and sends them, so they must be tensors with one row for "
+                "each sample: use all-reduce"
+            )
+    averages = spec.nodes > 1 and not spec.strategy.averages_gradients
+    infinite = [one for one in task.profile.state.infinite if task.profile.state.changes[one]] if task.profile else []
+    if averages and infinite:
+        raise UserError(
+            f"workers cannot average the changes of the buffer '{infinite[0]}', because it starts "
+            "with an infinite value: start with a large number instead"
+        )
+
+
+def check_division(experiment: Experiment) -> None:
+    """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
+    spec, divided = experiment.specification, experiment.placement.divided
+    if divided and divided.divided_axis == "pipeline":
+        most = divided.micro_batches * experiment.placement.accumulated
+        for parts in {min(samples, most) for samples in experiment.drawn}:
+            check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
+    if not (division := experiment.placement.division):
+        return
+    division.check(spec.chosen_optimizer, spec.strategy.compression)
+    if divided and divided.micro_batches * experiment.placement.accumulated > spec.accumulate:
+        _check_micro_batches(division.skeleton)
+    traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
+    if traits and (traits.touches_gradients or trainer_of(division.skeleton)):
+        what = "calls zero_grad or backward itself" if traits.touches_gradients else "is that of a LightningModule"
+        raise UserError(f"the step of {experiment.task.name} {what}, so it needs the whole model: use all-reduce")
+    if traits is None or (traits.known and not traced):
+        return
+    route = experiment.architecture.tracer.route
+    lost = [*route.assigned, *route.changed] if traced or division.shared_by > 1 else list(route.assigned)
+    if lost:
+        raise UserError(
+            f"the model changes its parameter '{lost[0]}' itself, which workers that divide it would lose: "
+            "use all-reduce"
+        )
+    if (
+        isinstance(division, TracedDivision)
+        and division.mesh.pipeline * division.chunks > 1
+        and not division.tracer.dry
+    ):
+        try_pipeline(division, traits)
+
+
+def _check_micro_batches(model: nn.Module) -> None:
+    """Statistics that would change several times per batch. For torch's norms, that is usual in a pipeline."""
+    for layer, name, _ in statistics_of(model):
+        if not (isinstance(layer, NORMS) or is_known(type(layer))):
+            raise UserError(
+                f"the model changes its buffer '{name}' in each forward pass, and a pipeline has one for each "
+                "micro-batch: use zero, or pipeline with --strategy.micro-batches 1 and --accumulate"
+            )
+
+
+def check_batches(experiment: Experiment) -> None:
+    """Batches of one sample if the model needs more, as with batch norm."""
+    if 1 not in experiment.batch_sizes:
+        return
+    try:
+        try_model(experiment.task, 1)
+    except UserError as error:
+        raise UserError(
+            f"{error}. Some batches have a single sample: change --batch-size or --samples, or add --drop-last"
+        ) from None

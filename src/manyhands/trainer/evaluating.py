@@ -1,0 +1,151 @@
+"""The final models of a run, also those of its clients: their tensors, and their evaluation."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+from torch import Tensor
+
+from manyhands._compat.legacy import Legacy
+from manyhands.learner.evaluation import Evaluation
+from manyhands.runs.client_models import INDEX, ClientModels, has_own_models, only_shared, rank_of
+from manyhands.runs.folder import RunFolder
+from manyhands.tasks.task import Task
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.cluster import Simulated, Sites
+from manyhands.trainer.evaluator import PERSONAL, Evaluator
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.preparation import prepare_as
+from manyhands.trainer.run_record import with_chosen_hardware
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification, read_specification
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
+
+
+def final_state(
+    folder: Path | str,
+    client: str | int | None = None,
+    *,
+    task: Task | None = None,
+    data_dir: Path | None = None,
+    trust: bool = False,
+) -> dict[str, Tensor]:
+    """The ``state_dict`` of a run's model, or of the model of a ``client``, by its name or number.
+
+    If clients have no weights of their own, all have the run's model. The other arguments are as in `evaluate`, and
+    matter only if the clients' weights are in a checkpoint alone. Raises UserError if the model is missing.
+    """
+    run = RunFolder(Path(folder))
+    if not (run.path / "run.json").exists() or not has_own_models(run.read_run()):  # a site's folder has no record
+        return run.read_model()
+    if client is None:
+        terminal.warn([f"{only_shared(run.path)}: name a client"], always=True)
+        return run.read_model()
+    models = _client_models(run, task, data_dir, trust)
+    return models.state(rank_of(client, models.names))
+
+
+def evaluate(
+    folder: Path | str,
+    *,
+    task: Task | None = None,
+    data_dir: Path | None = None,
+    progress: Callable[[float], None] = lambda share: None,
+    trust: bool = False,
+    client: str | int | None = None,
+) -> Evaluation:
+    """Evaluate the final model of a run on the test set; ``progress`` is called with the share that is done, 0 to 1.
+
+    If clients have their own models, each is tested on the samples of its client, as in the run. With a ``client``,
+    only its samples count. This does not need the strategy or the optimizer of the run. ``trust`` runs the Python file
+    that defines its task, if that is your own. Raises UserError if the model is missing or does not fit the task.
+    """
+    run = RunFolder(Path(folder))
+    record, specification = run.read_run(), read_specification(run, trust=trust, trained=False)
+    if client is not None or has_own_models(record) or specification.partition.skews:
+        # The test samples are divided like those that remain for training.
+        specification = replace(
+            specification, validation=record["specification"].get("validation", Specification.validation)
+        )
+    runtime = _runtime(run, specification, task, data_dir)
+    learner, evaluator, shared, models = runtime.make_learner(), Evaluator(runtime), run.read_model(), None
+    if has_own_models(record):
+        try:
+            models = _client_models(run, task, data_dir, trust)
+        except UserError as error:
+            if client is not None or (run.path / INDEX).exists():
+                raise
+            terminal.warn([f"this is not the result of the run: {error}"], always=True)
+
+    def weights_of(rank: int) -> Tensor:
+        try:
+            return learner.flatten(models.state(rank) if models else shared)
+        except (RuntimeError, KeyError):
+            name = runtime.task.name
+            raise UserError(f"{run.path / 'model.safetensors'} does not fit {name}: it has different tensors") from None
+
+    with runtime.hardware.in_use():
+        if not models and client is None:
+            return evaluator.on_all(learner, weights_of(0), "test", progress)
+        ranks = _ranks(runtime.experiment, client, models.names if models else None)
+
+        def next_weights(rank: int) -> Tensor:
+            progress(rank / specification.size)
+            return weights_of(rank)
+
+        return evaluator.on_own_samples(next_weights, ranks, "test", lambda jobs: [job(learner) for job in jobs])
+
+
+def _ranks(experiment: Experiment, client: str | int | None, names: list[list[str]] | None) -> range:
+    """The clients to test. ``names``: those of the run's clients, if they have their own models."""
+    split = experiment.split
+    if names not in (None, split.names):
+        raise UserError(f"{experiment.task.name} has other clients than the run, or another order: use the same ones")
+    if client is None:
+        return range(len(split.names))
+    if not len(split.test[rank := rank_of(client, split.names)]):
+        raise UserError(f"the client {client} has no test samples")
+    return range(rank, rank + 1)
+
+
+def _runtime(run: RunFolder, specification: Specification, task: Task | None, data_dir: Path | None) -> Runtime:
+    record = run.read_run()
+    kernels_evaluate = record.get("kernels", {}).get("chosen") == "winograd"  # most compute only gradients
+    specification = with_chosen_hardware(specification, record)
+    specification = replace(specification, kernels="auto" if kernels_evaluate else "torch")
+    legacy = Legacy(record)
+    task = legacy.restore_task(specification, task, data_dir)
+    experiment = legacy.restore(prepare_as(Experiment, specification, task, data_dir, trains=False))
+    return Runtime(experiment, choose_hardware(experiment))
+
+
+class _CheckpointedModels:
+    """The models of the clients, for a run that has their weights only in its last checkpoint."""
+
+    def __init__(self, run: RunFolder, runtime: Runtime, checkpoint: Checkpoint) -> None:
+        self._checkpoint, self._learner, self._evaluator = checkpoint, runtime.make_learner(), Evaluator(runtime)
+        self._weights = checkpoint.tensors_of(runtime.experiment.coordinators[0])["weights"].to(runtime.device)
+        if self._weights.shape != self._learner.initial_weights.shape:
+            raise UserError(f"the checkpoint of {run.path} does not fit {runtime.task.name}: it has other weights")
+        self.names = runtime.experiment.split.names
+
+    def state(self, rank: int) -> dict[str, Tensor]:
+        own = self._checkpoint.tensors_of(rank).get(PERSONAL)
+        return self._learner.state_dict(self._evaluator.with_own(self._weights, own, self._learner.initial_weights))
+
+
+def _client_models(
+    run: RunFolder, task: Task | None, data_dir: Path | None, trust: bool
+) -> ClientModels | _CheckpointedModels:
+    """Raises UserError if the folder does not have them."""
+    if (run.path / INDEX).exists() or not run.is_finished():
+        return ClientModels(run)
+    if run.read_run()["specification"]["cluster"]["name"] == Sites.name:
+        raise UserError(f"{only_shared(run.path)}, and each site has its own model in its folder")
+    state, _ = next(run.read_checkpoints(), ({}, None))
+    if state.get("completed") != run.read_last_row()["completed"]:
+        raise UserError(f"{only_shared(run.path)}, and no checkpoint has the rest: train again with --from {run.path}")
+    specification = replace(read_specification(run, trust=trust), cluster=Simulated())
+    return _CheckpointedModels(run, _runtime(run, specification, task, data_dir), Checkpoint.load(run))

@@ -1,0 +1,278 @@
+"""From a specification and a task to an experiment: the data that it uses, its model, and the task's defaults."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parameter import is_lazy
+
+from manyhands.learner.inspection.adoption import Adopted, adopt, made_once
+from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.models import structure
+from manyhands.learner.parallel.recomputation import blocks_to_recompute
+from manyhands.learner.reader import holds_open_files
+from manyhands.nodes.faults import Crash, LabelFlip
+from manyhands.optim.optimizers import FromTask
+from manyhands.runs.client_models import has_own_models, only_shared
+from manyhands.runs.folder import RunFolder
+from manyhands.runs.tensor_file import TensorFile
+from manyhands.strategies.base import DividedModel
+from manyhands.tasks.partition import Groups, Iid
+from manyhands.tasks.registry import load_task
+from manyhands.tasks.schema import SCHEMA, Schema
+from manyhands.tasks.sources import Items
+from manyhands.tasks.task import Metric, Task, learning_by
+from manyhands.trainer import checks, fidelity
+from manyhands.trainer.backend import backend_of
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.placement import holds_shares
+from manyhands.trainer.specification import QUICKLY_TESTED, Specification
+from manyhands.trainer.split import with_classes_of_data
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.capacity import check_processes
+from manyhands.utils.system.device import read_device
+from manyhands.utils.system.machine_memory import check_memory
+from manyhands.utils.system.paging import is_paging, paged
+
+AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
+TABLE_DEFAULTS = "manyhands.plugins.tabular.defaults:with_table_defaults"
+
+
+def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
+    """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
+    experiment = backend_of(specification.cluster).prepare(specification, task)
+    if experiment is None:
+        experiment = prepare_as(Experiment, specification, task, data_dir)
+    _check_memory(experiment)
+    return experiment
+
+
+def prepare_as(
+    kind: type[AnyExperiment],
+    specification: Specification,
+    task: Task | None,
+    data_dir: Path | None,
+    trains: bool = True,
+) -> AnyExperiment:
+    """An experiment of some kind, after all checks. If it never ``trains``, its batches are not checked."""
+    backend = backend_of(specification.cluster)
+    if backend.starts_processes:
+        check_processes(specification.nodes)
+
+    task = task or load_task(specification.task, data_dir, augment=specification.augment)
+    if not task.has_data:
+        raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
+    task = _with_data(task, specification)
+    if backend.starts_processes:
+        task = _for_other_processes(task)
+    fidelity.check_own_update(specification, task)
+    fidelity.check_loss_mean(specification)
+
+    with paged(holds_shares(specification) and not kind.is_dry_run):
+        task = _examined(adopt(task), specification, predicts=kind.is_dry_run)
+        experiment = _checked(kind, specification, task, trains)
+    backend.check(experiment)
+    if specification.device != "auto":
+        read_device(specification.device)
+    return experiment
+
+
+class Preparations:
+    """Prepares many simulated runs of a task. Its examination can take longer than a short run, so they share it."""
+
+    def __init__(self, task: Task) -> None:
+        self._task = task
+        self._known: dict[tuple[object, ...], tuple[Task, int | None]] = {}
+        """each examined task, and its seed if it works only for one"""
+
+    def prepare(self, specification: Specification) -> Experiment:
+        """The experiment of one run. Raises UserError if the specification is impossible."""
+        experiment = self.prepare_as(Experiment, specification)
+        _check_memory(experiment)
+        return experiment
+
+    def prepare_as(self, kind: type[AnyExperiment], run: Specification) -> AnyExperiment:
+        """An experiment of some kind, such as that of a dry run, for a task that this machine can train."""
+        if holds_shares(run) or not self._task.has_data or self._task.acting:
+            return prepare_as(kind, run, self._task, None)
+        data = run.samples, run.test_samples, run.validation, run.partition.assigning.by_class
+        key = (*data, run.batch_size, run.lora, run.pretrained, run.loss_mean)
+        fidelity.check_own_update(run, self._task)
+        fidelity.check_loss_mean(run)
+        if key not in self._known or self._known[key][1] not in (None, run.seed):
+            adopted = adopt(_with_data(self._task, run))
+            only_seed = run.seed if adopted.loads else None
+            self._known[key] = _examined(adopted, run, predicts=False), only_seed
+        experiment = _checked(kind, run, self._known[key][0], trains=True)
+        backend_of(run.cluster).check(experiment)
+        return experiment
+
+
+def _examined(adopted: Adopted, specification: Specification, *, predicts: bool) -> Task:
+    """The task with what its model shows. `Preparations` lists the options on which that depends."""
+    task = examine(
+        with_trained_model(adopted, specification), adopted, batch_size=specification.batch_size, predicts=predicts
+    )
+    task = with_classes_of_data(task, specification, adopted.task.classes)
+    return fidelity.with_loss_weights(task) if specification.loss_mean == "global" else task
+
+
+def _checked(kind: type[AnyExperiment], specification: Specification, task: Task, trains: bool) -> AnyExperiment:
+    """The experiment of an examined task."""
+    specification = with_task_defaults(specification, task)
+    task = replace(task, notes=(*task.notes, *_notes(specification, task)))
+    if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
+        specification = replace(specification, evaluate_untrained=True)  # so there is a checkpoint from the start
+    experiment = kind(specification, task)
+    checks.check_task(experiment)
+    members = experiment.members  # they need the split of the samples, whose errors come first
+    fidelity.check_drawing(experiment)
+    fidelity.check_synced_norms(experiment)
+    checks.check_strategy(experiment)
+    members.check()
+    if trains and not experiment.synced_norms:
+        checks.check_batches(experiment)
+    return experiment
+
+
+def _with_data(task: Task, specification: Specification) -> Task:
+    """The task with the samples that the run uses."""
+    if task.acting:
+        if specification.validation:
+            raise UserError(f"--validation splits a dataset, but the workers of {task.name} make their own data")
+        task = learning_by(task, specification.strategy.algorithm) if specification.strategy.algorithm else task
+    task = task.without_streams(specification.samples, specification.test_samples)
+    if (samples := specification.samples) and not task.acting:
+        if samples > len(task.train):
+            raise UserError(f"--samples {samples} is more than the {len(task.train)} training samples of {task.name}")
+        task = task.first(samples)
+    if samples := specification.test_samples:
+        if samples > len(task.test):
+            raise UserError(f"--test-samples {samples} is more than the {len(task.test)} test samples of {task.name}")
+        task = task.first_tests(samples)
+    if specification.validation and task.validation is not None:
+        raise UserError(f"{task.name} has validation data already: remove --validation")
+    if specification.validation:
+        task = task.with_validation(specification.validation)
+    return task
+
+
+def _for_other_processes(task: Task) -> Task:
+    """The task without the open files of its Datasets, which cannot be sent."""
+    for part in (task.train, task.validation, task.test):
+        if isinstance(part, Items):
+            part.example(2)  # it may open its files only now
+    return task.without_open_files(partial(holds_open_files, when_sent=True))
+
+
+def with_trained_model(adopted: Adopted, specification: Specification) -> Task:
+    """The task with the model that the run trains: pretrained or with LoRA adapters, if the run asks for that."""
+    task = adopted.task
+    if specification.pretrained:
+        task = _pretrained(adopted, RunFolder(Path(specification.pretrained)))
+    if specification.lora:
+        task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
+    return made_once(task, specification.seed) if adopted.loads else task
+
+
+def with_task_defaults(specification: Specification, task: Task) -> Specification:
+    """The specification with the defaults that the task has."""
+    if hasattr(task.original_model, "schema"):  # the built-in models of tables have one
+        specification = resolve_name(TABLE_DEFAULTS)(specification, task)
+    optimizer = specification.optimizer or (FromTask() if callable(task.optimizer) else task.optimizer)
+    lr = specification.lr or None
+    if not lr and task.traits and isinstance(optimizer, FromTask):
+        lr = task.traits.lr
+    partition, strategy = specification.partition, specification.strategy
+    if task.clients and isinstance(partition, Iid) and specification.size > 1 and not strategy.pools_data:
+        partition = Groups()
+        has_whole_models = not (isinstance(strategy, DividedModel) or specification.mesh)
+        clients = len(task.clients)
+        if has_whole_models and specification.size > clients:
+            if specification.size != specification.cluster.default_workers:
+                raise UserError(f"{task.name} has {clients} clients, not {specification.size}: use --workers {clients}")
+            specification = replace(specification, workers=clients)
+    return replace(specification, task=task.name, optimizer=optimizer, lr=lr, partition=partition).resolved()
+
+
+def _notes(specification: Specification, task: Task) -> Iterator[str]:
+    """What else the run does differently from the user's own loop."""
+    if task.loader and (replaced := task.loader.replaced(specification.batch_size)):
+        yield replaced
+    if callable(task.optimizer) and not isinstance(specification.optimizer, FromTask):
+        unused = "optimizer and scheduler" if task.scheduler else "optimizer"
+        yield f"the run uses --optimizer {specification.optimizer} instead of the task's {unused} (--optimizer torch)"
+    if 1 < specification.size < len(task.clients):
+        yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
+    if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
+        yield f"reports assume that a higher '{first.name}' is better; if not, write Metric(…, higher_is_better=False)"
+    splits = specification.strategy.divided_axis == "tensor" or (specification.mesh and specification.mesh.tensor > 1)
+    if specification.recompute == "full" and not splits and not blocks_to_recompute(structure(task)):
+        yield "--recompute full saves nothing, because the model has no list of blocks with several layers each"
+    if task.profile and specification.cluster.clock == "simulated" and (why := task.profile.passes.typical.uncounted):
+        yield f"the simulated time is too low, because some operations cannot be counted: {why}"
+    flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
+    if isinstance(task.train, Items) and (specification.partition.skews or flips):
+        yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"
+
+
+def _pretrained(adopted: Adopted, run: RunFolder) -> Task:
+    """The task with a model that starts with the final weights of a run."""
+    record, task, state = run.read_run(), adopted.task, run.read_model()
+    if has_own_models(record):
+        task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
+
+    check_pretrained(run.path, task)
+    expected = adopted.outline.state_dict(keep_vars=True)
+    if expected.keys() != state.keys() or any(
+        not is_lazy(tensor) and tensor.shape != state[name].shape for name, tensor in expected.items()
+    ):
+        raise UserError(
+            f"--pretrained {run.path} has a different model from {task.name}: choose a run of the same model"
+        )
+    stored = TensorFile(run.path.resolve() / "model.safetensors") if is_paging() else state  # each process reads it
+    return task.with_model(partial(_load, state=stored))
+
+
+def check_pretrained(run: Path, task: Task) -> None:
+    """Raise UserError if the inputs and outputs of a run's model would mean something else in a table's task."""
+    if not (task.schema and task.encoding and (run / SCHEMA).exists()):
+        return
+
+    def meaning(schema: Schema) -> list[object]:
+        return [schema.classes, *((column.name, column.categories) for column in schema.inputs)]
+
+    stored = Schema.read(run)
+    has_other_scaling = task.encoding.scaled and stored.scaling != task.schema.scaling
+    if has_other_scaling or meaning(stored) != meaning(task.schema):
+        raise UserError(
+            f"--pretrained {run} has other columns, categories or scaling: give the task schema={run / SCHEMA}"
+        )
+
+
+def _load(model: Module, state: Mapping[str, Tensor]) -> Module:
+    if not any(tensor.is_meta for tensor in model.state_dict().values()):
+        model.load_state_dict(state)
+    return model
+
+
+def _check_memory(experiment: Experiment) -> None:
+    """Raise UserError if the weights and a gradient alone need more memory than this machine has."""
+    layout, specification = experiment.layout, experiment.specification
+    numbers = layout.parameters + layout.buffers + layout.frozen
+    starts_processes = backend_of(specification.cluster).starts_processes
+    copies: float = specification.nodes if starts_processes else 1
+    if holds_shares(specification):
+        if specification.device != "cpu" and torch.accelerator.is_available():
+            return  # the shares are in the memory of GPUs
+        copies = 1 if experiment.placement.one_at_a_time else experiment.mesh.copies
+        if not starts_processes:
+            copies /= specification.size
+    purpose = f"{experiment.task.name} has {numbers:,} weights. Training needs at least"
+    check_memory(4 * (2 * numbers - layout.frozen) * copies, purpose, "model")

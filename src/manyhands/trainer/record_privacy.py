@@ -1,0 +1,65 @@
+"""Which runs can have privacy for each record, and the steps that each client then takes."""
+
+from math import ceil
+
+from manyhands.learner.private_learner import Mechanism
+from manyhands.strategies import STRATEGIES
+from manyhands.strategies.federated import Federated
+from manyhands.trainer.cluster import Sites
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.specification import Specification
+from manyhands.updates.dp_sgd import NoisySteps, RecordPrivacy
+from manyhands.utils.errors import UserError
+
+ACCOUNTED = ("fedavg", "fedprox", "fedopt", "fednova", "feddyn", "scaffold", "fedsgd", "fedper", "fedbn", "alone")
+"""strategies whose clients use their data only for one gradient per batch, in at most one turn per round"""
+
+
+def record_privacy(specification: Specification) -> RecordPrivacy | None:
+    """That of a run with DP-SGD."""
+    strategy = specification.strategy
+    return strategy.privacy if isinstance(strategy, Federated) and isinstance(strategy.privacy, RecordPrivacy) else None
+
+
+def check_record_privacy(experiment: Experiment) -> None:
+    """Raise UserError if a record could reach the weights in another way than through its clipped gradients."""
+    specification, task = experiment.specification, experiment.task
+    if not (privacy := record_privacy(specification)):
+        return
+    option, strategy = f"--strategy.privacy {privacy}", specification.strategy
+    privacy.check()
+    if type(strategy) not in [STRATEGIES[name] for name in ACCOUNTED]:
+        raise UserError(f"{option} cannot count the steps of {strategy.name}: use one of {', '.join(ACCOUNTED)}")
+    if task.acting:
+        raise UserError(f"{option} protects the records of a dataset, but {task.name} has none: remove it")
+    if task.has_data and (count := experiment.layout.buffers):  # only a trial shows which buffers change
+        raise UserError(
+            f"{option} cannot protect the {count:,} statistics that the model collects from the data, for example in "
+            "batch norm: use a model without them, such as one with group norm"
+        )
+    if specification.kernels not in ("auto", "torch"):
+        raise UserError(f"{option} needs the gradient of each record: remove --kernels {specification.kernels}")
+
+
+def planned_steps(experiment: Experiment, rank: int) -> NoisySteps:
+    """Those of a client that takes part in every round."""
+    return steps_on(len(experiment.split.train[rank]), experiment.specification)
+
+
+def steps_on(samples: int, specification: Specification) -> NoisySteps:
+    """The same for a client with so many samples. As in Opacus, the rate is 1 / the batches of a pass."""
+    strategy, privacy = specification.strategy, record_privacy(specification)
+    assert privacy
+    assert isinstance(strategy, Federated)
+    batches = ceil(samples / specification.samples_per_step) if strategy.steps_locally else 1
+    return privacy.calibrated(
+        1 / batches, specification.total * (strategy.local_steps or strategy.local_epochs * batches)
+    )
+
+
+def mechanism_of(experiment: Experiment, rank: int) -> Mechanism:
+    """What the learner needs for the steps of a client."""
+    specification, planned = experiment.specification, planned_steps(experiment, rank)
+    privacy, secret = record_privacy(specification), isinstance(specification.cluster, Sites)
+    assert privacy
+    return Mechanism(experiment.split.train[rank], planned.rate, privacy.clip, planned.noise, secret)

@@ -1,0 +1,350 @@
+"""An experiment on the hardware of this process. A cluster gets its learners and nodes from it."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property, partial
+from typing import Any, TypeVar, overload
+
+import torch
+from torch import Tensor
+
+from manyhands.learner.fallback import Fallbacks
+from manyhands.learner.learner import Learner
+from manyhands.learner.loss import OwnLoss, loss_of
+from manyhands.learner.mesh import Ranks
+from manyhands.learner.own_update import UpdatingLearner
+from manyhands.learner.parallel.division import Division
+from manyhands.learner.parallel.hollow import Hollow
+from manyhands.learner.parallel.paged_learner import PagedLearner
+from manyhands.learner.parallel.recomputation import Recomputation
+from manyhands.learner.parallel.stage import Stage
+from manyhands.learner.parallel.synced_gradient import PausingLearner, SyncedGradient
+from manyhands.learner.parallel.traced_division import TracedDivision
+from manyhands.learner.parallel.traced_stage import PipelineStage, ZeroStage
+from manyhands.learner.private_learner import PrivateLearner
+from manyhands.learner.reader import Reader, holds_open_files
+from manyhands.learner.step import TaskStep
+from manyhands.nodes.layout import Layout
+from manyhands.nodes.ledger import NodeAccount
+from manyhands.nodes.node import Node
+from manyhands.nodes.trace import Trace, limit_for
+from manyhands.optim.optimizers import decay_mask
+from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.next_token import next_token_of_shares
+from manyhands.tasks.sampler import Sampler, TurnSampler
+from manyhands.tasks.sources import Columns, Items
+from manyhands.tasks.task import Task
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.hardware import PLAIN_CPU, Hardware
+from manyhands.trainer.kernel_choice import learner_class
+from manyhands.trainer.record_privacy import mechanism_of, record_privacy
+from manyhands.utils.system import terminal
+from manyhands.utils.system.cores import available_cores
+from manyhands.utils.system.forks import can_fork
+from manyhands.utils.system.paging import paged, windows
+from manyhands.utils.system.spill import rest
+
+N = TypeVar("N", bound=Node)
+L = TypeVar("L", bound=Learner)
+SLOW_BATCH, SLOW_RUN = 0.002, 0.5
+"""another process reads the samples if that takes more seconds than this, for a batch and for the whole run"""
+MOST_READERS = 8
+"""processes that read for one GPU, unless more are asked for"""
+
+
+@dataclass(frozen=True, eq=False)
+class Runtime:
+    """Makes what computes, and combines the weights of the nodes into those of the run."""
+
+    experiment: Experiment
+    hardware: Hardware = PLAIN_CPU
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle only the fields: another process computes the cached properties by itself."""
+        return {"experiment": self.experiment, "hardware": self.hardware}
+
+    @property
+    def device(self) -> torch.device:
+        return self.hardware.device
+
+    @cached_property
+    def task(self) -> Task:
+        """The task as the workers see it, on the device."""
+        task = self.experiment.split.changed_task.to(self.device).with_model(self.experiment.with_plan)
+        return task.with_model(self.recomputation.apply) if self.recomputation else task
+
+    @property
+    def recomputation(self) -> Recomputation | None:
+        """The blocks of the model that recompute themselves, if any."""
+        return self.experiment.placement.recomputation(self.hardware.precision)
+
+    # ---- what computes
+
+    def make_learner(self) -> Learner:
+        """A new instance of the model. One thread at a time may compute with it."""
+        if record_privacy(self.experiment.specification):
+            private = self._learner(PrivateLearner)
+            private.mechanism_of = partial(mechanism_of, self.experiment)
+            return private
+        if self.experiment.has_own_update:
+            updating = self._learner(UpdatingLearner)
+            updating.local_step = self.experiment.specification.strategy.own_step
+            return updating
+        return self._learner(learner_class(self.hardware.kernels, self.task))
+
+    def make_paged_learner(self) -> PagedLearner:
+        """The learner of a process that holds only a part of the model."""
+        _ = self.task  # made outside `paged`, because its samples belong in memory
+        with paged():
+            return self._learner(PagedLearner)
+
+    def _learner(self, kind: type[L]) -> L:
+        """A learner of this class, with the settings of the run."""
+        return kind(
+            self.task,
+            loss=loss_of(self.task, self.experiment.specification.loss),
+            precision=self.hardware.precision,
+            device=self.device,
+            seed=self.experiment.specification.seed,
+            micro_batch=self.experiment.specification.batch_size,
+            fallbacks=self.fallbacks,
+        )
+
+    @cached_property
+    def fallbacks(self) -> Fallbacks:
+        """The faster ways to compute that this process has given up during the run, and why."""
+        return Fallbacks()
+
+    # ---- reading ahead
+
+    @cached_property
+    def reads_ahead(self) -> bool:
+        """Whether other processes read the training samples. That pays if it takes a while, and changes no result."""
+        task = self.task
+        if self.experiment.specification.readers == 0 or not (self._readers or self._reads_slowly):
+            return False
+        names_a_device = task.traits and task.traits.devices
+        if names_a_device and not all(tensor.is_cpu for tensor in tensors_in(task.train.example(2))):
+            return False  # a copy of this process cannot use the GPU
+        return can_fork() and not holds_open_files(task.train)
+
+    @property
+    def _reads_slowly(self) -> bool:
+        """Whether reading takes long enough to give it to another core."""
+        task, spec = self.task, self.experiment.specification
+        if not (task.traits and isinstance(task.train, Items)):
+            return False
+        batch_seconds = task.traits.item_seconds * spec.batch_size
+        run_seconds = task.traits.item_seconds * len(task.train) * spec.total
+        return batch_seconds > SLOW_BATCH and run_seconds > SLOW_RUN and available_cores() > 1
+
+    @cached_property
+    def _readers(self) -> int:
+        """How many processes should read; 0 if the options, the task and the device all leave that open."""
+        train, loader = self.task.train, self.task.loader
+        if not isinstance(train, Items):
+            return 0
+        if isinstance(train.dataset, Columns) and not train.collate:
+            return 0
+        if asked_for := self.experiment.specification.readers:
+            return asked_for
+        if loader and loader.readers:  # the num_workers of the task's DataLoader
+            return loader.readers
+        if self.device.type != "cpu" and self._reads_slowly:  # the cores that a GPU leaves idle
+            return min(torch.get_num_threads() - 1, MOST_READERS)
+        return 0
+
+    def make_reader(self, workers: int) -> Reader | None:
+        """What reads ahead for this number of workers in this process; None if nothing does. Close it at the end."""
+        spec, placement = self.experiment.specification, self.experiment.placement
+        if not self.reads_ahead or (placement.divided and spec.cluster.clock == "simulated"):
+            return None
+        processes = self._readers or max(1, min(workers, available_cores() // 2))
+        parts = placement.accumulated * placement.divided.micro_batches if placement.divided else spec.accumulate
+        batches_per_worker = 1 + max(1, self._readers)  # the present one, and those that are read ahead
+        return Reader(self.task.train, processes, most=batches_per_worker * min(workers, 64) * parts + 2)
+
+    # ---- nodes
+
+    @cached_property
+    def activations(self) -> int:
+        """The bytes that a worker with the whole model keeps from a forward pass for the backward pass."""
+        return 0 if self.experiment.placement.division else self.experiment.activation_bytes(self.hardware.precision)
+
+    @overload
+    def make_nodes(self, learner: Learner) -> Callable[[int], Node]: ...
+    @overload
+    def make_nodes(self, learner: Learner, kind: Callable[..., N]) -> Callable[[int], N]: ...
+    def make_nodes(self, learner: Learner, kind: Callable[..., Node] = Node) -> Callable[[int], Node]:
+        """A function that makes the node of a rank. All nodes start with the weights of ``learner``.
+
+        ``kind`` gets the fields of `Node`. By default the node belongs to no cluster: it can hold samples and weights,
+        but not send or compute.
+        """
+        experiment, spec = self.experiment, self.experiment.specification
+        common = self._common_fields(learner)
+
+        def make(rank: int) -> Node:
+            is_worker = rank < spec.size
+            node = kind(
+                **common,
+                rank=rank,
+                role="worker" if is_worker else "server",
+                workers=self._peers(rank),
+                servers=experiment.servers,
+                coordinators=experiment.coordinators,
+                faults=experiment.faults.get(rank, ()),
+                sampler=self.sampler_of(rank),
+                shard=self._shard(rank, common["layout"]),
+                keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
+                reads_ahead=max(1, self._readers) if learner.loader.reader else 0,
+                activations=self.activations if is_worker else 0,
+                account=NodeAccount(trace=Trace(limit_for(spec.nodes))),
+            )
+            if experiment.synced_norms:
+                make_learner = partial(self._learner, PausingLearner)
+                node.synced = SyncedGradient(make_learner, list(experiment.synced_norms.values()))
+            self._give_part(node, learner)
+            return node
+
+        return make
+
+    def _common_fields(self, learner: Learner) -> dict[str, Any]:
+        """The fields of `Node` that are the same for all ranks."""
+        experiment, spec = self.experiment, self.experiment.specification
+        samples = experiment.split.sizes
+        needs_mask = spec.chosen_optimizer.needs_decay_mask and not experiment.placement.divided
+        weights_on_device = learner.home == learner.device
+        return {
+            "layout": Layout.of(learner.module),
+            "initial_weights": learner.initial_weights if weights_on_device else torch.empty(0, device=learner.device),
+            "plan": experiment.plan,
+            "seed": spec.seed,
+            "accumulated": min(experiment.placement.accumulated, *filter(None, samples)),
+            "optimizer": experiment.optimizer,
+            "compression": spec.strategy.compression,
+            "wire": torch.bfloat16 if spec.wire == "bf16" else None,
+            "samples_per_worker": samples,
+            "decay_mask": decay_mask(learner.module).to(learner.device) if needs_mask else None,
+            "scales_loss": spec.precision == "fp16",
+            "uses_all": learner.traits.known,
+            "own_update": self._own_update(),
+            "warn": cache(lambda warning: terminal.warn([warning])),  # each warning once
+            "global_mean": spec.loss_mean == "global",
+            "sums": learner.traits.sums,
+            "weigh_batch": learner.weigh if learner.traits.weighs and not record_privacy(spec) else None,
+            "evaluates_after": spec.evaluates_after,
+        }
+
+    def _own_update(self) -> str:
+        """Whose code takes the steps: "task" or "strategy"; empty if the optimizer does."""
+        if self.experiment.task.update:
+            return "task"
+        return "strategy" if self.experiment.has_own_update else ""
+
+    def _peers(self, rank: int) -> Ranks:
+        """The workers that hold the same part of the model as this node: all of them, unless the model is divided."""
+        mesh = self.experiment.mesh
+        if rank < self.experiment.specification.size and mesh.holders > 1:
+            return mesh.groups_of(rank)["data"]
+        return self.experiment.workers
+
+    def _give_part(self, node: Node, learner: Learner) -> None:
+        """If the model is divided, give a node its part, and the groups of workers that it exchanges tensors with."""
+        experiment = self.experiment
+        divided = experiment.placement.divided
+        if not (divided and (division := experiment.placement.division)):
+            return
+        node.groups = dict(experiment.mesh.groups_of(node.rank))
+        if division.shared_by > 1:
+            node.groups["model"] = experiment.workers
+        node.part_gradient = partial(divided.gradient, node)
+        node.ties = division.ties(node.rank)
+        node.recomputed_bytes = self.recomputation.largest if self.recomputation else 0
+        node.hold(*self._part(node, learner, division))
+
+    def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
+        """A node's part of the model, and the weights with which it begins."""
+        is_paged = isinstance(learner, PagedLearner)
+        borrows = isinstance(division, TracedDivision) and not is_paged
+        hollow = Hollow(learner.module, self.device, shards_frozen=division.one_at_a_time, borrows_frozen=borrows)
+        learner.bind(learner.initial_weights)
+        with paged(is_paged):
+            chunks, places = division.part(learner.module, node.rank, hollow), division.places(node.rank)
+        divided = self.experiment.placement.divided
+        make_stage: Callable[..., Stage] = Stage
+        if isinstance(division, TracedDivision):
+            load = partial(learner.loader.inputs, rank=node.place)
+            make_stage = partial(ZeroStage if division.pauses else PipelineStage, load=load)
+        step = TaskStep(learner.task, OwnLoss(next_token_of_shares)) if division.splitting.vocabulary else learner.step
+        stage = make_stage(
+            chunks,
+            self.hardware.precision,
+            self.device,
+            step=step,
+            traits=learner.traits,
+            model=learner.module,
+            place=node.groups["pipeline"].index(node.rank),
+            late=bool(divided and divided.schedule.splits_backward),
+            sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
+            one_at_a_time=division.one_at_a_time,
+        )
+        stage.frozen.keep(hollow.frozen)
+        if node.optimizer.needs_decay_mask:
+            node.decay_mask = stage.decay_mask()
+        if node.optimizer.clip_norm and (counted := division.counted(node.rank)) is not None:
+            node.counted = counted.to(self.device)
+        return stage, places.take(learner.initial_weights, self.device)
+
+    def sampler_of(self, rank: int) -> Sampler | None:
+        """What draws the batches of a node; None for a server, and for a worker without samples."""
+        spec = self.experiment.specification
+        if rank >= spec.size or not len(self.experiment.split.train[rank]):
+            return None
+        samples, place = self.experiment.split.train[rank], rank // self.experiment.mesh.holders
+        size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
+        if self.experiment.task.acting:
+            return TurnSampler(samples, self.experiment.task.acting.actor(size, spec.seed, place))
+        drawing = self.experiment.drawings[rank]
+        return Sampler(samples, drawing.batch_size * spec.accumulate, spec.seed, place, drawing)
+
+    def _shard(self, rank: int, layout: Layout) -> slice:
+        """The parameters that a node is responsible for: all of them, unless several servers share them."""
+        servers = self.experiment.servers
+        if rank not in servers or not self.experiment.specification.strategy.sharded:
+            return slice(None)
+        return layout.shard(rank - servers[0], len(servers))
+
+    # ---- the weights of the run
+
+    def contribution(self, node: Node) -> Tensor:
+        """What a coordinator adds to the run's weights: its share of the mean, or the parameters it is responsible for.
+
+        Servers do not share batch statistics; the first server adds them.
+        """
+        if division := self.experiment.placement.division:
+            return division.contribution(node.rank, node.weights)
+        if not self.experiment.specification.strategy.sharded:
+            return node.weights / len(node.coordinators)
+        part = torch.zeros_like(node.weights)
+        part[: node.layout.parameters][node.shard] = node.parameters
+        if node.rank == node.coordinators[0]:
+            part[node.layout.parameters :] = node.buffers
+        return part
+
+    def assemble(self, coordinators: Sequence[Node]) -> Tensor:
+        """The run's weights, if all coordinators are in this process."""
+        weights = self.contribution(coordinators[0])
+        for node in coordinators[1:]:
+            rest()
+            weights += self.contribution(node)
+        return weights
+
+    def squared_distance(self, node: Node, weights: Tensor) -> float:
+        """Squared distance of a coordinator's weights from the run's; zero for servers that share the parameters."""
+        rest()
+        if division := self.experiment.placement.division:
+            return division.squared_distance(node.rank, node.weights, weights)
+        if self.experiment.specification.strategy.sharded:
+            return 0.0
+        return sum(float((piece - mean).square_().sum()) for piece, mean in windows(node.weights, weights))

@@ -1,0 +1,81 @@
+"""What a run starts with and what it draws at random, for those who repeat a run with a loop of their own."""
+
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+
+from manyhands import lab
+from manyhands.nodes.node import Node
+from manyhands.tasks.sampler import Batch, TurnSampler
+from manyhands.tasks.shapes import copy_of
+from manyhands.tasks.task import Task
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.specification import Specification
+
+
+class StartingPoint:
+    """The initial model of a run, and the random choices that it makes, in their order.
+
+    With the same specification, a loop of your own starts with the same weights and sees the same batches as the run.
+    So you can check a strategy against a few lines that you understand; the folder ``references`` has examples.
+
+    Raises UserError if the specification is impossible.
+    """
+
+    def __init__(self, specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> None:
+        self.specification = specification
+        self._experiment = lab.prepare(specification, task, data_dir)
+        self._runtime = Runtime(self._experiment)
+        learner = self._runtime.make_learner()
+        self._node = cache(self._runtime.make_nodes(learner))
+        self.model: nn.Module = copy_of(learner.module)  # nodes that have a part of it take this from the learner's
+        """with the initial weights. Workers that make their own data act with the weights that it has at that time"""
+        self.workers = len(self._experiment.workers)
+        self.samples = self._experiment.split.sizes
+        """how many training samples each worker holds"""
+        acting = self._experiment.task.acting
+        self.algorithm = acting.algorithm if acting else None
+        """how workers learn that make their own data"""
+
+    def batch(self, worker: int, drawn: int | None = None, acted: int | None = None) -> Any:
+        """A worker's next batch as the step takes it: often the inputs [b, …], and last the targets [b, …].
+
+        ``drawn``: how many batches all workers have drawn before, if they share the steps of an epoch. ``acted``: for
+        how many samples the worker last acted in each of its environments, if others stopped it early.
+        """
+        node = self._node(worker)
+        if acted is not None and isinstance(node.sampler, TurnSampler):
+            node.sampler.taken = acted
+            node.sampler.actor.act(self._copy(), node.sampler.drawn, range(acted))
+        return self._load(node.next_batch(None if drawn is None else drawn // self.workers), worker)
+
+    def one_pass(self, worker: int) -> list[Any]:
+        """The batches of a client's next pass over its own samples."""
+        return [self._load(batch, worker) for batch in self._node(worker).local_batches(epochs=1)]
+
+    def lr(self, number: float) -> float:
+        """The learning rate of a step, counted from 0; in strategies with rounds, that of a round."""
+        plan = self._experiment.plan
+        steps = 1 if self.specification.strategy.unit == "round" else plan.steps_per_epoch
+        return plan.lr_at((number // steps + number % steps / steps) / plan.total)
+
+    def choose(self, size: int, *purpose: str | int) -> list[int]:
+        """A random choice of ``size`` workers, as `Node.choose` makes it; federated rounds use ("cohort", round)."""
+        node: Node = self._node(0)
+        return node.choose(node.workers, size, *purpose)
+
+    def draw(self, size: int, shares: Tensor, *purpose: str | int) -> Tensor:
+        """A random choice of ``size`` places in proportion to their shares, as `Node.draw` makes it."""
+        return self._node(0).draw(size, shares, *purpose)
+
+    def _load(self, batch: Batch, worker: int) -> Any:
+        if batch.actor:
+            return batch.actor.data(self._copy(), batch)
+        task = self._runtime.task
+        return task.unpack(task.train.read(batch.indices, batch.seed(self.specification.seed, worker, "data")))
+
+    def _copy(self) -> nn.Module:
+        """The model as it is now, in the precision in which workers act."""
+        return copy_of(self.model).float()

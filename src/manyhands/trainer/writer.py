@@ -1,0 +1,380 @@
+"""The end of an epoch or round on any cluster: from the nodes' reports to a row, a checkpoint and the results."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Self
+
+from torch import Tensor
+
+from manyhands.learner.evaluation import Evaluation
+from manyhands.learner.fallback import Fallbacks
+from manyhands.learner.learner import Learner
+from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.node import Node
+from manyhands.nodes.trace import Trace
+from manyhands.runs.client_models import write_client_models
+from manyhands.runs.folder import RunFolder
+from manyhands.runs.saved_model import save_model
+from manyhands.strategies.federated import Federated
+from manyhands.trainer.callback import Callback, Observer, as_callback
+from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.early import EarlyRows, Snapshot, position
+from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
+from manyhands.trainer.kernel_choice import Kernels
+from manyhands.trainer.recorder import Model, Recorder
+from manyhands.trainer.records import for_the_report
+from manyhands.trainer.runtime import Runtime
+from manyhands.utils.config.json_files import Json
+from manyhands.utils.system import terminal
+from manyhands.utils.system.paging import paged, windows
+
+
+@dataclass(frozen=True)
+class Run:
+    """Where a run is written, and who watches it."""
+
+    folder: RunFolder
+    observer: Observer | None = None
+    resume: bool = False
+    """whether it continues from the newest checkpoint in the folder"""
+    repeated: int | None = None
+    """in a replay: the number of epochs or rounds that the original had"""
+
+    @property
+    def callback(self) -> Callback:
+        """The observer as a `Callback`. Without an observer, it does nothing."""
+        return as_callback(self.observer)
+
+
+@dataclass(eq=False, slots=True)
+class NodeReport:
+    """What the writer needs to know about a node."""
+
+    account: NodeAccount
+    """its losses are those since the last row"""
+    numbers: Json | None
+    """`Node.saved_numbers`; None if the node has only waited so far"""
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    """`Node.saved_tensors`"""
+    distance: float = 0.0
+    """of a coordinator: the squared distance of its weights from those of the run"""
+    evaluation: Evaluation | None = None
+    """of the run's weights, on the share of the test set that this node has taken"""
+    client: AtClient | None = None
+    """of a client, if clients are evaluated one by one"""
+    order: list[int] | None = None
+    """what chance has decided at the node since its last report, if that is recorded for a replay"""
+    snapshots: Sequence[Snapshot] = ()
+    """of a coordinator that keeps them until the epoch ends; their weights are the tensors ``snapshot/STEP``"""
+
+    def to_json(self, *, traced: bool) -> Json:
+        """The report without its tensors, for another process; ``traced``: with the trace, which can be large."""
+        return {
+            "numbers": self.numbers,
+            "trace": self.account.trace.state() if traced else None,
+            "distance": self.distance,
+            "evaluation": self.evaluation.state() if self.evaluation else None,
+            "client": self.client.state() if self.client else None,
+            "order": self.order,
+            "snapshots": self.snapshots,
+        }
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any], tensors: dict[str, Tensor]) -> Self:
+        """The report that `to_json` has written in another process, with its tensors."""
+        account = NodeAccount.from_state(data["numbers"])
+        account.trace = Trace.from_state(data["trace"]) if data["trace"] else Trace()
+        return cls(
+            account,
+            data["numbers"],
+            tensors,
+            distance=data["distance"],
+            evaluation=Evaluation.from_state(data["evaluation"]) if data["evaluation"] else None,
+            client=AtClient.from_state(data["client"]) if data["client"] else None,
+            order=data["order"],
+            snapshots=[Snapshot(*snapshot) for snapshot in data["snapshots"]],
+        )
+
+
+class RunWriter:
+    """Writes one run. A cluster has exactly one, in the process that has the folder.
+
+    ``tester``: a learner with which it may evaluate. Times are in ns on the cluster's clock, and reports are those of
+    all nodes, by rank. ``cluster`` is what else the cluster needs to resume, for JSON.
+    """
+
+    def __init__(self, runtime: Runtime, run: Run, tester: Learner, *, trains: bool = True) -> None:
+        """``trains``: whether the kernels of this runtime compute the gradients, and not those of other programs."""
+        self.experiment = experiment = runtime.experiment
+        self._runtime, self._tester, self._strategy = runtime, tester, experiment.specification.strategy
+        self.evaluator = Evaluator(runtime)
+        self.recorder = Recorder(
+            run.folder,
+            experiment.specification,
+            experiment.task.epoch_length,
+            run.callback,
+            run.repeated,
+            acts=bool(experiment.task.acting),
+        )
+        self.early = EarlyRows(experiment)
+        self.write_own_results: Callable[[], None] = lambda: None
+        """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
+        self.measure_memory: Callable[[Ledger], None] = lambda ledger: None
+        """notes the peak of this process in its ledger, once it has saved the model"""
+        self._noted = Fallbacks()
+        self._accounted = [(experiment.specification.size, experiment.specification.total)]
+        self._note_hardware(run)
+        if run.resume and trains:
+            self._note_kernels(run)
+
+    def _note_hardware(self, run: Run) -> None:
+        """Add the hardware to ``run.json`` if the cluster did not know it at first, or if the device has changed."""
+        record, hardware = run.folder.read_run(), self._runtime.hardware.to_json()
+        if "device" not in record and not run.resume:
+            run.folder.update_run(**hardware)
+        elif record.get("device", {}).get("chosen") != hardware["device"]["chosen"]:
+            run.folder.update_run(device=hardware["device"])
+
+    def _note_kernels(self, run: Run) -> None:
+        """Correct ``run.json`` if the run goes on with other kernels."""
+        before, now = run.folder.read_run().get("kernels", {}).get("chosen", "torch"), self._runtime.hardware.kernels
+        if before != now.name:
+            run.folder.update_run(kernels=now.to_json())
+            if before in ("native", "winograd"):  # compiled steps have said so already
+                terminal.warn([f"the run goes on without its native kernels, and rounds differently ({now.why})"])
+
+    def _note_fallbacks(self) -> None:
+        """Correct ``run.json`` if the run has given up a faster way to compute."""
+        fallbacks, folder = self._runtime.fallbacks, self.recorder.folder
+        if fallbacks.kernels != self._noted.kernels:
+            folder.update_run(kernels=Kernels(name="torch", why=fallbacks.kernels).to_json())
+        if fallbacks.executor != self._noted.executor:
+            folder.update_run(executor={"name": "threads", "why": fallbacks.executor})
+        self._noted = replace(fallbacks)
+
+    def resume(self) -> Checkpoint:
+        """Go back to the newest checkpoint, and return it. The cluster gives its nodes their state from it."""
+        checkpoint = Checkpoint.load(self.recorder.folder)
+        with paged(self.experiment.architecture.pages):  # it reads the best weights
+            self.recorder.go_on_from(checkpoint)
+        self.experiment.observe(self.scores)
+        return checkpoint
+
+    def follow(self, lead: Callable[[], Node]) -> None:
+        """Tell the callback that the training begins. ``lead`` gives the first coordinator, for its progress."""
+        record = self.recorder.folder.read_run()
+        self.recorder.callback.on_train_begin(record, lambda: self.evaluator.progress(lead().progress))
+
+    @property
+    def scores(self) -> list[float]:
+        """The results of the validations, if a scheduler needs them. Other processes must `Experiment.observe` them."""
+        return self.recorder.scores(self.experiment.follows)
+
+    # ---- within an epoch
+
+    def add_snapshot(self, snapshot: Snapshot, contribution: Tensor | None, compute: Compute | None = None) -> None:
+        """Take a coordinator's snapshot with its `Runtime.contribution`; after the last one, evaluate the step."""
+        if complete := self.early.add(snapshot, contribution):
+            row, weights = complete
+            parts = (compute or self._one_by_one)(self.evaluator.on_test_set(weights))
+            self.recorder.record_early(row, self.evaluator.sum_up(parts, {})[0])
+
+    def _evaluate_held(self, reports: Sequence[NodeReport]) -> None:
+        """Evaluate the snapshots that nodes have kept, and remove them from the reports, and so from checkpoints."""
+        away = [] if self._strategy.servers else [reports[rank].account for rank in self.experiment.members.away]
+        for rank in self.experiment.coordinators:
+            for snapshot in reports[rank].snapshots:
+                weights = reports[rank].tensors.pop(f"snapshot/{snapshot.step}", None)
+                self.add_snapshot(snapshot.including(away), None if weights is None else weights.to(self._tester.home))
+            away = []  # they count once
+        self.early.begin_anew()
+
+    # ---- from reports
+
+    def end_round(
+        self,
+        completed: int,
+        now: int,
+        weights: Tensor,
+        reports: Sequence[NodeReport],
+        cluster: Json | None = None,
+        compute: Compute | None = None,
+    ) -> bool:
+        """Write a row and a checkpoint, and after the last row the results. Returns whether the training is over.
+
+        ``weights``: those of the run. If no report has an evaluation of them, the tester or ``compute`` makes it.
+        """
+        self._evaluate_held(reports)
+        accounts, coordinators = [report.account for report in reports], self.experiment.coordinators
+        parts = [report.evaluation for report in reports if report.evaluation]
+        personal = {rank: report.tensors[PERSONAL] for rank, report in enumerate(reports) if PERSONAL in report.tensors}
+        model = Model(weights, {} if self.evaluator.personal is None else personal)
+        evaluation, clients = self.evaluator.sum_up(
+            parts or [self._evaluate(model, compute)],
+            {rank: report.client for rank, report in enumerate(reports) if report.client},
+        )
+        step = completed * self.experiment.plan.steps_per_epoch
+        with paged(self.experiment.architecture.pages):  # it may copy the best weights
+            over = self.recorder.record(
+                completed,
+                evaluation,
+                accounts,
+                model=model,
+                seconds=now / 1e9,
+                consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
+                clients=clients,
+                position=position(self.experiment, step) if self._strategy.unit == "epoch" else None,
+            )
+        self.experiment.observe(self.scores)
+        self._note_privacy(completed if over else self.experiment.plan.total)
+        if over:  # before the last checkpoint, after which nothing is left to resume
+            self._finish(completed, now, model, evaluation, accounts)
+        for report in reports:
+            if report.numbers:
+                report.numbers |= {"over": over, "loss": [0.0, 0]}  # the row has these losses
+                report.numbers.pop("logged", None)
+        self.save(completed, now, reports, cluster)
+        return over
+
+    def _evaluate(self, model: Model, compute: Compute | None = None) -> Evaluation:
+        return self.evaluator.of_model(model, self._tester.initial_weights, compute or self._one_by_one)
+
+    def _note_privacy(self, rounds: int) -> None:
+        """Correct the guarantee in ``run.json`` if clients have left, or if the run ends after fewer rounds."""
+        strategy, folder = self._strategy, self.recorder.folder
+        if not (isinstance(strategy, Federated) and strategy.privacy.private and self.experiment.task.has_data):
+            return  # a server of sites has its own account
+        if (phases := self.experiment.members.phases(rounds)) != self._accounted:
+            facts = strategy.privacy.spent([(strategy.selected(there) / there, count) for there, count in phases])
+            folder.update_run(facts=folder.read_run()["facts"] | facts)
+            self._accounted = phases
+
+    def _finish(
+        self, completed: int, now: int, model: Model, evaluation: Evaluation, accounts: Sequence[NodeAccount]
+    ) -> None:
+        if self._strategy.evaluates_while_training and completed < self.experiment.plan.total:
+            for account in accounts:
+                account.ledger.fill(now)  # the node may have been in the middle of something
+        best = self.recorder.best
+        if best is not None and (model.personal or _differ(best, model.weights)):
+            model = Model(best.to(model.weights.device), self.recorder.best_personal)
+            evaluation = self._evaluate(model)
+        self.recorder.finish(
+            evaluation,
+            accounts,
+            seconds=now / 1e9,
+            save_model=partial(self._save_model, model, accounts),
+            confused=for_the_report("pictures of mistakes", partial(self.evaluator.confused, evaluation)) or [],
+            episode=for_the_report("episode", partial(self.evaluator.episode, self._tester, model.weights)),
+        )
+        self.write_own_results()
+
+    def _save_model(self, model: Model, accounts: Sequence[NodeAccount], folder: RunFolder) -> None:
+        tester, (weights, personal) = self._tester, model
+        if self.evaluator.personal is not None and self.experiment.task.has_data:  # sites save their own
+            names = self.experiment.split.names
+            by_client: list[tuple[int | None, Tensor | None]] = [*personal.items()]
+            if len(personal) < len(names):
+                by_client.append((None, None))  # one model for all clients that have never trained
+            mixed = partial(self.evaluator.with_own, weights, initial=tester.initial_weights)
+            states = ((rank, tester.named_tensors(mixed(own))) for rank, own in by_client)
+            write_client_models(folder, tester.state_dict(weights), states, names)
+        with paged(self.experiment.architecture.pages):  # adapters are merged into new tensors
+            save_model(tester, weights, folder)
+        self.measure_memory(accounts[self.experiment.coordinators[0]].ledger)
+
+    def save(self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None) -> None:
+        """Write a checkpoint, and what chance has decided until then."""
+        self._note_fallbacks()
+        if orders := {rank: report.order for rank, report in enumerate(reports) if report.order is not None}:
+            self.recorder.record_order(completed, orders)
+        self.checkpoint(completed, now, reports, cluster).save(self.recorder.folder)
+
+    def checkpoint(
+        self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None
+    ) -> Checkpoint:
+        """The state of the run, without writing it."""
+        tensors = {
+            f"{rank}/{name}": tensor for rank, report in enumerate(reports) for name, tensor in report.tensors.items()
+        }
+        return Checkpoint(
+            completed=completed,
+            rows=self.recorder.rows,
+            cluster={"now": now, "nodes": len(reports), **(cluster or {}), **self.experiment.members.state()},
+            nodes={rank: report.numbers for rank, report in enumerate(reports) if report.numbers},
+            tensors=tensors | self.recorder.saved(),
+        )
+
+    # ---- if all nodes are in this process
+
+    def end_round_of(
+        self, nodes: Sequence[Node], now: int, cluster: Json | None = None, compute: Compute | None = None
+    ) -> None:
+        """Collect the reports of all nodes for `end_round`, and tell the coordinators whether the training is over.
+
+        The coordinators wait at the end of an epoch or round, and all messages are read. ``compute`` shares out the
+        evaluations; by default the tester makes them one by one.
+        """
+        reports, evaluator = self.reports_of(nodes, now), self.evaluator
+        coordinators = [nodes[rank] for rank in self.experiment.coordinators]
+        weights = self._runtime.assemble(coordinators)
+        for node in coordinators:
+            reports[node.rank].distance = self._runtime.squared_distance(node, weights)
+
+        parts, tested = evaluator.on_test_set(weights), []
+        for node in evaluator.clients_to_evaluate(nodes):
+            if evaluator.tests_at(node):
+                tested.append(node)
+            else:
+                reports[node.rank].client = evaluator.at_client(self._tester, node)
+        at_clients = [partial(evaluator.at_client, node=node) for node in tested]
+        results = (compute or self._one_by_one)([*parts, *at_clients])
+        if parts:
+            reports[coordinators[0].rank].evaluation = Evaluation.merge(results[: len(parts)])
+        for node, client in zip(tested, results[len(parts) :], strict=True):
+            reports[node.rank].client = client
+
+        over = self.end_round(coordinators[0].completed, now, weights, reports, cluster, compute)
+        for node in coordinators:
+            node.over = over
+        for node in nodes:
+            node.account.begin_row()
+            if not self._strategy.evaluates_while_training:  # there, clients are still training
+                node.forget()
+
+    def reports_of(self, nodes: Sequence[Node], now: int) -> list[NodeReport]:
+        """The account and state of each node. Workers that do not pause start anew, so their rollouts are left out."""
+        reports, untouched = [], Ledger(waiting=now)
+        for node in nodes:
+            node.read_losses()
+            tensors = node.saved_tensors()
+            if self._strategy.evaluates_while_training:
+                tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("actor/")}
+            only_waited = not _has_begun(node) and node.account.ledger == untouched
+            reports.append(NodeReport(node.account, None if only_waited else node.saved_numbers(), tensors))
+        return reports
+
+    def _one_by_one(self, jobs: Sequence[Job]) -> list[Any]:
+        return [job(self._tester) for job in jobs]
+
+
+def _differ(on_cpu: Tensor, weights: Tensor) -> bool:
+    """Compares piece by piece, because the vectors may be in files."""
+    return not all(first.equal(second.cpu()) for first, second in windows(on_cpu, weights))
+
+
+def _has_begun(node: Node) -> bool:
+    """Whether a node has a state of its own. A checkpoint of thousands of clients skips those that have none."""
+    drawn = node.sampler is not None and node.sampler.passes
+    account = node.account
+    return bool(
+        node.keeps_weights
+        or account.samples
+        or node.progress
+        or drawn
+        or node.state
+        or account.figures
+        or account.logged
+    )

@@ -1,0 +1,195 @@
+"""The device on which a run computes: the processor (cpu), an Nvidia or AMD GPU (cuda), or Apple's GPU (mps)."""
+
+import os
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from math import ceil
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.utils.config.units import format_seconds
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import terminal
+
+CPU = torch.device("cpu")
+_LESS_MEMORY = "try a smaller --batch-size with --accumulate, --recompute full, or --strategy zero on several GPUs"
+_DEBUG_MODES = {"autotuned": "default", "repeatable": "warn", "strict": "error"}
+"""torch's mode for each --gpu-algorithms. Fused attention is deterministic only in "error" (attention_backward.cu)."""
+
+
+class GpuMemoryError(RunError, torch.OutOfMemoryError):
+    """A run does not fit into the memory of its GPU."""
+
+
+def read_device(name: str) -> torch.device:
+    """The device with this name, such as ``cuda`` or ``cuda:1``; raises UserError if this machine cannot use it.
+
+    Nothing happens on the device yet: a process that only starts others must not take memory on a GPU.
+    """
+    if not re.fullmatch("cpu|mps|cuda(:(0|[1-9][0-9]?))?", name):
+        raise UserError(f"unknown --device '{name}': choose from cpu, cuda, mps, auto")
+    kind, _, index = name.partition(":")
+    if kind == "cuda" and int(index or 0) >= (count := torch.cuda.device_count()):
+        reason = f"the machine has {count}" if count else _no_cuda()
+        raise UserError(f"--device {name} cannot be used here ({reason}): use cpu or auto")
+    if kind == "mps" and not torch.backends.mps.is_available():
+        raise UserError(f"--device {name} cannot be used here (it needs a Mac with Apple silicon): use cpu or auto")
+    return torch.device(name)
+
+
+def seed_torch(seed: int, device: torch.device) -> None:
+    """Like `torch.manual_seed`, which takes as long as a small step because it records its caller."""
+    torch.default_generator.manual_seed(seed)
+    if device.type == "cuda":
+        torch.cuda.manual_seed_all(seed)  # this GPU need not be the current one
+    elif device.type == "mps":
+        torch.mps.manual_seed(seed)
+
+
+def _no_cuda() -> str:
+    built = torch.version.cuda or torch.version.hip
+    return "no GPU is found, or its driver is too old" if built else "torch is built without CUDA"
+
+
+def faster_device(seconds: Callable[[torch.device], float], at_once: int, nodes: int) -> tuple[torch.device, str]:
+    """What ``--device auto`` chooses, and why: the processor, or a CUDA GPU if the machine has one that is faster.
+
+    ``seconds`` measures a training step on a device. The processor computes ``at_once`` steps at the same time, on one
+    core each; ``nodes`` share the GPUs.
+    """
+    if not torch.cuda.is_available():
+        return CPU, f"auto: {_no_cuda()}"
+    gpu, threads = torch.device("cuda"), torch.get_num_threads()
+    if at_once > 1:
+        torch.set_num_threads(1)
+    try:
+        on_cpu = seconds(CPU) / at_once
+    finally:
+        torch.set_num_threads(threads)
+    try:
+        sharing = ceil(nodes / torch.cuda.device_count())
+        on_gpu = seconds(gpu) * sharing
+    except RuntimeError as error:  # such as a GPU that is too old for this torch, or full
+        is_full = isinstance(error, torch.OutOfMemoryError)
+        problem = "has too little memory" if is_full else f"fails with {str(error).partition(chr(10))[0]}"
+        warning = f"the run trains on the CPU, because the GPU {problem}"
+        if is_full:
+            warning += f": {_LESS_MEMORY}"
+        terminal.warn([warning], always=True)
+        return CPU, f"auto: the GPU {problem}"
+    why = f"auto: a training step takes {format_seconds(on_gpu)} on the GPU"
+    if sharing > 1:
+        why += f", which {sharing} nodes share,"
+    why += f" and {format_seconds(on_cpu)} on the processor"
+    return (gpu if on_gpu < on_cpu else CPU), why
+
+
+def allows_threads(device: torch.device) -> bool:
+    """Whether two threads may use a device at the same time. On Apple's GPU, that can end the process."""
+    return device.type != "mps"
+
+
+def synchronize(device: torch.device) -> None:
+    """Wait until an accelerator has finished its work."""
+    if device.type != "cpu":
+        torch.accelerator.synchronize(device)
+
+
+def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Contiguous copies in the processor's memory, made with a single wait for a GPU."""
+    copies = []
+    for tensor in tensors:
+        host = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
+        copies.append(host.copy_(tensor.detach(), non_blocking=tensor.is_cuda))
+    if on_gpu := [tensor for tensor in tensors if tensor.is_cuda]:
+        torch.cuda.current_stream(on_gpu[0].device).synchronize()
+    return copies
+
+
+@contextmanager
+def torch_threads(count: int) -> Iterator[None]:
+    """Let torch compute each operation with so many threads inside the ``with`` block."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(count)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+@contextmanager
+def explaining_gpu_errors() -> Iterator[None]:
+    """Turn the errors of a GPU that options can avoid into a RunError of one line."""
+    try:
+        yield
+    except (RuntimeError, RunError) as error:
+        cause = error.__cause__ or error
+        if isinstance(cause, torch.OutOfMemoryError):
+            raise GpuMemoryError(f"the GPU has too little memory: {_LESS_MEMORY}") from cause
+        if found := re.search(r"(\S+) does not have a deterministic implementation", str(cause)):
+            raise RunError(f"PyTorch has no deterministic {found[1]}: use --gpu-algorithms repeatable") from cause
+        raise
+
+
+def repeatable(device: torch.device) -> AbstractContextManager[None]:
+    """The `cuda_settings` with which two ways of computing can be compared."""
+    return cuda_settings(device, "repeatable", tf32=False)
+
+
+@contextmanager
+def cuda_settings(device: torch.device, algorithms: str, *, tf32: bool) -> Iterator[None]:
+    """On a CUDA device, make torch use these ``--gpu-algorithms``, and TF32 or full float32.
+
+    By itself, torch uses TF32, which has 10 bits of mantissa, only in convolutions, and its atomic sums depend on the
+    order of threads.
+    """
+    if device.type != "cuda":
+        yield
+        return
+    _fix_workspace()
+    backends: Any = torch.backends
+    before = torch.get_deterministic_debug_mode()
+    try:
+        products = torch.get_float32_matmul_precision()
+    except RuntimeError:  # TF32 was allowed with torch's newer setting alone
+        products = "highest"
+    autotuned, precision = algorithms == "autotuned", "tf32" if tf32 else "ieee"
+    settings = [
+        (torch.utils.deterministic, "fill_uninitialized_memory", False),  # only needed to find errors, and slow
+        (backends.cudnn, "benchmark", autotuned),
+        (backends.cudnn, "deterministic", not autotuned),
+        (backends.cudnn.conv, "fp32_precision", precision),
+        (backends.cudnn.rnn, "fp32_precision", precision),
+        (backends.cuda.matmul, "fp32_precision", precision),
+    ]
+    old = [getattr(owner, name) for owner, name, _ in settings]
+    torch.set_deterministic_debug_mode(_DEBUG_MODES[algorithms])  # use_deterministic_algorithms would import Inductor
+    had_tf32 = backends.cudnn.conv.fp32_precision == "tf32"
+    torch.set_float32_matmul_precision("high" if tf32 else "highest")
+    backends.cudnn.allow_tf32 = tf32
+    for owner, name, value in settings:
+        setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(products)
+        backends.cudnn.allow_tf32 = had_tf32
+        for (owner, name, _), value in zip(settings, old, strict=True):
+            setattr(owner, name, value)
+        torch.set_deterministic_debug_mode(before)
+
+
+def _fix_workspace() -> None:
+    """Give cuBLAS the workspace with which it computes the same bits every time.
+
+    torch reads the size from the environment at each product, but allocates the workspace only once. So an existing
+    workspace has to go: it can be smaller than the new size, and cuBLAS would write past its end.
+    """
+    name = "CUBLAS_WORKSPACE_CONFIG"
+    if name not in os.environ:
+        os.environ[name] = ":4096:8"
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            torch._C._cuda_clearCublasWorkspaces()

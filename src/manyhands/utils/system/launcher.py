@@ -1,0 +1,37 @@
+"""What torchrun, a script for srun, or another launcher of PyTorch tells a process in its environment."""
+
+import os
+
+from manyhands.utils.errors import UserError
+
+
+def is_launched() -> bool:
+    """Whether this process is one of a job that a launcher has started. Some notebooks set the variables for one."""
+    return is_torchrun() or ("RANK" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1")
+
+
+def is_torchrun() -> bool:
+    return "TORCHELASTIC_RUN_ID" in os.environ
+
+
+def adopt_slurm() -> None:
+    """If srun has started several processes without another launcher, set the variables that one would set."""
+    if "RANK" not in os.environ and (tasks := os.environ.get("SLURM_STEP_NUM_TASKS", "1")) != "1":
+        os.environ.update(RANK=variable("SLURM_PROCID"), WORLD_SIZE=tasks)
+
+
+def variable(name: str) -> str:
+    """Raises UserError if it is not set."""
+    if not (value := os.environ.get(name, "").strip()):
+        raise UserError(f"{name} is not set: a launcher must set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT")
+    return value
+
+
+def number(name: str, allowed: range, default: int | None = None) -> int:
+    """A variable that is a whole number; raises UserError if it is not, or is missing and has no default."""
+    if default is not None and not os.environ.get(name):
+        return default
+    value = variable(name)
+    if not (value.isdecimal() and len(value) < 20 and int(value) in allowed):
+        raise UserError(f"the variable {name} must be a number from {allowed[0]} to {allowed[-1]}, not '{value}'")
+    return int(value)

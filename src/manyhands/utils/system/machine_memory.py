@@ -1,0 +1,162 @@
+"""The memory of this machine."""
+
+import ctypes
+import mmap
+import platform
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from math import inf
+from pathlib import Path
+
+from manyhands.utils.errors import UserError
+
+_HUGE_PAGE = 2**21
+_DONT_NEED = 4
+_kept = 2**25, 2**26
+"""bytes of the largest freed block, and of the end of the heap, that glibc keeps; it reaches these by itself"""
+
+
+def memory_gib() -> float | None:
+    """The memory of this machine; None if the system does not say."""
+    import psutil
+
+    try:
+        return round(int(psutil.virtual_memory().total) / 2**30, 1)
+    except OSError:
+        return None
+
+
+def free_memory() -> int:
+    """The bytes that the system could give to new processes."""
+    import psutil
+
+    return int(psutil.virtual_memory().available)
+
+
+def used_memory() -> int:
+    """The bytes that this process has in memory."""
+    import psutil
+
+    return int(psutil.Process().memory_info().rss)
+
+
+def peak_memory() -> int:
+    """The most bytes that this process has had in memory since it started, or since `forget_peak`."""
+    if sys.platform == "win32":
+        import psutil
+
+        return int(psutil.Process().memory_info().peak_wset)
+    import resource
+
+    with suppress(OSError, IndexError):  # getrusage would include the peak of the program that started this one
+        return 1024 * int(Path("/proc/self/status").read_bytes().split(b"VmHWM:")[1].split()[0])
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def forget_peak() -> None:
+    """Measure `peak_memory` from now on. Only Linux can do so."""
+    with suppress(OSError), Path("/proc/self/clear_refs").open("wb") as file:
+        file.write(b"5")
+
+
+def job_memory(listed: Path = Path("/proc/self/cgroup"), mounted: Path = Path("/sys/fs/cgroup")) -> float:
+    """The bytes to which Linux limits the container or job of this process; infinite without a limit."""
+    least = inf
+    with suppress(OSError):
+        for line in listed.read_text("utf-8").splitlines():
+            _, controllers, path = line.split(":", 2)
+            if controllers and "memory" not in controllers.split(","):
+                continue
+            root, name = (mounted / "memory", "memory.limit_in_bytes") if controllers else (mounted, "memory.max")
+            own = Path(path.lstrip("/"))
+            for group in (own, *own.parents):
+                with suppress(OSError, ValueError):  # "max" is no limit
+                    least = min(least, float((root / group / name).read_bytes()))
+    return least
+
+
+def check_memory(needed: float, purpose: str, advice: str) -> None:
+    """Raise UserError if this machine has fewer bytes of memory than needed; ``purpose``: what needs them."""
+    gib, there = needed / 2**30, memory_gib()
+    if there and gib > there:
+        raise UserError(
+            f"{purpose} {gib:,.0f} GiB of memory, but this machine has {there:,.0f} GiB: use a smaller {advice}"
+        )
+
+
+def keep_freed_memory(below: int = 2**30) -> None:
+    """Make the C library keep freed memory for the next step instead of returning it to the system.
+
+    A training step allocates and frees the same vectors again and again. glibc returns large ones to the system each
+    time, so every step has to get new pages: 57,000 page faults, a sixth of the time, in a round of ten LeNet-5
+    clients. With other C libraries this does nothing.
+
+    ``below``: larger blocks still go back to the system. Vectors of a large model leave holes that are rarely filled.
+    """
+    _keep(min(below, 2**30), 2**30)
+
+
+@contextmanager
+def freeing_at_once() -> Iterator[None]:
+    """Make the C library return freed memory to the system at once, while the context lasts.
+
+    Otherwise, small objects that stay between freed tensors would make the heap grow with each tensor.
+    """
+    before = _kept
+    _keep(2**17, 2**20)
+    try:
+        yield
+    finally:
+        _keep(*before)
+
+
+def _keep(block: int, top: int) -> None:
+    global _kept
+    _kept = block, top
+    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+        libc, trim_threshold, mmap_threshold = ctypes.CDLL(None), -1, -3
+        libc.mallopt(trim_threshold, top)
+        libc.mallopt(mmap_threshold, block)
+
+
+def keep_heaps_of_threads() -> None:
+    """Make the C library keep the freed memory of other threads than the first.
+
+    glibc gives them heaps of 64 MiB, and returns each heap that is empty.
+    """
+    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+        top_pad = -2
+        ctypes.CDLL(None).mallopt(top_pad, 2**26)
+
+
+def drop_mapped_pages(address: int, size: int) -> None:
+    """If these bytes are mapped from a file, and unchanged, leave them to Linux's cache until they are read again."""
+    first, count = -(-address // mmap.PAGESIZE), size // mmap.PAGESIZE - 1
+    if count <= 0 or not (advise := _madvise()):
+        return
+    with suppress(OSError), Path("/proc/self/pagemap").open("rb", buffering=0) as pages:
+        pages.seek(8 * first)
+        flags = pages.read(8 * count)[7 if sys.byteorder == "little" else 0 :: 8]
+        # Bits 63 to 61 say "present", "swapped" and "of a file": https://docs.kernel.org/admin-guide/mm/pagemap.html
+        if len(flags) == count and {byte >> 5 for byte in set(flags)} == {0b101}:
+            advise(ctypes.c_void_p(first * mmap.PAGESIZE), ctypes.c_size_t(count * mmap.PAGESIZE), _DONT_NEED)
+
+
+def prefer_huge_pages(address: int, size: int) -> None:
+    """Ask Linux for pages of 2 MiB for these bytes, if they are many. Fewer pages make passes over them faster."""
+    if size >= _HUGE_PAGE and (advise := _madvise()):
+        start, huge = address - address % _HUGE_PAGE, 14
+        advise(ctypes.c_void_p(start), ctypes.c_size_t(-((start - address - size) // _HUGE_PAGE) * _HUGE_PAGE), huge)
+
+
+@cache
+def _madvise() -> Callable[..., int] | None:
+    return ctypes.CDLL(None).madvise if sys.platform == "linux" else None
+
+
+def return_freed_memory() -> None:
+    """Give the system what the C library has kept so far, such as the models of a trial."""
+    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)

@@ -1,0 +1,77 @@
+"""A stored run reads its table as it did when it began."""
+
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from torch import nn
+
+from manyhands import Specification, Task, lab
+from manyhands._compat.legacy import Legacy
+from manyhands._compat.stored_tables import stored_table
+from manyhands.runs.folder import RunFolder
+from manyhands.tasks.registry import load_task
+from manyhands.trainer.preparation import check_pretrained
+from manyhands.utils.errors import UserError
+
+NAME = "a.csv/logistic:missing=mean"
+SPECIFICATION = Specification(task=NAME, workers=1, epochs=3, batch_size=8)
+ROWS = [
+    ["patient_id", "dose", "", "smoker", "label", "cost"],
+    *(
+        [1000 + row**2, row % 7 / 2 or "", row % 3, row % 5 == 0, ["no", "yes", "NA"][row % 3], row * 1.5]
+        for row in range(40)
+    ),
+]
+
+
+def write(order=range(6)):
+    Path("a.csv").write_text("\n".join(",".join(str(row[place]) for place in order) for row in ROWS))
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loads", [False, True])
+def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(loads, capsys):
+    def stop(row):
+        if row["completed"] == 2:
+            raise KeyboardInterrupt
+
+    task = stored_table({"specification": {"task": NAME}}, NAME)
+    assert (task.train.digest, task.test.digest) == ("7bd5f1e1ead1987d", "f757974dc66e2b34")  # from that release
+    whole, stopped = lab.train(SPECIFICATION, task=task, out="whole"), RunFolder(Path("stopped"))
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(SPECIFICATION, task=task, out=stopped.path, observer=stop)
+    record = stopped.read_run()
+    del record["understood"]["schema"]
+    stopped.update_run(understood=record["understood"], source=record["source"] | {"revisions": []})
+    resumed = lab.resume(stopped.path, task=load_task(NAME) if loads else None)
+    assert (resumed / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
+    assert "tells identifiers" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_columns_can_change_places_after_a_run():
+    run = lab.train(SPECIFICATION, out="run")
+    check_pretrained(run, load_task(NAME))
+    write([0, 5, 2, 3, 4, 1])
+    assert lab.evaluate(run).loss == RunFolder(run).read_last_row()["test_loss"]
+    with pytest.raises(UserError, match="give the task schema="):
+        check_pretrained(run, load_task(NAME))
+
+
+def test_a_run_without_a_schema_keeps_the_columns_of_its_frames_in_place():
+    frame = pd.DataFrame({"a": 1.0, "b": 2.0, "c": 3.0, "label": [0, 1]})
+    moved = frame[["c", "label", "a", "b"]]
+    task = Task(model=lambda: nn.Linear(3, 2), train={"north": frame, "south": moved}, test=moved)
+    record = {"specification": {"task": task.name}}
+    begun = Legacy(record).restore_task(Specification(), task, None)
+    assert begun.train.inputs[::2].tolist() == [[1, 2, 3], [3, 1, 2]]
+    assert begun.test.inputs[0].tolist() == [3, 1, 2]
+    today = Legacy(record | {"understood": {"schema": task.schema.to_json()}}).restore_task(Specification(), task, None)
+    assert today.train.inputs.tolist() == [[1, 2, 3]] * 4

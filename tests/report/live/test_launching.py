@@ -1,0 +1,150 @@
+"""Commands started from the page: where their results go, what is said of them, and how they end."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from manyhands.cli.ui import forms
+from manyhands.report.live import launching
+from manyhands.report.live.form import Reading
+from manyhands.report.live.launching import Job, Launcher
+from manyhands.utils.errors import UserError
+from waiting import PATIENCE, until
+
+
+@pytest.fixture
+def launcher(tmp_path: Path) -> Launcher:
+    return Launcher(tmp_path / "runs")
+
+
+@pytest.fixture
+def reading() -> Reading:
+    return forms()["train"].read({"--strategy": "gossip", "--workers": "2"})
+
+
+@pytest.fixture
+def pretend(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
+    """Let this program run instead of manyhands; its folder is the last of its arguments."""
+    real = subprocess.Popen
+
+    def instead(program: str) -> None:
+        def start(words: list[str], **options: object) -> object:
+            return real([sys.executable, "-c", f"import sys, time, pathlib\n{program}", *words[3:]], **options)
+
+        monkeypatch.setattr(subprocess, "Popen", start)
+
+    return instead
+
+
+def ended(job: Job) -> Job:
+    job.process.finish(PATIENCE)
+    return job
+
+
+def test_the_command_is_that_of_the_form_with_a_new_folder(
+    launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
+) -> None:
+    pretend("print(sys.argv[1:])")
+    first, second = launcher.start(reading), launcher.start(reading)
+    assert first.id != second.id
+    assert first.words[:5] == ("train", "--strategy", "gossip", "--workers", "2")
+    assert first.words[5:] == ("--out", str(launcher.root / first.id))
+    assert str(first.words[-1]) in ended(first).said
+    assert first.error is None
+    ended(second)
+    launcher.tidy()
+    assert list(launcher.root.iterdir()) == []  # nothing was written
+
+
+def test_why_it_failed_is_kept(launcher: Launcher, reading: Reading, pretend: Callable[[str], None]) -> None:
+    pretend("print('some words'); print('manyhands: error: --epochs is odd', file=sys.stderr); sys.exit(2)")
+    job = ended(launcher.start(reading))
+    assert job.error == "--epochs is odd"
+    assert job.state == "ended"
+
+
+@pytest.mark.slow
+def test_a_bug_is_reported_by_its_last_line(
+    launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
+) -> None:
+    pretend("raise ValueError('x')")
+    assert ended(launcher.start(reading)).error == "ValueError: x"
+    pretend("sys.exit(7)")
+    assert ended(launcher.start(reading)).error == "the command ended with status 7"
+
+
+def test_it_has_begun_when_its_record_is_there(
+    launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
+) -> None:
+    pretend("time.sleep(1000)")
+    job = launcher.start(reading)
+    assert job.state == "starting"
+    (job.folder / "run.json").write_text("{}")
+    assert until(lambda: job.state == "running")
+    assert launcher.under_way(job.id) is job
+    launcher.stop(job.id)
+    ended(job)
+    assert (job.error, job.interrupted, launcher.under_way(job.id)) == (None, True, None)
+
+
+def test_a_run_of_a_study_is_stopped_with_the_study(launcher: Launcher, pretend: Callable[[str], None]) -> None:
+    pretend("time.sleep(1000)")
+    job = launcher.start(forms()["compare"].read({"--strategy": "gossip"}))
+    assert launcher.under_way(f"{job.id}/01-single") is job
+    with pytest.raises(UserError, match="is already running"):
+        launcher.resume(job.folder)
+    launcher.stop(f"{job.id}/01-single")
+    ended(job)
+    with pytest.raises(UserError, match="was not started here"):
+        launcher.stop(job.id)
+    again = launcher.resume(job.folder)
+    assert again.words == job.words
+    launcher.stop(job.id)
+    ended(again)
+
+
+def test_only_runs_that_were_started_here_are_trusted(launcher: Launcher, pretend: Callable[[str], None]) -> None:
+    pretend("import time; time.sleep(1000)")
+    theirs = launcher.root / "theirs"
+    theirs.mkdir(parents=True)
+    (theirs / "run.json").write_text("{}")
+    for _ in range(2):  # also after the first attempt
+        job = launcher.resume(theirs)
+        assert "--trust" not in job.words
+        launcher.stop(job.id)
+        ended(job)
+    job = launcher.start(forms()["train"].read({"--strategy": "gossip"}))
+    launcher.stop(job.id)
+    ended(job)
+    job.folder.mkdir(exist_ok=True)
+    (job.folder / "run.json").write_text("{}")
+    for _ in range(2):
+        job = launcher.resume(job.folder)
+        assert job.words[-1] == "--trust"
+        launcher.stop(job.id)
+        ended(job)
+
+
+def test_a_study_of_another_terminal_is_continued_there(launcher: Launcher, tmp_path: Path) -> None:
+    folder = launcher.root / "study"
+    folder.mkdir(parents=True)
+    (folder / "study.json").write_text("{}")
+    with pytest.raises(UserError, match="study was not started here: run its command again in a terminal"):
+        launcher.resume(folder)
+
+
+@pytest.mark.slow
+@pytest.mark.unix
+def test_processes_that_ignore_signals_are_killed_at_the_end(
+    launcher: Launcher, reading: Reading, pretend: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launching, "PATIENCE", 0.5)
+    program = "import signal; signal.signal(signal.SIGINT, signal.SIG_IGN)\nprint('deaf', flush=True); time.sleep(1000)"
+    pretend(program)
+    job = launcher.start(reading)
+    assert until(lambda: "deaf" in job.said)
+    assert launcher.stop_all() == [job]
+    assert job.process.status == -9
