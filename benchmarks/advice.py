@@ -20,9 +20,9 @@ from statistics import fmean, median
 from manyhands import Processes, RunView, Specification, load_task, train
 from manyhands.advice.advisor import advise
 from manyhands.advice.budget import Budget
-from manyhands.advice.paces import Paces
 from manyhands.advice.question import Device, Question
 from manyhands.advice.settings import Setting
+from manyhands.advice.throughput import ThroughputModel
 from manyhands.advice.trials import Trial, Trials
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.simulated.profile import DeviceProfile
@@ -85,7 +85,9 @@ class Grid:
             batch_sizes=(base.batch_size,),
         )
         device = Device(name=str(profile), profile=DeviceProfile.load(str(profile)))
-        self.paces = {one: Paces(replace(question, network=parse_network(one)), device).here for one in NETWORKS}
+        self.paces = {
+            one: ThroughputModel(replace(question, network=parse_network(one)), device).here for one in NETWORKS
+        }
         self.cells = list(product(question.settings(), case.rates))
         self._target, self._samples, self._file = target, base.total * question.samples, folder / "grid.jsonl"
         eager = device.profile.measured["kernels"] == "torch"

@@ -68,9 +68,9 @@ class Pipelined:
     """Steps with torch's pipelines, in the stages of our division."""
 
     def __init__(self, driver: Driver, schedule: Callable[..., Any]) -> None:
-        division, rank = driver.experiment.placement.division, driver.node.rank
-        assert division
-        model = nn.Sequential(*modules_of(division.part(driver.learner.module, rank)))
+        parallel_plan, rank = driver.experiment.placement.parallel_plan, driver.node.rank
+        assert parallel_plan
+        model = nn.Sequential(*modules_of(parallel_plan.part(driver.learner.module, rank)))
         stage = PipelineStage(model, rank, PROCESSES, torch.device("cpu"))
         self.schedule = schedule(stage, MICRO_BATCHES, loss_fn=mean_loss)
         self.optimizer = torch.optim.SGD(model.parameters(), LR)

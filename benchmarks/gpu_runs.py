@@ -25,7 +25,7 @@ from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.machines import Machines
 from manyhands.advice.plan.memory import needs_of
-from manyhands.advice.plan.model import Model
+from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.search import TIGHT
 from manyhands.advice.plan.step import StepModel
 from manyhands.advice.plan.transformer import SHAPES, Transformer, gpt, llama
@@ -116,7 +116,7 @@ class Run:
 
 
 @cache
-def _model(shape: Transformer, context: int) -> Model:
+def _model(shape: Transformer, context: int) -> PlannedModel:
     return shape.model("", context)
 
 

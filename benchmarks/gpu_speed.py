@@ -17,7 +17,7 @@ from manyhands.optim.schedule import OneCycle
 from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Single, parse_strategy
-from manyhands.studies.bench.step_time import Steps
+from manyhands.studies.bench.step_time import TimedSteps
 from manyhands.tasks.task import Samples, Task
 from manyhands.trainer.cluster import Processes, Simulated
 from manyhands.trainer.hardware import choose_hardware
@@ -45,7 +45,7 @@ def rates(specification: Specification, task: Task, device: str) -> dict[str, li
         kernels: Literal["auto", "torch"] = "torch" if name.endswith(CALLS) else "auto"
         experiment = lab.prepare(replace(specification, device=name.partition(",")[0], kernels=kernels), task)
         hardware = choose_hardware(experiment, threads=1)
-        steps = Steps(Runtime(experiment, hardware))
+        steps = TimedSteps(Runtime(experiment, hardware))
         values: list[float] = []
         with replace(hardware, algorithms="autotuned" if name.endswith(FREE) else "repeatable").in_use():
             steps.take()

@@ -20,7 +20,7 @@ from playwright.sync_api import sync_playwright
 
 from manyhands.cli.ui import forms
 from manyhands.report.live.index import Index
-from manyhands.report.live.server import Application, Server, bind
+from manyhands.report.live.server import Application, LiveServer, bind
 from manyhands.trainer.specification import Specification
 
 REPEATS = 5
@@ -80,7 +80,7 @@ def main() -> None:
 
         with bind(0) as listener:
             address = f"http://127.0.0.1:{listener.getsockname()[1]}/?token=t"
-            server = Server(Application(Path(scratch), forms(), allow_launch=False), "t", listener.getsockname()[1])
+            server = LiveServer(Application(Path(scratch), forms(), allow_launch=False), "t", listener.getsockname()[1])
             thread = threading.Thread(target=server.run, kwargs={"sockets": [listener]})
             thread.start()
             with sync_playwright() as playwright:

@@ -5,10 +5,10 @@ import re
 LINE = re.compile(r"^(data|workers|inputs|metric|optimizer|device) {2,}(.*\n(?: {11}.*\n)*)", re.MULTILINE)
 
 
-def briefing(text: str) -> list[tuple[str, str]]:
+def summary(text: str) -> list[tuple[str, str]]:
     """The topic and the text of each line, without its line breaks."""
     return [(topic, " ".join(said.split())) for topic, said in LINE.findall(text)]
 
 
-def without_briefing(text: str) -> str:
+def without_summary(text: str) -> str:
     return LINE.sub("", text)

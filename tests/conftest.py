@@ -19,7 +19,7 @@ import pytest
 import torch
 from hypothesis import settings
 
-from manyhands.learner.inspection import behaviour
+from manyhands.learner.inspection import probe
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS
 from manyhands.strategies import STRATEGIES
@@ -38,7 +38,7 @@ if (
     os.environ["PYTHONUTF8"] = "1"
     io.text_encoding = lambda encoding, stacklevel=2: encoding or "utf-8"
 
-pytest_plugins = ["tiers", "sampling", "examinations"]
+pytest_plugins = ["tiers", "sampling", "shared_profiling"]
 
 SYSTEMS = {"linux": ("Linux", sys.platform == "linux"), "unix": ("Linux or macOS", sys.platform != "win32")}
 """by marker: what a test needs, and whether it is here"""
@@ -148,7 +148,7 @@ def trials_are_short(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
     """The trial of a small model takes as few steps as that of a large one, except in the tests of users' models."""
     folders = ("ordinary", "tasks", "docs", "plugins/zoo", "plugins/tabular", "plugins/rl")
     if not request.node.nodeid.startswith(tuple(f"tests/{folder}/" for folder in folders)):
-        monkeypatch.setattr(behaviour, "STEPS", behaviour.FEW_STEPS)
+        monkeypatch.setattr(probe, "STEPS", probe.FEW_STEPS)
 
 
 @pytest.fixture(scope="session")

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands.cli.main import main
 from manyhands.plugins.zoo.datasets.formats import write_idx
 from manyhands.plugins.zoo.datasets.registry import EMBEDDED
@@ -44,7 +44,7 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         capsys.readouterr()
         assert main(argv) == 2
         captured = capsys.readouterr()
-        told = without_briefing(captured.err) if begun else captured.err
+        told = without_summary(captured.err) if begun else captured.err
         assert told.startswith("manyhands: error: ")
         assert told.count("\n") == 1
         for word in words:

@@ -16,7 +16,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_examinations")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_profiling")]
 
 REPETITIONS = 2
 FILES = ("model.safetensors", "history.jsonl", "ledger.json")

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import forked
-from examinations import SharedExaminations
 from manyhands import Task
-from manyhands.learner.inspection import behaviour
-from manyhands.learner.inspection.adoption import adopt
+from manyhands.learner.inspection import probe
+from manyhands.learner.inspection.model_factory import model_factory_of
 from manyhands.tasks.registry import load_task
+from shared_profiling import SharedProfiling
 
 PROGRAM = """
 import os, sys
@@ -24,31 +24,31 @@ sys.exit(3)
 
 
 def test_only_equal_tasks_share_an_examination(monkeypatch: pytest.MonkeyPatch) -> None:
-    shared = SharedExaminations()
+    shared = SharedProfiling()
     built_in = load_task("mnist-mini/logistic")
 
     def task_of(labels: torch.Tensor, model: object = built_in.model) -> Task:
         samples = torch.zeros(4, 1, 28, 28), labels
         return Task(model=model, train=samples, test=samples)
 
-    def examined(task: Task, batch_size: int = 2) -> Task:
-        adopted = adopt(task)
-        return shared(adopted.task, adopted, batch_size=batch_size)
+    def profiled(task: Task, batch_size: int = 2) -> Task:
+        factory = model_factory_of(task)
+        return shared(factory.task, factory, batch_size=batch_size)
 
     labels = torch.arange(4)
-    first = examined(task_of(labels))
-    assert examined(task_of(torch.arange(4))) is first
-    assert examined(task_of(torch.arange(4).flip(0))) is not first
-    assert examined(task_of(torch.arange(4)), batch_size=3) is not first
+    first = profiled(task_of(labels))
+    assert profiled(task_of(torch.arange(4))) is first
+    assert profiled(task_of(torch.arange(4).flip(0))) is not first
+    assert profiled(task_of(torch.arange(4)), batch_size=3) is not first
 
     with_own_code = task_of(torch.arange(4), lambda: built_in.model())
-    assert examined(with_own_code) is not examined(with_own_code)
+    assert profiled(with_own_code) is not profiled(with_own_code)
 
     labels[0] = 1
-    second = examined(task_of(torch.arange(4)))
+    second = profiled(task_of(torch.arange(4)))
     assert second is not first
-    monkeypatch.setattr(behaviour, "STEPS", behaviour.STEPS + 1)
-    assert examined(task_of(torch.arange(4))) is not second
+    monkeypatch.setattr(probe, "STEPS", probe.STEPS + 1)
+    assert profiled(task_of(torch.arange(4))) is not second
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from unittest import mock
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands.cli import bench, flags, main
 from manyhands.strategies import STRATEGIES
 from manyhands.utils.config.options import alternatives
@@ -311,7 +311,7 @@ def judge(argv: Sequence[str]) -> str:
             written = set(Path().iterdir()) - before
             for path in written:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
-    told = without_briefing(err.getvalue()) if started else err.getvalue()
+    told = without_summary(err.getvalue()) if started else err.getvalue()
     lines = [line for line in told.splitlines() if not line.startswith("manyhands: warning: ")]
     if status == 0:
         return "accepted"

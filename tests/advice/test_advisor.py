@@ -16,9 +16,9 @@ from torch.optim.lr_scheduler import OneCycleLR
 import forked
 from manyhands import Advice, RunView, Specification, Task, advise, lab, load_task, write_report
 from manyhands.advice.budget import Budget, OutOfTime
-from manyhands.advice.paces import Paces
 from manyhands.advice.question import Device, Question
 from manyhands.advice.step import measure_step
+from manyhands.advice.throughput import ThroughputModel
 from manyhands.advice.trials import Trial, Trials
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
@@ -191,15 +191,15 @@ def test_each_client_can_have_a_worker(mine: str) -> None:
     asked = question(mine)
     clients = {name: asked.task.train.first(40) for name in "abc"}
     task = Task(model=asked.task.model, train=clients, test=asked.task.test)
-    paces = Paces(replace(asked, task=task, workers=(1, 2, 4, 8)), NOMINAL)
-    assert {one.workers for one in paces.here} == {1, 2, 3}
-    assert not paces.refused
+    throughput = ThroughputModel(replace(asked, task=task, workers=(1, 2, 4, 8)), NOMINAL)
+    assert {one.workers for one in throughput.here} == {1, 2, 3}
+    assert not throughput.refused
     with pytest.raises(UserError, match="--slow names worker 6, but the workers are 0 … 2"):
         replace(asked, task=task, workers=(8,), slow=("6:4",))
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("own_examinations")
+@pytest.mark.usefixtures("own_profiling")
 def test_runs_that_share_an_examination_give_the_weights_of_their_commands(mine: str, tmp_path: Path) -> None:
     asked = replace(question(mine), base=Specification(task=mine, epochs=1))
     for seed, setting in enumerate(asked.settings()[:3]):
@@ -236,10 +236,10 @@ def test_a_trial_that_the_budget_has_stopped_goes_on_to_the_same_outcome(mine: s
 @pytest.mark.slow
 def test_paces_are_those_of_whole_runs_on_each_network(mine: str) -> None:
     asked = question(mine)
-    paces = Paces(asked, NOMINAL)
+    throughput = ThroughputModel(asked, NOMINAL)
     for setting in asked.settings()[::3]:
         run = asked.specification(setting, NOMINAL, parse_network("30kB/s"))
-        predicted = 8 * asked.samples * paces.here[setting] * paces.slowdown(setting, 30e3)
+        predicted = 8 * asked.samples * throughput.here[setting] * throughput.slowdown(setting, 30e3)
         assert predicted == pytest.approx(lab.dry_run(run).seconds, rel=0.02), setting
 
 
@@ -248,7 +248,7 @@ def test_a_simulated_step_takes_as_long_as_the_measured_one(mine: str) -> None:
     asked = replace(question(mine), workers=(1,))
     profile = measure_step(asked.alone, Budget(1), [4]).profile
     measured = profile.measured["steps"][-1]
-    pace = Paces(asked, Device(name="", profile=profile)).here[asked.single]
+    pace = ThroughputModel(asked, Device(name="", profile=profile)).here[asked.single]
     assert 4 * pace == pytest.approx(measured["gradient"] + measured["optimizer"], rel=0.02)
 
 

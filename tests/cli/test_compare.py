@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pypdf import PdfReader
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.flags import parse
 from manyhands.cli.main import main
@@ -49,7 +49,7 @@ def test_table_fits_80_columns_and_the_report_comes_last(capsys: pytest.CaptureF
     assert max(map(len, table)) <= 80
     text = "\n".join(table)
     assert all(name in text for name in ("single", "gossip", "fedavg", "parameter-server"))
-    assert [line.partition(":")[0] for line in without_briefing(captured.err).splitlines()] == [
+    assert [line.partition(":")[0] for line in without_summary(captured.err).splitlines()] == [
         "1/4 single",
         "2/4 gossip ×8",
         "3/4 fedavg",
@@ -193,7 +193,7 @@ def study_file(tmp_path: Path) -> Path:
 def test_a_study_in_a_file(study_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", "--from", "shares.py", "--jobs", "1"]) == 0
     captured = capsys.readouterr()
-    assert [line.partition(": test accuracy")[0] for line in without_briefing(captured.err).splitlines()] == [
+    assert [line.partition(": test accuracy")[0] for line in without_summary(captured.err).splitlines()] == [
         "1/4 fedavg:fraction=0.5 seed 0",
         "2/4 fedavg seed 0",
         "3/4 fedavg:fraction=0.5 seed 1",
@@ -258,7 +258,7 @@ def test_a_stopped_study_goes_on(
     assert "interrupted; run the same command again to continue" in capsys.readouterr().err
     assert main(["compare", "--from", "shares.py", "--out", "study"]) == 0
     captured = capsys.readouterr()
-    assert [line[:3] for line in without_briefing(captured.err).splitlines()] == ["1 o", "1/3", "2/3", "3/3"]
+    assert [line[:3] for line in without_summary(captured.err).splitlines()] == ["1 o", "1/3", "2/3", "3/3"]
     assert captured.out.splitlines()[-1] == "study/report.html"
     assert main(["compare", "--from", "shares.py", "--out", "study", "--json"]) == 0
     study = json.loads(capsys.readouterr().out)
@@ -307,7 +307,7 @@ def test_an_edited_strategy_is_trained_again_and_never_pooled(
 
     own_mean.write_text(OWN.replace("mean_gradient(batch)", "mean_gradient(batch) * 0.5"))
     assert main([*argv, "--seed", "0", "1"]) == 0
-    told = without_briefing(capsys.readouterr().err).splitlines()
+    told = without_summary(capsys.readouterr().err).splitlines()
     assert told[:2] == [
         "own-mean seed 0: again, because own_mean.py changed",
         "own-mean real seed 0: again, because own_mean.py changed",

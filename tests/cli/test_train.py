@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands.cli.main import main
 from manyhands.lab import train
 from manyhands.runs.folder import RunFolder
@@ -30,7 +30,7 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def lines(capsys: pytest.CaptureFixture[str]) -> list[str]:
     captured = capsys.readouterr()
-    assert without_briefing(captured.err) == ""
+    assert without_summary(captured.err) == ""
     return captured.out.splitlines()
 
 
@@ -94,7 +94,7 @@ def test_a_warning_goes_to_the_error_stream_or_into_the_json_object(capsys: pyte
     assert main([*command, "--out", "json", "--json"]) == 0
     [warning] = json.loads(lines(capsys)[0])["warnings"]
     assert main([*command, "--out", "told"]) == 0
-    assert without_briefing(capsys.readouterr().err) == f"manyhands: warning: fedbuff: {warning}\n"
+    assert without_summary(capsys.readouterr().err) == f"manyhands: warning: fedbuff: {warning}\n"
     assert main([*command, "--out", "quiet", "--quiet"]) == 0
     assert lines(capsys) == ["quiet"]
 
@@ -172,7 +172,7 @@ def test_ctrl_c_tells_how_to_go_on(
 
             yield stop
 
-    monkeypatch.setattr(progress, "watching", lambda runs, briefing: nullcontext(Impatient(runs, Bar("", runs, ""))))
+    monkeypatch.setattr(progress, "watching", lambda runs, summary: nullcontext(Impatient(runs, Bar("", runs, ""))))
     assert main([*TINY, "--epochs", "3", "--out", "run"]) == 130
     assert capsys.readouterr().err == f"manyhands: interrupted{advice}\n"
     assert RunFolder(Path("run")).read_run()["status"] == "stopped"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands import RunView, Specification, train
 from manyhands._compat.names.commands import RENAMED
 from manyhands.cli import compare
@@ -96,7 +96,7 @@ def test_an_old_name_in_a_file_is_shown_once_with_its_line() -> None:
     Path("moving.py").write_text(f"{source}        self.move(node, mean[0])\n")
     program = f"from manyhands.cli.main import main; main({['train', *TINY, '--strategy', 'moving.py:Moving']})"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    (line,) = without_briefing(done.stderr).splitlines()
+    (line,) = without_summary(done.stderr).splitlines()
     assert line.endswith("moving.py, line 4: Federated.move is deprecated; use apply")
 
 

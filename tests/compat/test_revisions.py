@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands import Specification, Task, lab
 from manyhands._compat.legacy import Legacy
 from manyhands._compat.revisions import REVISIONS, Revision, revised
@@ -24,7 +24,7 @@ from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import run_study
 from manyhands.tasks.partition.features import Groups
 from manyhands.trainer.cluster import Processes
-from manyhands.trainer.source import source_of
+from manyhands.trainer.fingerprint import make_fingerprint
 from manyhands.utils.errors import UserError
 
 ALL_REDUCE = Specification(task="mnist-mini/logistic", samples=128, test_samples=20, workers=2, epochs=2)
@@ -85,7 +85,7 @@ def test_a_stopped_run_of_a_release_continues(
         lab.resume(run.path)
     assert run.read_run()["resumed"]
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
-    for lines in (without_briefing(capsys.readouterr().err).splitlines(), run.read_run()["warnings"]):
+    for lines in (without_summary(capsys.readouterr().err).splitlines(), run.read_run()["warnings"]):
         assert ["although manyhands now mixes better" in line for line in lines] == [True] * concerned
 
 
@@ -105,7 +105,7 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     (run,) = (RunFolder(file.parent) for file in tmp_path.glob("*/run.json"))
     as_of_a_release(run)
     stored = run.read_run()["source"]
-    now = source_of(specification, lab.prepare(specification, lazy).task, Dense())
+    now = make_fingerprint(specification, lab.prepare(specification, lazy).task, Dense())
     assert stored["data"] != now["data"]
     assert Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, lazy).task) == stored | {
         "data": now["data"]

@@ -213,9 +213,9 @@ def test_weights_stay_tied_in_a_model_that_is_too_large_to_try_on_the_processor(
         model[2].weight = model[1].weight
         return model
 
-    division = lab.prepare(setting("zero"), points(large)).placement.division
-    assert division
-    places = torch.cat([division.places(rank).take(torch.arange(division.size)) for rank in range(2)])
+    parallel_plan = lab.prepare(setting("zero"), points(large)).placement.parallel_plan
+    assert parallel_plan
+    places = torch.cat([parallel_plan.places(rank).take(torch.arange(parallel_plan.size)) for rank in range(2)])
     assert torch.equal(places.sort().values, torch.arange(sum(one.numel() for one in large().parameters())))
 
 

@@ -21,7 +21,7 @@ from toys import toy
 
 import emulated_gpu
 from manyhands import lab
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.lora import Lora
 from manyhands.learner.parallel import stage
 from manyhands.optim.optimizers import SGD
@@ -125,8 +125,8 @@ def test_a_gpu_trains_and_evaluates_without_the_whole_model(model: str, tmp_path
 def test_a_built_in_model_has_the_same_profile_without_weights(make: Callable[..., nn.Module]) -> None:
     task = replace(llama_task(), model=partial(make, CONTEXT, TOKENS, layers=2, width=256))
     with paged():
-        ours = examine(task).profile
-    plain = examine(task).profile
+        ours = profile_task(task).profile
+    plain = profile_task(task).profile
     assert (ours.state, ours.traits) == (plain.state, plain.traits)
     assert [one.flops for one in ours.passes.typical.blocks] == [one.flops for one in plain.passes.typical.blocks]
 

@@ -230,10 +230,10 @@ def test_counting_does_not_import_the_compiler() -> None:
 import sys, torch
 from manyhands.plugins.zoo.models import build
 from manyhands.tasks.task import Task
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.profiling import profile_task
 images, texts = torch.zeros(4, 1, 28, 28), torch.zeros(4, 8, dtype=torch.int64)
 for name, data in {"lenet5": (images, texts[:, 0]), "gpt": (texts, texts)}.items():
-    task = examine(Task(model=lambda: build(name, data[0].shape[1:], 10), train=data, test=data))
+    task = profile_task(Task(model=lambda: build(name, data[0].shape[1:], 10), train=data, test=data))
     assert task.profile.passes.typical.cost.forward_flops
 assert "torch._dynamo" not in sys.modules
 """

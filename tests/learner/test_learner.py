@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import CrossEntropy, Objective
 from manyhands.learner.precision import Precision
@@ -196,8 +196,8 @@ def test_dropout_depends_on_seed_worker_and_batch_number_alone(
     dropout: Callable[[float], nn.Module], shared: bool
 ) -> None:
     learner = make_learner(lambda: nn.Sequential(nn.Flatten(), dropout(0.5), nn.Linear(36, 3)))
-    assert examine(learner.task).traits.draws == shared, "one of our own needs no generator that threads share"
-    assert not examine(make_learner().task).traits.draws
+    assert profile_task(learner.task).traits.draws == shared, "one of our own needs no generator that threads share"
+    assert not profile_task(make_learner().task).traits.draws
     weights = learner.initial_weights
 
     def gradient(rank: int, number: int) -> Tensor:

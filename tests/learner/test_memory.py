@@ -4,8 +4,8 @@ from torch import nn
 
 from manyhands import Task
 from manyhands.learner.inspection.activations import saved_activations, total_bytes
-from manyhands.learner.inspection.examination import profile_of
 from manyhands.learner.inspection.models import SMALL
+from manyhands.learner.inspection.profiling import profile_of
 from manyhands.plugins.zoo.models.text import Attention
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from manyhands.learner.reader import Reader
+from manyhands.learner.reader import BatchReader
 from manyhands.tasks.sources import Items
 
 pytestmark = pytest.mark.linux
@@ -29,7 +29,7 @@ class Signalled:
 
 
 def test_a_reader_outlives_a_signal_to_all_processes_of_the_command() -> None:
-    reader = Reader(Items(Signalled(), PLACES), processes=1, most=2)
+    reader = BatchReader(Items(Signalled(), PLACES), processes=1, most=2)
     try:
         reader.expect(PLACES, 0)
         assert int(reader.read(PLACES, 0)[1][0]) != os.getpid()

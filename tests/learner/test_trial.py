@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from manyhands import Specification, lab
 from manyhands.cli.main import main
-from manyhands.learner.inspection.examination import try_model
+from manyhands.learner.inspection.profiling import try_model
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
 from manyhands.utils.errors import UserError

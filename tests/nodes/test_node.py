@@ -19,7 +19,7 @@ from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import NOTHING, Message
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD
-from manyhands.optim.schedule import Cosine, Plan
+from manyhands.optim.schedule import Cosine, TrainingPlan
 from manyhands.tasks.sampler import Sampler
 from manyhands.utils.errors import RunError
 
@@ -56,7 +56,7 @@ def make_node(rank: int = 0, workers: int = 3, servers: int = 1, optimizer: SGD 
         workers=range(workers),
         servers=range(workers, workers + servers),
         layout=Layout(parameters=4, buffers=2),
-        plan=Plan(total=3, steps_per_epoch=2, lr=0.5, schedule=Cosine()),
+        plan=TrainingPlan(total=3, steps_per_epoch=2, lr=0.5, schedule=Cosine()),
         seed=0,
         optimizer=optimizer or SGD(),
         decay_mask=None,

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.nodes import trace
-from manyhands.nodes.trace import Kind, Span, Trace, limit_for
+from manyhands.nodes.trace import Kind, NodeTrace, Span, limit_for
 
 KINDS = st.sampled_from(get_args(Kind))
 
@@ -24,8 +24,8 @@ def lanes(draw: st.DrawFn) -> list[Span]:
     return spans
 
 
-def filled(spans: list[Span], limit: int) -> Trace:
-    kept = Trace(limit)
+def filled(spans: list[Span], limit: int) -> NodeTrace:
+    kept = NodeTrace(limit)
     for span in spans:
         kept.add(*span)
     return kept
@@ -43,7 +43,7 @@ def test_the_first_spans_are_kept_whatever_their_order(spans: list[Span], limit:
 
 
 def test_a_trace_holds_no_more_than_twice_its_limit() -> None:
-    kept = Trace(10)
+    kept = NodeTrace(10)
     for number in reversed(range(1_000)):
         kept.add("compute", number, number + 1, "gradient")
         assert len(kept._spans) < 20
@@ -51,7 +51,7 @@ def test_a_trace_holds_no_more_than_twice_its_limit() -> None:
 
 
 def test_what_is_booked_piece_by_piece_is_one_span() -> None:
-    kept = Trace()
+    kept = NodeTrace()
     for name, start, end in [
         ("gradient", 0, 3),
         ("gradient", 3, 5),
@@ -107,7 +107,7 @@ def test_the_file_says_what_is_left_out() -> None:
 @given(lanes(), st.integers(1, 12))
 def test_a_trace_travels_as_json(spans: list[Span], limit: int) -> None:
     kept = filled(spans, limit)
-    read = Trace.from_state(json.loads(json.dumps(kept.state())))
+    read = NodeTrace.from_state(json.loads(json.dumps(kept.state())))
     assert read.spans == kept.spans
     assert read.omitted == kept.omitted
 

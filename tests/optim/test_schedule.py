@@ -6,7 +6,17 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.optim.schedule import SCHEDULES, Constant, Cosine, LrScaling, OneCycle, Plan, Step, lr_scale, warm_up
+from manyhands.optim.schedule import (
+    SCHEDULES,
+    Constant,
+    Cosine,
+    LrScaling,
+    OneCycle,
+    Step,
+    TrainingPlan,
+    lr_scale,
+    warm_up,
+)
 from manyhands.utils.errors import UserError
 
 PROGRESS = st.floats(0, 1)
@@ -110,8 +120,8 @@ def test_a_wrong_text_is_answered_in_one_line(text: str, message: str) -> None:
     assert message in str(caught.value)
 
 
-def plan(**options: object) -> Plan:
-    return Plan(**({"total": 10, "steps_per_epoch": 5, "lr": 0.4, "schedule": Constant()} | options))  # type: ignore[arg-type]
+def plan(**options: object) -> TrainingPlan:
+    return TrainingPlan(**({"total": 10, "steps_per_epoch": 5, "lr": 0.4, "schedule": Constant()} | options))  # type: ignore[arg-type]
 
 
 def test_without_a_schedule_the_rate_stands_still() -> None:

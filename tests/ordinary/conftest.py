@@ -18,7 +18,7 @@ def test_modules_are_sent_whole(request):
 
 
 @pytest.fixture(autouse=True)
-def every_task_is_examined(own_examinations):
+def every_task_is_profiled(own_profiling):
     """What the examination makes of ordinary code is the subject of these tests."""
 
 

@@ -13,7 +13,7 @@ from manyhands import Simulated, Task, lab, train
 from manyhands.learner.scheduler import SchedulerValues
 from manyhands.optim.schedule import Step
 from manyhands.tasks.sampler import Batch
-from manyhands.trainer import fidelity
+from manyhands.trainer import equivalence_checks
 from manyhands.trainer.runtime import Runtime
 from own_loop import DATA, mlp, sgd, specify
 
@@ -131,4 +131,4 @@ def test_the_global_step_of_lightning_is_that_of_the_run(tmp_path):
 )
 def test_a_rate_that_vanishes_in_the_first_epoch_gets_a_warning(fields, options, advice):
     experiment = lab.prepare(specify(batch_size=2, **options), Task(model=mlp, optimizer=sgd, **fields, **DATA))
-    assert [advice in line for line in fidelity.warnings(Runtime(experiment))] == [True] * bool(advice)
+    assert [advice in line for line in equivalence_checks.warnings(Runtime(experiment))] == [True] * bool(advice)

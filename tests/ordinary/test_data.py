@@ -16,7 +16,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils import data as loading
 
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
-from manyhands.clusters.shipment import Shipment
+from manyhands.clusters.payload import Payload
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.trainer import runtime
@@ -188,16 +188,16 @@ def test_an_open_file_is_never_shared(kind, notes, tmp_path, monkeypatch):
     monkeypatch.setattr(runtime, "SLOW_RUN", 0)
     task = Task(model=mlp, train=kind(tmp_path / "rows"), test=DATA["test"])
     assert not Runtime(lab.prepare(specify(), task)).reads_ahead
-    sent = Shipment.of(lab.prepare(specify("fedavg", cluster=Processes()), task).task).open()
+    sent = Payload.of(lab.prepare(specify("fedavg", cluster=Processes()), task).task).open()
     assert len(sent.notes) == notes
     assert torch.equal(sent.train.read(np.arange(48), 0)[0], X[:48])
 
 
 def test_a_mapped_file_is_not_copied_to_other_processes(tmp_path):
     np.save(tmp_path / "rows.npy", numbers := np.arange(100_000).reshape(-1, 10))
-    shipment = Shipment.of(np.load(tmp_path / "rows.npy", mmap_mode="r")[500::3, 2:])
-    assert len(shipment.pickled) < 1000
-    assert np.array_equal(shipment.open(), numbers[500::3, 2:])
+    payload = Payload.of(np.load(tmp_path / "rows.npy", mmap_mode="r")[500::3, 2:])
+    assert len(payload.pickled) < 1000
+    assert np.array_equal(payload.open(), numbers[500::3, 2:])
 
 
 @dataclass

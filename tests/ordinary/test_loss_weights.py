@@ -10,7 +10,7 @@ from torch import nn
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
-from manyhands.trainer import fidelity
+from manyhands.trainer import equivalence_checks
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, specify, trained
@@ -118,7 +118,7 @@ def test_a_batch_in_which_nothing_counts_has_the_gradient_zero(cluster, tmp_path
 
 
 def warnings_of(task, way, **options):
-    return " ".join(fidelity.warnings(Runtime(lab.prepare(specify(way, batch_size=4, **options), task))))
+    return " ".join(equivalence_checks.warnings(Runtime(lab.prepare(specify(way, batch_size=4, **options), task))))
 
 
 def test_only_a_mean_of_uneven_means_gets_a_warning():

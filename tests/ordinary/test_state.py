@@ -11,7 +11,7 @@ from test_random_models import PARTS, Branching, Counted, Masked, of_parts
 from torch import nn
 
 from manyhands import Processes, RunView, Simulated, Task, lab, train
-from manyhands.clusters.shipment import Shipment
+from manyhands.clusters.payload import Payload
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import AdamW
 from manyhands.trainer.runtime import Runtime
@@ -56,7 +56,7 @@ def test_a_model_object_is_copied(given, tmp_path):
 @pytest.mark.slow
 def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
     (net := mlp())[0].weight.register_hook(lambda gradient: 0 * gradient)
-    task = Shipment.of(Task(model=net, **DATA)).open()
+    task = Payload.of(Task(model=net, **DATA)).open()
     found = trained(specify("fedavg"), task, tmp_path / "run")
     assert torch.equal(found["0.weight"], net[0].weight)
     assert not torch.equal(found["0.bias"], net[0].bias)

@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from manyhands import RunView, Task, lab, train
 from manyhands._compat.revisions import revised
-from manyhands.trainer.source import own_changes, source_of
+from manyhands.trainer.fingerprint import make_fingerprint, own_changes
 from own_loop import DATA, mlp, sgd, specify
 
 pytestmark = pytest.mark.slow
@@ -18,7 +18,7 @@ STEPPED = {"optimizer": sgd, "scheduler": lambda optimizer: torch.optim.lr_sched
 
 def source(way="fedavg", **fields):
     run = lab.prepare(specify(way), Task(**{"model": mlp, **DATA, **fields}))
-    return source_of(run.specification, run.task, run.architecture.meta_module)
+    return make_fingerprint(run.specification, run.task, run.architecture.meta_module)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands import Strategy, distribute
-from manyhands.clusters.processes import heartbeat, meeting
+from manyhands.clusters.processes import heartbeat, rendezvous
 from manyhands.strategies import parse_strategy
 from manyhands.utils.errors import UserError
 
@@ -350,7 +350,7 @@ def fewer_steps(folder):
 
 def saves_alone(_):
     heartbeat.Monitor.verdict = heartbeat.Monitor._deadlock  # so that a slow rank does not count as lost
-    meeting.LATE = math.inf
+    rendezvous.LATE = math.inf
     run, _ = start(timeout=3)
     if RANK == 0:
         run.state_dict()

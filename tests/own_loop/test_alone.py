@@ -18,7 +18,7 @@ from manyhands.clusters.processes.peers import Ending
 from manyhands.own_loop import job as job_module
 from manyhands.own_loop import run as run_module
 from manyhands.own_loop.checks import obstacle
-from manyhands.own_loop.job import Job
+from manyhands.own_loop.job import ScriptJob
 from manyhands.report.live.index import Index
 from manyhands.report.live.views import Views
 from manyhands.strategies import STRATEGIES
@@ -31,7 +31,7 @@ from .scripts import STEPS, Lookahead, batch, loop, normed, sgd, start, step
 def nothing_stays(monkeypatch):
     monkeypatch.setattr(run_module, "watch_exit", lambda: None)
     yield
-    if job := Job.current:
+    if job := ScriptJob.current:
         for part in job.parts:
             part.steps.close()
         job.end(Ending("the test is over"))
@@ -126,7 +126,7 @@ def test_other_tensors_share_one_vector():
     model = normed()
     model.register_buffer("mask", torch.ones(4).view(2, 2))
     start(model=model)
-    Job.current.parts[0].weights.vector.fill_(7)
+    ScriptJob.current.parts[0].weights.vector.fill_(7)
     assert all(one.eq(7).all() for one in (*model.parameters(), model.mask))
 
 

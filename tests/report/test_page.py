@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from manyhands.nodes.trace import Trace, encode
+from manyhands.nodes.trace import NodeTrace, encode
 from manyhands.report.page import json_for_script, write_report
 from manyhands.utils.errors import UserError
 
@@ -213,7 +213,7 @@ def traced(fake: ModuleType, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = fake.six_strategies(tmp_path_factory.mktemp("traced") / "six", seeds=1)
     for file in folder.glob("*/run.json"):
         workers = json.loads(file.read_text())["specification"]["workers"]
-        traces = {rank: Trace() for rank in range(workers)}
+        traces = {rank: NodeTrace() for rank in range(workers)}
         for rank, kept in traces.items():
             for start in range(0, 40_000_000, 10_000_000):
                 kept.add("compute", start, start + 7_000_000 + rank, "gradient")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from manyhands.nodes import trace
-from manyhands.nodes.trace import Trace
+from manyhands.nodes.trace import NodeTrace
 from manyhands.report.charts.figure import Figure
 from manyhands.report.charts.timeline import MOST_SPANS, timeline_figures
 from manyhands.report.page import write_report
@@ -19,8 +19,8 @@ STEP = 20 * MS
 """of `node`: 10 ms of gradient, behind which a bucket is hidden for 4, 6 exposed, 1 of arithmetic, 3 of waiting"""
 
 
-def node(steps: int, offset: int = 0, first: int = 0, compressed: bool = False) -> Trace:
-    kept = Trace()
+def node(steps: int, offset: int = 0, first: int = 0, compressed: bool = False) -> NodeTrace:
+    kept = NodeTrace()
     kept.add("evaluation", 0, 5 * MS, "evaluation")
     now = 5 * MS + offset
     for number in range(steps):
@@ -36,7 +36,7 @@ def node(steps: int, offset: int = 0, first: int = 0, compressed: bool = False) 
     return kept
 
 
-def figure_of(folder: Path, traces: list[Trace], workers: int | None = None) -> Figure:
+def figure_of(folder: Path, traces: list[NodeTrace], workers: int | None = None) -> Figure:
     run = RunView.read(folder)
     content = trace.encode(dict(enumerate(traces)), workers or run.workers, clock=run.clock)
     (folder / "trace.json").write_bytes(content)
@@ -82,7 +82,7 @@ def test_the_very_first_step_of_a_real_run_is_left_out(fake: ModuleType, tmp_pat
 
 
 def test_it_goes_on_until_communication_is_seen_but_not_into_an_evaluation(fake: ModuleType, tmp_path: Path) -> None:
-    kept = Trace()
+    kept = NodeTrace()
     for number in range(7):
         kept.add("compute", number * MS, (number + 1) * MS, "gradient")
     kept.add("exposed", 7 * MS, 8 * MS, "all-reduce")
@@ -96,7 +96,7 @@ def test_it_goes_on_until_communication_is_seen_but_not_into_an_evaluation(fake:
 
 @pytest.mark.parametrize("arithmetic", [0, MS // 20])  # too short to see
 def test_many_steps_between_two_communications_are_one_bar(fake: ModuleType, tmp_path: Path, arithmetic: int) -> None:
-    kept = Trace()
+    kept = NodeTrace()
     for number in range(200):
         now = number * MS + number // 50 * MS
         kept.add("compute", now, now + MS - arithmetic, "gradient")
@@ -127,9 +127,9 @@ def test_compression_has_a_colour_of_its_own(fake: ModuleType, tmp_path: Path) -
     assert "compression" in scale["domain"]
 
 
-def piped(steps: int) -> Trace:
+def piped(steps: int) -> NodeTrace:
     """A step of 5 ms: two micro-batches of 1 ms forward, waiting, and backward, of which the second chunk is first."""
-    kept = Trace()
+    kept = NodeTrace()
     for now in range(0, 5 * MS * steps, 5 * MS):
         kept.add("compute", now, now + MS // 2, "F0")  # two layers
         kept.add("compute", now + MS // 2, now + MS, "F0")
@@ -190,14 +190,14 @@ def test_without_a_whole_trace_there_is_no_picture_and_no_complaint(
 
 def test_a_trace_without_steps_has_no_picture(fake: ModuleType, tmp_path: Path) -> None:
     folder = fake.write_run(tmp_path / "run", workers=1)
-    idle = Trace()
+    idle = NodeTrace()
     idle.add("waiting", 0, 5, "for all")
     (folder / "trace.json").write_bytes(trace.encode({0: idle}, 1, clock="simulated"))
     assert timeline_figures(RunView.read(folder), "run-0") == []
 
 
 def test_a_step_begins_with_acting(fake: ModuleType, tmp_path: Path) -> None:
-    worker, actor = Trace(), Trace()
+    worker, actor = NodeTrace(), NodeTrace()
     for start in range(0, 600 * MS, 60 * MS):
         worker.add("acting", start, start + 20 * MS, "acting")
         for gradient in (20, 40):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands import Simulated, Specification, Task, compare
 from manyhands.strategies import Gossip, LocalSGD
 from manyhands.utils.errors import UserError
@@ -31,7 +31,7 @@ SWEEP = [specify(period, lr) for period in (1, 4) for lr in (0.1, 0.5)]
 def test_a_sweep_is_a_frame_and_a_figure_and_grows_in_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "sweep"
     study = compare(SWEEP, out=out, task=make_task())
-    assert len(without_briefing(capsys.readouterr().err).splitlines()) == 4
+    assert len(without_summary(capsys.readouterr().err).splitlines()) == 4
     frame = study.frame()
     assert list(frame.columns[:5]) == ["strategy", "workers", "seed", "strategy.period", "lr"]
     table = frame.pivot_table("accuracy", index="strategy.period", columns="lr")
@@ -44,7 +44,7 @@ def test_a_sweep_is_a_frame_and_a_figure_and_grows_in_place(tmp_path: Path, caps
     assert study.report.read_text().startswith("<!doctype html>")
 
     more = compare([*SWEEP, specify(8, 0.1)], seeds=(0, 1), out=out, task=make_task())
-    told = without_briefing(capsys.readouterr().err).splitlines()
+    told = without_summary(capsys.readouterr().err).splitlines()
     assert told[0] == f"4 of 10 runs are already in {out}"
     assert len(told) == 1 + 6
     assert len(more.frame()) == 10

@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from briefed import without_briefing
+from briefed import without_summary
 from manyhands import RunView, Specification, load_task, train
 from manyhands.cli.main import main
 from manyhands.optim.optimizers import AdamW
@@ -97,7 +97,7 @@ def test_a_run_writes_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     assert main([*command, "12+34=", "--temperature", "0"]) == 0
     text = capsys.readouterr()
     assert re.fullmatch(r"12\+34=...\n", text.out, re.DOTALL)
-    assert without_briefing(text.err) == "Read the sum from right to left: its last digit comes first.\n"
+    assert without_summary(text.err) == "Read the sum from right to left: its last digit comes first.\n"
     for prompt, message in {
         "a": "--prompt has 'a', but addition has no such character",
         "2+3=": "use a --prompt such as",

@@ -19,7 +19,7 @@ from manyhands.report.page import write_report
 from manyhands.runs.targets import seconds_to_target
 from manyhands.strategies import FedAvg, Gossip, Single, Strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.trainer.source import source_of
+from manyhands.trainer.fingerprint import make_fingerprint
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 from regression import Net, largest, squared
@@ -247,7 +247,7 @@ def test_a_share_is_at_most_one(tmp_path: Path) -> None:
 def test_another_loss_or_metric_is_another_run() -> None:
     def source(**options: Any) -> Any:
         experiment = lab.prepare(specify(), task(**options))
-        return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)["files"]
+        return make_fingerprint(experiment.specification, experiment.task, experiment.architecture.meta_module)["files"]
 
     other = Metric(name="largest error", of=lambda outputs, targets: outputs[:, 0], higher_is_better=False)
     assert source() == source()

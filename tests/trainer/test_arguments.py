@@ -15,7 +15,7 @@ import manyhands as mh
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
-from manyhands.trainer.source import own_changes, source_of
+from manyhands.trainer.fingerprint import make_fingerprint, own_changes
 
 pytestmark = pytest.mark.slow
 
@@ -91,7 +91,7 @@ def task(**parts: Any) -> mh.Task:
 
 def source(**parts: Any) -> dict[str, Any]:
     run = lab.prepare(RUN, task(**parts))
-    return source_of(run.specification, run.task, run.architecture.meta_module)
+    return make_fingerprint(run.specification, run.task, run.architecture.meta_module)
 
 
 MADE: dict[str, Callable[[int], dict[str, Any]]] = {
@@ -145,7 +145,7 @@ def test_a_function_may_count_its_calls() -> None:
 @pytest.mark.parametrize("name", ["mnist-mini/logistic", "addition/gpt", "gridworld/mlp"])
 def test_a_built_in_task_has_no_values_of_yours(name: str) -> None:
     run = lab.prepare(mh.Specification(task=name, workers=2))
-    assert source_of(run.specification, run.task, run.architecture.meta_module)["arguments"] == {}
+    assert make_fingerprint(run.specification, run.task, run.architecture.meta_module)["arguments"] == {}
 
 
 def test_train_does_not_return_the_run_of_another_loss(tmp_path: Path) -> None:

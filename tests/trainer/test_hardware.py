@@ -160,7 +160,7 @@ class Files(torch.utils.data.Dataset):
 )
 def test_the_idle_cores_read_for_a_gpu(device, asked, readers, monkeypatch):
     monkeypatch.setattr(runtime.Runtime, "_reads_slowly", True)
-    monkeypatch.setattr(runtime, "Reader", lambda source, processes, most: processes)
+    monkeypatch.setattr(runtime, "BatchReader", lambda source, processes, most: processes)
     experiment = lab.prepare(replace(ONE, readers=asked), Task(model=TASK.model, train=Files(), test=IMAGES))
     with emulated_gpu(), monkeypatch.context() as patch:
         patch.setattr(torch, "get_num_threads", lambda: 6)

@@ -16,7 +16,7 @@ from manyhands.plugins.tabular.model import TableModel
 from manyhands.plugins.tabular.parts import numbered, one_in_ten
 from manyhands.plugins.tabular.readers import read_rows
 from manyhands.plugins.tabular.rows import Rows, names_in, where
-from manyhands.plugins.tabular.table import Table
+from manyhands.plugins.tabular.table import DataTable
 from manyhands.plugins.tabular.task import TaskName, groups_of, roles_of, table_task
 from manyhands.plugins.tabular.words import is_number
 from manyhands.tasks.schema import Column, Encoding, Schema
@@ -80,7 +80,7 @@ def _numbers(files: Sequence[Rows], options: Mapping[str, str], names: Sequence[
     parts, truths = [], set()
     for rows in files:
         own = {name: rows.column("inputs", [name]) for name in names}
-        table, columns = Table(rows, options, own.values()), []
+        table, columns = DataTable(rows, options, own.values()), []
         for name, column in own.items():
             if (wrong := np.isinf(values := table.values(column, "number"))).any():
                 values = np.where(wrong, table.values(column, "boolean"), values)

@@ -14,15 +14,15 @@ from manyhands._compat.stored_tables import stored_table, with_stored_columns
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Guess, Metric, Task
-from manyhands.trainer.beginning import Beginning
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.source import data_digest
+from manyhands.trainer.fingerprint import data_digest
+from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import file_of
 from manyhands.utils.errors import UserError
-from manyhands.utils.measures import LOSS, headline_of
+from manyhands.utils.measures import LOSS, primary_metric_of
 from manyhands.utils.system import terminal
 
 
@@ -65,7 +65,7 @@ class Legacy:
             task = _with_one_collate(task)
         options = self.record["specification"]
         if any(options.get(key) not in (None, 0, "last") for key in ("until", "patience", "keep")):
-            task = _with_stored_headline(task, self.record)
+            task = _with_stored_primary_metric(task, self.record)
         return task
 
     def restore(self, experiment: Experiment) -> Experiment:
@@ -77,13 +77,13 @@ class Legacy:
             return self._began_before(number) and concerns(experiment.specification, task, model)
 
         has_guessed = "revisions" in (self.record.get("source") or {}) and lacks(revisions.OBSERVED_SCALING)
-        overrides = Beginning(
+        overrides = ResumeOverrides(
             scales_bytes=left_bytes_alone(task, model) if has_guessed else None,
             statistics=tuple(self.record.get("late_statistics", ())),
             one_block=lacks(revisions.IN_BLOCKS),
             mixed_clock=lacks(revisions.GPU_CLOCK),
         )
-        restored = experiment.begun_with(overrides)
+        restored = experiment.with_overrides(overrides)
         buffers = self.record.get("model", {}).get("buffers")
         if buffers in (None, restored.layout.buffers):
             return restored
@@ -91,7 +91,7 @@ class Legacy:
             replace(overrides, statistics=tuple(assigned_buffers(model))),
             replace(overrides, all_buffers=True),
         )
-        for candidate in map(experiment.begun_with, earlier_rules):
+        for candidate in map(experiment.with_overrides, earlier_rules):
             if candidate.layout.buffers == buffers:
                 return candidate
         return restored
@@ -174,9 +174,9 @@ def _with_one_collate(task: Task) -> Task:
     return replace(task, **fields) if fields else task
 
 
-def _with_stored_headline(task: Task, record: Json) -> Task:
+def _with_stored_primary_metric(task: Task, record: Json) -> Task:
     """A run selects by one metric in one direction, because its checkpoint has only the weights that were best so."""
-    (first, *others), stored = task.metrics, headline_of(record)
+    (first, *others), stored = task.metrics, primary_metric_of(record)
     if isinstance(task.metrics, Guess) and stored == LOSS and isinstance(task.train, Items) and task.train.collate:
         return replace(task, metrics=(LOSS,))  # with MixUp, it may have seen no classes
     if not isinstance(first, Metric) or first.name != stored.name:

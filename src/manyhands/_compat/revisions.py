@@ -22,7 +22,7 @@ from manyhands.tasks.partition.features import Groups, read_groups
 from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import UserError
-from manyhands.utils.measures import headline_of
+from manyhands.utils.measures import primary_metric_of
 from manyhands.utils.system.terminal import silenced
 
 if TYPE_CHECKING:
@@ -93,15 +93,15 @@ def _miscounted_operations(specification: Specification, task: "Task", model: "n
 def _differed_from_a_plain_loop(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from torch import nn
 
-    from manyhands.learner.inspection.adoption import WAS_EVALUATING
+    from manyhands.learner.inspection.model_factory import WAS_EVALUATING
     from manyhands.tasks.profile import Feature
     from manyhands.tasks.sources import Items
-    from manyhands.utils.system.tensors import CALLED, floating
+    from manyhands.utils.system.tensors import CALLED, statistics_buffers
 
     if isinstance(task.train, Items) and task.train.is_random:
         return True
     buffers = [id(buffer) for buffer in model.buffers() if buffer.is_floating_point()]
-    if hasattr(model, WAS_EVALUATING) or buffers != list(map(id, floating(model))):
+    if hasattr(model, WAS_EVALUATING) or buffers != list(map(id, statistics_buffers(model))):
         return True
     if task.traits and task.traits.scales_bytes:
         return True
@@ -217,7 +217,7 @@ def _tested_first_clients(specification: Specification, task: "Task", model: "nn
 
 def _averaged_metrics(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Validations of personal models also skipped the clients without test samples."""
-    from manyhands.learner.tally import whole_metrics
+    from manyhands.learner.metric_state import whole_metrics
     from manyhands.nodes.layout import Layout
 
     if not task.has_data:  # the server of sites
@@ -232,7 +232,7 @@ def _selects_by_an_error(specification: Specification, task: "Task", model: "nn.
 
 
 def _knew_the_direction(record: Mapping[str, Any]) -> bool:
-    return not headline_of(dict(record)).higher_is_better
+    return not primary_metric_of(dict(record)).higher_is_better
 
 
 def _planned_privacy(specification: Specification, task: "Task", model: "nn.Module") -> bool:

@@ -13,13 +13,13 @@ from manyhands import lab
 from manyhands.advice.answer import FEW_STEPS, Answer
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.folder import Advice, AdviceFolder
-from manyhands.advice.paces import Paces
 from manyhands.advice.predict.predictor import check_profile
 from manyhands.advice.question import Device, Question
-from manyhands.advice.race import Race
-from manyhands.advice.step import Step, measure_step
+from manyhands.advice.search import Search
+from manyhands.advice.step import MeasuredStep, measure_step
 from manyhands.advice.target import Curve
-from manyhands.advice.trials import Outcome, Trial, Trials, signed
+from manyhands.advice.throughput import ThroughputModel
+from manyhands.advice.trials import Trial, TrialOutcome, Trials, signed
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.optim.optimizers import Optimizer
 from manyhands.report import numbers
@@ -123,18 +123,18 @@ def advise(
 def _answer(question: Question, device: Device | None, folder: AdviceFolder, budget: Budget) -> Json:
     step = measure_step(question.alone, budget, [setting.batch_size for setting in question.settings()])
     device = device or folder.measured_device(step.profile)
-    paces = Paces(question, device)
+    throughput = ThroughputModel(question, device)
     costs = _Costs.of(question, step, budget)
     epochs = folder.epochs or costs.epochs(question, budget)
     eager = step.kernels == "torch"
     trials = Trials(question=question, device=device, folder=folder.study, budget=budget, epochs=epochs, eager=eager)
-    answer = Answer(trials=trials, paces=paces, epochs=epochs)
+    answer = Answer(trials=trials, throughput=throughput, epochs=epochs)
     needed = budget.spent + AMPLE * costs.training(epochs)
     if not folder.epochs and budget.left < LEAST * costs.training(epochs if question.target is None else 1):
         return answer.too_expensive(needed, costs.epoch)
 
     folder.begin(answer.unfinished(), device)
-    terminal.tell(f"{answer.step} Predicted {numbers.count(len(paces.here), 'setting')}.")
+    terminal.tell(f"{answer.step} Predicted {numbers.count(len(throughput.here), 'setting')}.")
     end = budget.seconds - min(FOR_THE_REPORT * costs.preparation, budget.seconds / 10)
     needed = max(needed, 2 * budget.seconds)
     try:
@@ -145,29 +145,29 @@ def _answer(question: Question, device: Device | None, folder: AdviceFolder, bud
         return answer.too_easy()
     if not (outcome.reached or curve.has_learned):
         return answer.learns_nothing(outcome, curve)
-    race = _race(trials, paces, first, outcome, curve)
+    search = _search(trials, throughput, first, outcome, curve)
     if question.target is None:
-        race.tune_alone(end)
+        search.tune_alone(end)
         with suppress(OutOfTime):  # the race finds that out too
-            if harder := _with_tuned_rate(race, trials, curve, end):
-                terminal.tell(f"That takes only {numbers.count(race.steps, 'step')}, so advise sets a harder target.")
-                race, curve = _race(trials, paces, *harder), harder[-1]
+            if harder := _with_tuned_rate(search, trials, curve, end):
+                terminal.tell(f"That takes only {numbers.count(search.steps, 'step')}, so advise sets a harder target.")
+                search, curve = _search(trials, throughput, *harder), harder[-1]
         answer = replace(answer, curve=curve)
-    race.run(end)
-    folder.write_study(race)
-    return answer.after(race, needed)
+    search.run(end)
+    folder.write_study(search)
+    return answer.after(search, needed)
 
 
-def _race(trials: Trials, paces: Paces, first: Trial, outcome: Outcome, curve: Curve) -> Race:
+def _search(trials: Trials, throughput: ThroughputModel, first: Trial, outcome: TrialOutcome, curve: Curve) -> Search:
     """The race of the shortlist to the user's target, or else to the target that the curve suggests."""
     question = trials.question
     if (target := first.target) is None:
         target, outcome = signed(question.metric, curve.target()), outcome.until(curve.target())
     terminal.tell(f"Tuning the shortlist for the simulated time to {aim(target, question.metric, 'validation')}:")
-    return Race(
+    return Search(
         train=trials.run,
         budget=trials.budget,
-        paces=paces.here,
+        paces=throughput.here,
         first=replace(first, target=target),
         reference=outcome,
         seed=question.base.seed,
@@ -175,26 +175,28 @@ def _race(trials: Trials, paces: Paces, first: Trial, outcome: Outcome, curve: C
     )
 
 
-def _with_tuned_rate(race: Race, trials: Trials, curve: Curve, end: float) -> tuple[Trial, Outcome, Curve] | None:
+def _with_tuned_rate(
+    search: Search, trials: Trials, curve: Curve, end: float
+) -> tuple[Trial, TrialOutcome, Curve] | None:
     """One worker's run with its tuned rate, if that has made the target trivial and gives a harder one.
 
     Within a few steps, luck decides which setting is first.
     """
-    if not race.single or race.steps >= FEW_STEPS or race.single.lr == race.first.lr:
+    if not search.single or search.steps >= FEW_STEPS or search.single.lr == search.first.lr:
         return None
-    trial = replace(race.first, lr=race.single.lr, target=None)
+    trial = replace(search.first, lr=search.single.lr, target=None)
     outcome = trials.run(trial, end)
     tuned = replace(curve, scores=outcome.scores)
     return (trial, outcome, tuned) if tuned.has_learned and tuned.target() > curve.target() else None
 
 
-def _train_alone(trials: Trials, epochs: int, end: float) -> tuple[Trial, Outcome, Curve]:
+def _train_alone(trials: Trials, epochs: int, end: float) -> tuple[Trial, TrialOutcome, Curve]:
     """One worker's run with the task's learning rate or, if it learns nothing with that, with another.
 
     If the first takes half of the time, no comparison can follow.
     """
     question = trials.question
-    runs: list[tuple[Trial, Outcome, Curve]] = []
+    runs: list[tuple[Trial, TrialOutcome, Curve]] = []
     for factor in (1, *OTHER_RATES):
         trial = Trial(
             setting=question.single,
@@ -218,7 +220,7 @@ class _Costs:
     preparation: float
 
     @classmethod
-    def of(cls, question: Question, step: Step, budget: Budget) -> "_Costs":
+    def of(cls, question: Question, step: MeasuredStep, budget: Budget) -> "_Costs":
         """A single preparation may meet a pause of the garbage collector, which is long unless the model is slow."""
         prepare = partial(lab.prepare, question.alone.specification, question.task)
         is_slow = step.sample_cost * question.single.batch_size > 1

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from manyhands.advice.budget import Budget
 from manyhands.advice.question import Device, Question
-from manyhands.advice.race import Race
+from manyhands.advice.search import Search
 from manyhands.advice.trials import FEW_TESTS, signed
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.advice import ADVICE, advice_sheet, advice_text, read_advice
@@ -116,23 +116,25 @@ class AdviceFolder:
         if device.name == str(self._profile):
             self._folder.write_json(self._profile.name, stamped(device.profile.to_json()))
 
-    def write_study(self, race: Race) -> None:
+    def write_study(self, search: Search) -> None:
         """List the finalists' runs and the trials, for reports and the live page."""
         trials = [
             TrialRecord(
-                method=str(entrant.setting),
+                method=str(candidate.setting),
                 settings=f"lr {lr:g}, seed {seed}",
                 score=signed(self._question.metric, outcome.best) if outcome.scores else None,
                 seconds_to_target=outcome.seconds if outcome.reached else None,
-                chosen=lr == entrant.lr,
+                chosen=lr == candidate.lr,
             )
-            for entrant in race.entrants
-            for (lr, seed), outcome in entrant.trials.items()
+            for candidate in search.candidates
+            for (lr, seed), outcome in candidate.trials.items()
         ]
-        if runs := [outcome.folder for entrant in race.entrants for outcome in entrant.finals if outcome.folder]:
+        if runs := [
+            outcome.folder for candidate in search.candidates for outcome in candidate.finals if outcome.folder
+        ]:
             about = {"name": f"The finalists for {self._question.task.name}", "created": timestamp()}
             about["about"] = f"Validation data decide. The test results are rough: they use only {FEW_TESTS} samples."
-            record = {"target": race.first.target, "trials": trials, "planned": len(runs), "runs": runs}
+            record = {"target": search.first.target, "trials": trials, "planned": len(runs), "runs": runs}
             RunFolder(self.study).write_json("study.json", stamped(about | record))
 
     def publish(self, content: Json) -> Advice:

@@ -17,8 +17,8 @@ from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.fingerprint import fingerprint_of, make_fingerprint
 from manyhands.trainer.preparation import Preparations
-from manyhands.trainer.source import fingerprint_of, source_of
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -113,8 +113,8 @@ class Question:
         return digest_of(self.alone)
 
     def source(self, run: Specification) -> Json:
-        """The code and the data of a run of the task; see `source_of`."""
-        return source_of(run, self.alone.task, self.alone.architecture.meta_module)
+        """The code and the data of a run of the task; see `make_fingerprint`."""
+        return make_fingerprint(run, self.alone.task, self.alone.architecture.meta_module)
 
     def settings(self) -> list[Setting]:
         """All that may be recommended. One worker and DDP are always among them, and no worker is without a client."""

@@ -13,7 +13,7 @@ from torch import Tensor
 from manyhands.advice.budget import Budget
 from manyhands.clusters.simulated.gpus import PAYLOAD
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile, TransferCosts
-from manyhands.learner.inspection.examination import profile_of
+from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.ledger import HEADERS, SEGMENT
@@ -40,7 +40,7 @@ GLOO = BackendCosts(
 
 
 @dataclass(frozen=True, kw_only=True)
-class Step:
+class MeasuredStep:
     """A training step on this machine."""
 
     profile: DeviceProfile
@@ -60,7 +60,7 @@ class _Times(NamedTuple):
     matrix_flops: int
 
 
-def measure_step(experiment: Experiment, budget: Budget, batch_sizes: Sequence[int]) -> Step:
+def measure_step(experiment: Experiment, budget: Budget, batch_sizes: Sequence[int]) -> MeasuredStep:
     """Time steps of one worker, with one thread or on the GPU. On a CPU, other programs do not count."""
     runtime = Runtime(experiment, choose_hardware(experiment, threads=1))
     on_cpu, learner = runtime.device.type == "cpu", runtime.make_learner()
@@ -92,7 +92,7 @@ def measure_step(experiment: Experiment, budget: Budget, batch_sizes: Sequence[i
         description=where,
         source="manyhands advise",
     )
-    return Step(profile=profile, kernels=kernels, sample_cost=large.cost / large.batch)
+    return MeasuredStep(profile=profile, kernels=kernels, sample_cost=large.cost / large.batch)
 
 
 class _Speeds(NamedTuple):

@@ -44,7 +44,7 @@ class Trial:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class TrialOutcome:
     """What a trial has shown on the validation data."""
 
     scores: Sequence[tuple[float, float]] = ()
@@ -60,7 +60,7 @@ class Outcome:
     def best(self) -> float:
         return max((score for _, score in self.scores), default=-inf)
 
-    def until(self, score: float) -> "Outcome":
+    def until(self, score: float) -> "TrialOutcome":
         """The part of the run up to a score that it has reached."""
         end = next(place for place, (_, own) in enumerate(self.scores) if own >= score)
         samples = self.scores[end][0]
@@ -108,12 +108,12 @@ class Trials:
             kernels="torch" if self.eager else run.kernels,
         )
 
-    def run(self, trial: Trial, deadline: float) -> Outcome:
+    def run(self, trial: Trial, deadline: float) -> TrialOutcome:
         """Raises OutOfTime if the outcome is still open when so many seconds of the budget are spent."""
         try:
             experiment = self.question.preparations.prepare(self.specification(trial))
         except UserError as error:
-            return Outcome(error=str(error))
+            return TrialOutcome(error=str(error))
         watch = _Watch(trial, self.question.metric, self.budget, deadline)
         folder = self._folder(trial, experiment)
         if not (folder.is_begun() and (outcome := watch.outcome(folder))):
@@ -189,7 +189,7 @@ class _Watch(Callback):
     def _is_beyond(self, row: Json) -> bool:
         return bool(row["seconds"] >= self.trial.most_seconds or row["samples"] >= self.trial.most_samples)
 
-    def outcome(self, folder: RunFolder) -> Outcome | None:
+    def outcome(self, folder: RunFolder) -> TrialOutcome | None:
         """None if it is still open. Later evaluations do not count, so it is the same however far the run has gone."""
         run, key = RunView.read(folder.path), self.metric.validation_key
         rows, error = run.evaluations, str(run.record.get("error"))
@@ -197,9 +197,11 @@ class _Watch(Callback):
         if (end := next(ends, None)) is not None:
             rows = rows[: end + 1]
         elif not run.finished:
-            return Outcome(error="the training diverged", folder=folder.path.name) if _has_diverged(error) else None
+            return (
+                TrialOutcome(error="the training diverged", folder=folder.path.name) if _has_diverged(error) else None
+            )
         seconds, samples, reached = rows[-1]["seconds"], rows[-1]["samples"], self._reaches(rows[-1])
         if reached and self.trial.target is not None and (found := crossing(run, self.trial.target)) and found.value:
             seconds, samples = found.value, samples * found.value / seconds
         scores = [(row["samples"], signed(self.metric, row[key])) for row in rows if row.get(key) is not None]
-        return Outcome(scores=scores, reached=reached, seconds=seconds, samples=samples, folder=folder.path.name)
+        return TrialOutcome(scores=scores, reached=reached, seconds=seconds, samples=samples, folder=folder.path.name)

@@ -134,7 +134,7 @@ def _recommend(options: Advise, budget: Budget) -> int:
 
 
 def _estimate(options: Advise) -> int:
-    from manyhands.advice.predict.advise import Advice, rank
+    from manyhands.advice.predict.advise import RankedOptions, rank
     from manyhands.report.numbers import measured
     from manyhands.report.prediction import estimate_sentence, terminal_advice
     from manyhands.runs.folder import RunFolder, new_run_path
@@ -177,7 +177,7 @@ def _estimate(options: Advise) -> int:
             base, target, task, lambda seen, score: line.move(seen / samples, state=measured(headline, score, 1))
         )
     ranked = rank(predictions.predicted, reference)
-    content = Advice(target=target, reference=reference, options=ranked, predictions=predictions).to_json()
+    content = RankedOptions(target=target, reference=reference, options=ranked, predictions=predictions).to_json()
     content["sentence"] = estimate_sentence(content)
     folder = RunFolder.create(output.out or new_run_path(Path("runs"), "advise"), {"advice.json": content})
     if output.json:

@@ -80,10 +80,10 @@ def _measure_network(options: Calibrate, cluster: Processes) -> None:
 
     place, out = ProcessRank.of_torchrun(), options.out or Path("network.json")
     assert place
-    with links.connected(place, cluster) as meeting:
+    with links.connected(place, cluster) as rendezvous:
         if problem := links.from_all("" if place.rank else _why_not(out))[0]:
             raise UserError(problem)
-        hosts = links.first_of_hosts(meeting)
+        hosts = links.first_of_hosts(rendezvous)
         with terminal.silenced(place.rank not in hosts):
             if unused := [name for name in OF_THE_MACHINE if getattr(options, name) != getattr(Calibrate, name)]:
                 terminal.warn(
@@ -92,7 +92,7 @@ def _measure_network(options: Calibrate, cluster: Processes) -> None:
             if len(hosts) == 1:
                 terminal.warn(["all processes are on one host, so this measures the link within it"])
             content = links.describe_network(
-                links.measure_ring(meeting, hosts if len(hosts) > 1 else [0, 1], terminal.tell)
+                links.measure_ring(rendezvous, hosts if len(hosts) > 1 else [0, 1], terminal.tell)
             )
     if place.rank:
         return

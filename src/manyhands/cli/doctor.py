@@ -37,7 +37,7 @@ class Doctor:
 
 def run(argv: Sequence[str]) -> int:
     options = parse(Doctor, argv, "manyhands doctor", DESCRIPTION)
-    findings = examine(options.data_dir)
+    findings = profile_task(options.data_dir)
     if options.json:
         print(json.dumps(findings))
         return 0
@@ -55,7 +55,7 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def examine(data_dir: Path | None) -> dict[str, Any]:
+def profile_task(data_dir: Path | None) -> dict[str, Any]:
     """All findings; each line of ``missing`` names one thing and says what to do."""
     import torch
 
@@ -124,7 +124,7 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     """The choices for one model, measured on noise; processes are as many as by default."""
     import torch
 
-    from manyhands.learner.inspection.examination import examine
+    from manyhands.learner.inspection.profiling import profile_task
     from manyhands.plugins.zoo.datasets.catalogue import CARDS
     from manyhands.plugins.zoo.models import build
     from manyhands.tasks.task import Samples, Task
@@ -138,7 +138,7 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     card = CARDS[dataset]
     noise = Samples(torch.randn(BATCH, *card.input_shape), torch.arange(BATCH) % len(card.classes))
     make = partial(build, name, card.input_shape, len(card.classes))
-    task = examine(Task(name=model, model=make, train=noise, test=noise, classes=card.classes))
+    task = profile_task(Task(name=model, model=make, train=noise, test=noise, classes=card.classes))
     specification = Specification(task=model, batch_size=BATCH)
     experiment = Experiment(specification, task)
 

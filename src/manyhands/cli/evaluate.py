@@ -23,7 +23,7 @@ samples of each. If clients have their own models, each is tested on its client'
 
 
 @dataclass(frozen=True, kw_only=True)
-class Evaluate:
+class EvaluateOptions:
     """The options of ``manyhands evaluate``."""
 
     run: Path
@@ -45,7 +45,7 @@ class Evaluate:
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Evaluate, argv, "manyhands evaluate", DESCRIPTION)
+    options = parse(EvaluateOptions, argv, "manyhands evaluate", DESCRIPTION)
 
     if options.predictions and not options.data:
         raise UserError("--predictions needs the samples to predict: add --data FILE or --data FOLDER")
@@ -67,7 +67,7 @@ def _samples(count: int) -> str:
     return "1 sample" if count == 1 else f"{count:,} samples"
 
 
-def _of_test(options: Evaluate) -> "Evaluation":
+def _of_test(options: EvaluateOptions) -> "Evaluation":
     from manyhands.tasks.registry import load_task
     from manyhands.trainer.evaluating import evaluate
 
@@ -97,7 +97,7 @@ def _lacks_test(folder: Path) -> bool:
     return name.startswith(f"{NO_TABLE}/") and not os.path.exists(NO_TABLE)
 
 
-def _of_new_data(options: Evaluate) -> "tuple[Evaluation | None, dict[str, int]]":
+def _of_new_data(options: EvaluateOptions) -> "tuple[Evaluation | None, dict[str, int]]":
     """The evaluation of the samples with labels, and what else ``--json`` prints."""
     from manyhands.plugins.inference.model import load_model
 

@@ -44,7 +44,7 @@ def run(argv: Sequence[str]) -> int:
     if not options.sites:
         raise UserError("name NVFlare's clients with --sites, e.g. --sites north south")
 
-    from manyhands.plugins.nvflare.job import Job
+    from manyhands.plugins.nvflare.job import SubmittedJob
     from manyhands.plugins.sites.checks import job_of
     from manyhands.runs.folder import RunFolder
     from manyhands.trainer.run_record import stored_specification
@@ -55,7 +55,7 @@ def run(argv: Sequence[str]) -> int:
         raise UserError(
             "a job cannot name the folder of --pretrained: load these weights in the server's model instead"
         )
-    job = Job(
+    job = SubmittedJob(
         name=options.out.absolute().name,
         sites=list(options.sites),
         options=job_of(specification),

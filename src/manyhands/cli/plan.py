@@ -17,7 +17,7 @@ from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
-    from manyhands.advice.plan.answer import Answer
+    from manyhands.advice.plan.answer import PlanAnswer
     from manyhands.advice.plan.job import TrainingJob
 
 DESCRIPTION = """Find the fastest way to train a model on some GPUs, with its time, memory and cost.
@@ -33,7 +33,7 @@ SAMPLES = 8
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class PlanOptions:
     """The options of ``manyhands plan``."""
 
     first = (
@@ -96,7 +96,7 @@ class Plan:
 
 
 def run(argv: Sequence[str]) -> int:
-    options = parse(Plan, argv, "manyhands plan", DESCRIPTION)
+    options = parse(PlanOptions, argv, "manyhands plan", DESCRIPTION)
     if options.price is not None and not options.tokens:
         raise UserError("--price needs the length of the training: add --tokens, e.g. --tokens 20e9")
 
@@ -123,7 +123,7 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def _job(options: Plan) -> "TrainingJob":
+def _job(options: PlanOptions) -> "TrainingJob":
     from manyhands.advice.plan.catalogue import find_model
     from manyhands.advice.plan.job import TrainingJob
     from manyhands.advice.plan.machines import Machines, memory_for_tensors
@@ -160,9 +160,9 @@ def _slow_gpus(words: Sequence[str]) -> dict[int, float]:
         raise UserError(str(error).replace("--cluster.slow", "--slow")) from None
 
 
-def _answer(options: Plan, job: "TrainingJob") -> "Answer":
+def _answer(options: PlanOptions, job: "TrainingJob") -> "PlanAnswer":
     from manyhands.advice.plan.alternatives import what_would_fit
-    from manyhands.advice.plan.answer import Answer
+    from manyhands.advice.plan.answer import PlanAnswer
     from manyhands.advice.plan.catalogue import find_model
     from manyhands.advice.plan.layout import read_layout
     from manyhands.advice.plan.methods import USUAL, predict_methods
@@ -179,7 +179,7 @@ def _answer(options: Plan, job: "TrainingJob") -> "Answer":
             if not ranking.plans[0].fits:
                 raise UserError(what_would_fit(job, ranking.plans, partial(find_model, options.model, options.context)))
         methods, not_predicted = predict_methods(job, ranking.plans, strategies)
-    return Answer(
+    return PlanAnswer(
         job=job,
         ranking=ranking,
         ddp=plain_ddp(job, {}),

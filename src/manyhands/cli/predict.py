@@ -19,7 +19,7 @@ from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
     from manyhands.advice.predict.configurations import Configuration
-    from manyhands.advice.predict.predictor import Predictions
+    from manyhands.advice.predict.predictor import RunPredictions
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.strategies import Strategy
     from manyhands.tasks.task import Task
@@ -122,7 +122,7 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def predictions_of(options: Predict, configurations: "Sequence[Configuration]", task: "Task") -> "Predictions":
+def predictions_of(options: Predict, configurations: "Sequence[Configuration]", task: "Task") -> "RunPredictions":
     """With a progress bar and warnings. These are also the times of ``manyhands advise``."""
     from manyhands.advice.predict.predictor import Predictor, check_profile, predict
     from manyhands.studies.progress import counting

@@ -43,7 +43,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.studies.networks import parse_network
     from manyhands.studies.retime import retime
     from manyhands.trainer.specification import read_specification
-    from manyhands.utils.measures import headline_of
+    from manyhands.utils.measures import primary_metric_of
 
     network, output = parse_network(options.network) if options.network else None, options.output
     original = RunFolder(options.run)
@@ -78,7 +78,7 @@ def run(argv: Sequence[str]) -> int:
         return 0
     if not output.quiet:
         clock = clock_of(record)
-        headline = headline_of(record)
+        headline = primary_metric_of(record)
         link = network_of(RunFolder(folder).read_run()["specification"]["cluster"])
         print(
             f"test {headline.name} {measured(headline, after[headline.key])} after "

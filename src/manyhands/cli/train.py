@@ -11,9 +11,9 @@ from manyhands.cli.flags import FLAT, Output, parse
 from manyhands.cli.reader import value_of
 from manyhands.cli.startup import import_torch
 from manyhands.report.trackers import Tool, check_tools
-from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
 from manyhands.runs.format import LedgerRecord, RunRecord, SitesRecord, clock_of
+from manyhands.runs.run_summary import RunSummary
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.trainer.cluster import Simulated, Sites
 from manyhands.trainer.specification import Specification, own_code, read_specification, usual_optimizer
@@ -132,7 +132,7 @@ def _train(
     with (
         termination_postponed(training.grace, RunFolder(out).checkpoints, repeated=launcher.is_launched()),
         terminal.silenced(not _speaks(specification)),
-        watching(1, briefing=Briefing()) as watcher,
+        watching(1, summary=RunSummary()) as watcher,
         watcher.run(specification.strategy.name, specification) as observer,
     ):
         try:
@@ -221,7 +221,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.report.summary import guarantee
     from manyhands.runs.client_models import CLIENT_MODELS, INDEX
     from manyhands.runs.reading import kept_row
-    from manyhands.utils.measures import headline_of
+    from manyhands.utils.measures import primary_metric_of
 
     run = RunFolder(folder)
     last, record = run.read_last_row(), run.read_run()
@@ -237,7 +237,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             print(f"device {record['device']['chosen']}, {record['device']['why']}")
         if record["specification"]["precision"] == "auto":
             print(f"precision {record['precision']['chosen']}, {record['precision']['why']}")
-        headline, clock = headline_of(record), clock_of(record)
+        headline, clock = primary_metric_of(record), clock_of(record)
         found = {headline.name: measured(headline, row[headline.key])}
         found |= {} if row["test_loss"] is None else {"loss": f"{row['test_loss']:.4f}"}
         told = ", ".join(f"{name} {value}" for name, value in found.items())

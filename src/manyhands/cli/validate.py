@@ -14,7 +14,7 @@ from manyhands.utils.bounds import Bounds, Count, NotNegative
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from manyhands.advice.predict.validate import Outcome
+    from manyhands.advice.predict.validate import CaseOutcome
 
 DESCRIPTION = """Compare predictions with real runs on emulated hosts (Linux, root).
 
@@ -130,7 +130,7 @@ def run(argv: Sequence[str]) -> int:
             profiles.append(path)
         measured = [replace(task, profile=path) for task, path in zip(design.tasks, profiles, strict=True)]
 
-        def note(outcomes: "list[Outcome]") -> None:
+        def note(outcomes: "list[CaseOutcome]") -> None:
             if len(outcomes[0].measurements) > 1:
                 report(bench.result, outcomes)
                 bench.save()

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from manyhands.learner.evaluation_step import EvaluationStep, has_loss, without_loss
 from manyhands.learner.loss import CrossEntropy, OwnLoss, per_sample
+from manyhands.learner.metric_state import MetricStates
 from manyhands.learner.step import StepOutput, logits_of
-from manyhands.learner.tally import Tallies
 from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.sources import Samples, Source
@@ -159,9 +159,9 @@ class Evaluation:
             return math.nan
         return self.loss_sum * (self.samples / self.weight)
 
-    def finished(self, tallies: Tallies) -> Self:
+    def finished(self, metric_states: MetricStates) -> Self:
         """A copy that includes the metrics that need all samples, such as the AUC. Do not merge it with others."""
-        sums = {name: value * self.samples for name, value in tallies.values().items()}
+        sums = {name: value * self.samples for name, value in metric_states.values().items()}
         return replace(self, sums={**self.sums, **sums})
 
     def measuring(self, metrics: tuple[Measure, ...]) -> Self:
@@ -294,13 +294,13 @@ def evaluate(
     clients: int = 0,
     first: int | None = None,
     measured: bool = True,
-    tallies: Tallies | None = None,
+    metric_states: MetricStates | None = None,
 ) -> Evaluation:
     """Evaluate the module on the samples, ``batch`` at a time, on its device and in evaluation mode.
 
     ``owners`` int64 [n], the client of each sample, and the number of ``clients`` add ``by_client`` to the result.
     ``first``, the position of the first sample in the test set, adds ``mistakes``. Without ``measured``, the task's own
-    metrics are skipped. If the samples are a part of others, pass the ``tallies`` of all, and call
+    metrics are skipped. If the samples are a part of others, pass the ``metric_states`` of all, and call
     `Evaluation.finished` after the merge. Each submodule returns to its mode afterwards. Raises UserError if the
     outputs are not [b, classes], or not what the task's own loss takes.
     """
@@ -338,7 +338,7 @@ def evaluate(
     by_client = list(_batches(len(samples), batch, owners if has_batch_loss else None))
     in_order = list(_batches(len(samples), batch, None))
     runs_twice = bool(task.batch_size_of("test")) and not known and not all(map(np.array_equal, by_client, in_order))
-    collecting = (tallies or Tallies(task, device)) if measured else None
+    collecting = (metric_states or MetricStates(task, device)) if measured else None
     with (
         torch.set_grad_enabled(bool(task.traits and task.traits.differentiates)),
         evaluation_mode(module),
@@ -347,7 +347,7 @@ def evaluate(
         evaluation = run(in_order if runs_twice else by_client, _Sums(task, device, collecting))
         if runs_twice:
             evaluation = replace(evaluation, by_client=run(by_client, _Sums(task, device, None)).by_client)
-    return evaluation.finished(collecting) if collecting and not tallies else evaluation
+    return evaluation.finished(collecting) if collecting and not metric_states else evaluation
 
 
 def _batches(samples: int, size: int, owners: np.ndarray | None) -> Iterator[np.ndarray]:
@@ -367,12 +367,12 @@ def _cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
 class _Sums:
     """Adds up the loss and the metrics of a task, batch by batch. A GPU is read only at the end."""
 
-    def __init__(self, task: Task, device: torch.device, tallies: Tallies | None) -> None:
-        """Without ``tallies``, the task's own metrics are skipped."""
+    def __init__(self, task: Task, device: torch.device, metric_states: MetricStates | None) -> None:
+        """Without ``metric_states``, the task's own metrics are skipped."""
         self._task, zero = task, to_float64(torch.zeros((), device=device))
-        own = [metric for metric in task.metrics if isinstance(metric, Metric) and tallies]
+        own = [metric for metric in task.metrics if isinstance(metric, Metric) and metric_states]
         self._means = {metric: zero for metric in own if not metric.whole}
-        self._tallies = tallies
+        self._metric_states = metric_states
         self._classifies = bool(task.classes) and (task.traits is None or task.traits.classifies)
         self._loss, self._weight = zero, 0.0
         self._losses: list[Tensor] = []
@@ -392,8 +392,8 @@ class _Sums:
             self._classes.append(torch.stack([outcome.targets.long(), logits.argmax(1)]))
         for metric, total in self._means.items():
             self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
-        if self._tallies:
-            self._tallies.add(outcome.outputs, outcome.targets, count)
+        if self._metric_states:
+            self._metric_states.add(outcome.outputs, outcome.targets, count)
 
     def _add_loss(self, outcome: StepOutput, count: int) -> None:
         if outcome.each is not None and len(outcome.each) != count:  # collate has made several samples of an item

@@ -23,10 +23,10 @@ from manyhands.learner.known_layers import codes_of, is_of_library
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.loader import BatchLoader
 from manyhands.learner.loss import PLAIN, Contrast, Objective, inputs_of
+from manyhands.learner.metric_state import MetricStates
 from manyhands.learner.precision import Precision
 from manyhands.learner.state import Constants, ModelState, counts_batches
 from manyhands.learner.step import Stepping, TaskStep, naming_faults
-from manyhands.learner.tally import Tallies
 from manyhands.optim.optimizers import Optimizer, shapes_of
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Feature, Traits
@@ -36,13 +36,13 @@ from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.system.redirection import redirected
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import dense_layers, depends_on_all, evaluation_mode, training_mode
 
 if TYPE_CHECKING:
     from manyhands.tasks.rollouts import Actor
 
-UNEXAMINED = Traits(known=True, direct=True, overlaps=True)
+UNPROFILED = Traits(known=True, direct=True, overlaps=True)
 """the traits that a learner assumes if its task has not been profiled"""
 
 
@@ -87,7 +87,7 @@ class Learner:
             self.home = self._home_of(module)
             """the device that holds the module and its vectors of weights"""
             self.module = training_mode(moved(module, self.home))
-        self.traits = task.traits or UNEXAMINED
+        self.traits = task.traits or UNPROFILED
         self.state = ModelState(self.module, own_gradients=self.traits.touches_gradients)
         self._trainer = trainer_of(self.module)
         """stands in for the trainer of a LightningModule; None for other models"""
@@ -416,7 +416,7 @@ class Learner:
         for client in clients:
             weights, batches, rank, lr = client.weights, client.batches, client.rank, client.lr
             losses.append(self.train(weights, batches, rank, optimizer, lr, mask, client.objective, client.contrast))
-            rest()
+            release_pages()
         return losses
 
     # ---- evaluating and saving
@@ -431,7 +431,7 @@ class Learner:
         measured: bool = True,
         *,
         batch: int | None = None,
-        tallies: Tallies | None = None,
+        metric_states: MetricStates | None = None,
     ) -> Evaluation:
         """Evaluate the model with these weights on the samples. `evaluation.evaluate` describes the arguments."""
         has_own_code = not self.traits.known or self.task.test_step is not None
@@ -451,7 +451,7 @@ class Learner:
                 clients=clients,
                 first=first,
                 measured=measured,
-                tallies=tallies,
+                metric_states=metric_states,
             )
 
     def named_tensors(self, weights: Tensor) -> dict[str, Tensor]:

@@ -78,7 +78,7 @@ def _is_own(module: nn.Module, method: str) -> bool:
 
 
 @dataclass(eq=False)
-class Trainer:
+class TrainerStandIn:
     """What a module finds as ``self.trainer``: how far the training is, and what its last step has logged."""
 
     max_epochs: int = 10
@@ -111,9 +111,9 @@ class Trainer:
             self.log(name, value)
 
 
-def trainer_of(module: nn.Module) -> Trainer | None:
+def trainer_of(module: nn.Module) -> TrainerStandIn | None:
     """None unless the model is a LightningModule."""
-    if not isinstance(trainer := getattr(vars(module).get("log"), "__self__", None), Trainer):
+    if not isinstance(trainer := getattr(vars(module).get("log"), "__self__", None), TrainerStandIn):
         return None
     vars(module)["_trainer"] = trainer  # Lightning leaves it out of a copy
     return trainer
@@ -127,7 +127,7 @@ def planned(module: nn.Module, epochs: int, steps: int) -> nn.Module:
 
 
 def _set_up(module: Any) -> nn.Module:
-    module._trainer = trainer = Trainer()
+    module._trainer = trainer = TrainerStandIn()
     module.log, module.log_dict = trainer.log, trainer.log_dict
     module.setup("fit")
     module.configure_model()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.precision import Precision
-from manyhands.learner.reader import Reader
+from manyhands.learner.reader import BatchReader
 from manyhands.tasks.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.sampler import Batch, micro_sizes
 from manyhands.tasks.sources import Samples
@@ -35,7 +35,7 @@ class BatchLoader:
     """most samples in one computation; larger batches are split, and their gradients added up"""
     prepared: Tensor | None = None
     """all training inputs as the model takes them; None prepares each batch when it is needed"""
-    reader: Reader | None = None
+    reader: BatchReader | None = None
     """reads batches ahead; None reads each when it is needed"""
     input_shape: tuple[int, ...] | None = None
     """that every sample must have, because native kernels would read beyond a smaller one; None: any"""

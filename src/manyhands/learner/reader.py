@@ -29,7 +29,7 @@ _source: Source | None = None
 """in a process that reads"""
 
 
-class Reader:
+class BatchReader:
     """Gives the batches of `Source.read`, sooner if it was told to `expect` them; it holds ``most`` of them."""
 
     def __init__(self, source: Source, processes: int, most: int) -> None:

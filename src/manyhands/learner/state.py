@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.utils.errors import LateChange, RunError
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import CALLED, MARKS, bytes_of, cut, statistics_of, trainable
 
 EXACT = 2**24
@@ -85,7 +85,7 @@ class ModelState:
         for place in self._copied:
             piece, part = self._pieces[place], self._parts[place]
             piece.data.copy_(part if piece.is_floating_point() else part.round())
-            rest()
+            release_pages()
 
     def store(self, *, stepped: bool = False) -> None:
         """Write into the vector what is not in it yet. Call it after the backward pass, which needs the old values.

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from manyhands.learner.adapters import Adapter
 from manyhands.optim.optimizers import shapes_of
-from manyhands.utils.system.tensors import dense_layers, floating, shard, trainable
+from manyhands.utils.system.tensors import dense_layers, shard, statistics_buffers, trainable
 
 Ranges = tuple[range, ...]
 """positions in the weights [P], ascending"""
@@ -67,7 +67,7 @@ class Layout:
     @classmethod
     def of(cls, module: nn.Module) -> "Layout":
         """The layout of a module's vectors. The module can be on device "meta"."""
-        parameters, buffers = trainable(module), floating(module)
+        parameters, buffers = trainable(module), statistics_buffers(module)
         places: dict[int, range] = {}
         end = 0
         for tensor in (*parameters, *buffers):

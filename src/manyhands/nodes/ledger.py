@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from math import ceil
 from typing import Any, NamedTuple, Self
 
-from manyhands.nodes.trace import Kind, Trace
+from manyhands.nodes.trace import Kind, NodeTrace
 
 SEGMENT = 1_448
 """payload of a full TCP segment in bytes: the MTU of 1,500 without IPv4 (20), TCP (20) and its time stamps (12)"""
@@ -189,7 +189,7 @@ class NodeAccount:
     logged: dict[str, tuple[float, int]] = field(default_factory=dict)
     """the sum and the number of the values of each name in `Node.log`, since the last row"""
     ledger: Ledger = field(default_factory=Ledger)
-    trace: Trace = field(default_factory=Trace)
+    trace: NodeTrace = field(default_factory=NodeTrace)
     travelled: int = 0
     """when the last message arrived that travelled while the node did something else (ns)"""
 

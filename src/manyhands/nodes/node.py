@@ -23,11 +23,11 @@ from torch import Tensor, nn
 
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.mesh import Axis, Ranks
-from manyhands.learner.parallel.division import Tie
+from manyhands.learner.parallel.loss_weighting import LossWeighting
+from manyhands.learner.parallel.plan import Tie
 from manyhands.learner.parallel.splitting import Chunk, blocks_in
 from manyhands.learner.parallel.stage import Of, Stage
 from manyhands.learner.parallel.synced_gradient import SyncedGradient
-from manyhands.learner.parallel.weighing import Weighing
 from manyhands.learner.step import StepOutput, naming_faults
 from manyhands.nodes import collectives
 from manyhands.nodes.calls import missing
@@ -40,14 +40,14 @@ from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.trace import Kind
 from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
-from manyhands.optim.schedule import Plan, Tick
+from manyhands.optim.schedule import Tick, TrainingPlan
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
 from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use, UseKind
 from manyhands.updates.statistics import attach, detach, join, split
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.spill import NO_SPILL, Spill, rest
+from manyhands.utils.system.spill import NO_SPILL, Spill, release_pages
 
 Role = Literal["worker", "server"]
 T = TypeVar("T")
@@ -187,7 +187,7 @@ class Node:
 
     # ---- loops that drive the training; after each epoch or round the cluster evaluates and saves
 
-    plan: Plan
+    plan: TrainingPlan
     """the length of the training, and the learning rate during it"""
     completed: int = 0
     """epochs or rounds done"""
@@ -582,7 +582,7 @@ class Node:
         mean = torch.mul(tensors[0], shares[0] / total)
         for tensor, share in zip(tensors[1:], shares[1:], strict=True):
             mean.add_(tensor, alpha=share / total)
-            rest()
+            release_pages()
         self.vector_bytes += 3 * len(tensors) * mean.nbytes
         return mean
 
@@ -805,7 +805,7 @@ class Node:
     """the gradient of a batch for this node's part of the model, float32 [T]; all that hold the copy must call it"""
     ties: Sequence[Tie] = ()
     """the parameters that other workers of its pipeline have too"""
-    weighing: Weighing | None = None
+    weighing: LossWeighting | None = None
     """the loss normaliser of the current batch; None if each of its samples counts the same"""
 
     @property
@@ -822,7 +822,7 @@ class Node:
         parts = batch.split(count or self.accumulated)
         traits = self.held.traits
         self.held.weighs = traits.weighs or (len(parts) > 1 and not traits.per_sample)
-        self.weighing = Weighing(len(batch), len(parts)) if self.held.weighs else None
+        self.weighing = LossWeighting(len(batch), len(parts)) if self.held.weighs else None
         return parts
 
     async def inputs_and_targets(self, part: Batch) -> Tensors:
@@ -1358,7 +1358,7 @@ class Node:
                 # Vectors belong on the device. Counts and `number` are of other types, and stay on the processor.
                 device = self.initial_weights.device if value.dtype == torch.float32 else "cpu"
                 self.state[name] = self.spill.hold(value.to(device, copy=True))
-            rest()
+            release_pages()
         self._pending = PendingAllReduce.take_from(self.state, self)
         if self.sampler and self.sampler.actor:
             self.sampler.actor.restore(experience, self.initial_weights.device)

@@ -9,7 +9,7 @@ from torch import Tensor
 from manyhands.nodes.message import Peer
 
 
-class Worker(Peer, Protocol):
+class ReducingPeer(Peer, Protocol):
     """A node, as far as such an all-reduce uses it."""
 
     async def ask(self, sources: Iterable[int]) -> None: ...
@@ -31,7 +31,7 @@ class PendingAllReduce:
     https://arxiv.org/abs/1905.05957).
     """
 
-    def __init__(self, node: Worker, vector: Tensor, steps: int, part: slice) -> None:
+    def __init__(self, node: ReducingPeer, vector: Tensor, steps: int, part: slice) -> None:
         self.part, self.has_left = part, False
         self._node, self._vector, self._steps = node, vector, steps
         self._others = [rank for rank in node.workers if rank != node.rank]
@@ -98,7 +98,7 @@ class PendingAllReduce:
         return {f"arrived/{self._part_name}": self._result}
 
     @classmethod
-    def take_from(cls, state: dict[str, Tensor], node: Worker) -> Self | None:
+    def take_from(cls, state: dict[str, Tensor], node: ReducingPeer) -> Self | None:
         """Remove what `state` has given from a node's other state, and return it; None if there is none."""
         for key in state:
             match key.split("/"):

@@ -40,7 +40,7 @@ class Span(NamedTuple):
     """such as "gradient", "bucket 2" or "from 3" """
 
 
-class Trace:
+class NodeTrace:
     """The first spans of one node, up to a limit. They can be added in any order."""
 
     __slots__ = ("_horizon", "_spans", "limit", "omitted")
@@ -85,7 +85,7 @@ class Trace:
         return {"spans": [list(span) for span in self.spans], "omitted": self.omitted}
 
     @classmethod
-    def from_state(cls, state: Mapping[str, Any]) -> "Trace":
+    def from_state(cls, state: Mapping[str, Any]) -> "NodeTrace":
         trace = cls(max(1, len(state["spans"])))
         trace._spans = [Span(*span) for span in state["spans"]]
         trace.omitted = state["omitted"]
@@ -97,7 +97,7 @@ def limit_for(nodes: int) -> int:
     return min(LIMIT, MOST // nodes)
 
 
-def encode(traces: Mapping[int, Trace], workers: int, *, clock: str) -> bytes:
+def encode(traces: Mapping[int, NodeTrace], workers: int, *, clock: str) -> bytes:
     """The content of ``trace.json``, with one event per line.
 
     traces: by rank; the first ``workers`` nodes are workers, the others servers.

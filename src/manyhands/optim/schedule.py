@@ -138,7 +138,7 @@ class Tick(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class TrainingPlan:
     """The length of the training and its learning rate."""
 
     total: int

@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from manyhands.learner.state import checksum
-from manyhands.nodes.trace import Trace
-from manyhands.own_loop.steps import Steps
+from manyhands.nodes.trace import NodeTrace
+from manyhands.own_loop.steps import ScriptSteps
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import same_bits
@@ -20,7 +20,7 @@ from manyhands.utils.system.tensors import same_bits
 State = dict[str, Any]
 
 
-def state_of(steps: Steps, weights: list[Tensor]) -> State:
+def state_of(steps: ScriptSteps, weights: list[Tensor]) -> State:
     """A copy of a worker's state at the end of an epoch. ``weights``: its own, from `SharedWeights.copy`."""
     node = steps.node
     state = {
@@ -38,12 +38,12 @@ def state_of(steps: Steps, weights: list[Tensor]) -> State:
     return {"weights": weights, **tree_map_only(Tensor, lambda one: one.detach().to("cpu", copy=True), state)}
 
 
-def restore(steps: Steps, state: Mapping[str, Any]) -> None:
+def restore(steps: ScriptSteps, state: Mapping[str, Any]) -> None:
     """Put the training back into a state that `state_of` has saved."""
     node = steps.node
     _restore_frozen(steps.weights, state["frozen"])
     node.restore(deepcopy(state["numbers"]), state["kept"])
-    node.account.trace = Trace(node.account.trace.limit)
+    node.account.trace = NodeTrace(node.account.trace.limit)
     node.account.trace.omitted = state["trace"]["omitted"]
     for span in state["trace"]["spans"]:
         node.account.trace.add(*span)
@@ -58,7 +58,7 @@ def restore(steps: Steps, state: Mapping[str, Any]) -> None:
     _set_generators(state["random"], node.weights.device)
 
 
-def fingerprint(steps: Steps, *, buffers: bool) -> list[object]:
+def fingerprint(steps: ScriptSteps, *, buffers: bool) -> list[object]:
     """A value that changes if the script loads another worker's weights or optimizer."""
     steps.weights.read()
     state = [one for one in tree_leaves(list(steps.optimizer.state.values())) if isinstance(one, Tensor)]

@@ -19,8 +19,8 @@ from torch._C._distributed_c10d import Store
 
 from manyhands.clusters.processes.backend import give_up
 from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE, notify, waiting
-from manyhands.clusters.processes.meeting import meet
 from manyhands.clusters.processes.peers import NAP, Ending, Peers
+from manyhands.clusters.processes.rendezvous import meet
 from manyhands.clusters.processes.wire import expecting
 from manyhands.clusters.processes.worker_process import ProcessRank, describe_failure, form_group, is_loss
 from manyhands.utils.errors import RunError, UserError
@@ -41,10 +41,10 @@ class Part(Protocol):
         """Record that it will not finish. Any thread may call this."""
 
 
-class Job:
+class ScriptJob:
     """This process among the others. All models of a script share it, until the last has finished."""
 
-    current: ClassVar["Job | None"] = None
+    current: ClassVar["ScriptJob | None"] = None
 
     def __init__(self, timeout: float) -> None:
         """Join the script's process group, or form one with the processes of a launcher, or else be alone."""
@@ -68,9 +68,9 @@ class Job:
 
     def _connect(self, timeout: float) -> None:
         theirs = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
-        meeting = self._open.enter_context(meet(self.place, timeout, theirs))
-        self.place, self.store = meeting.place, meeting.store
-        self._peers = self._open.enter_context(Peers(meeting, timeout, self._give_up))
+        rendezvous = self._open.enter_context(meet(self.place, timeout, theirs))
+        self.place, self.store = rendezvous.place, rendezvous.store
+        self._peers = self._open.enter_context(Peers(rendezvous, timeout, self._give_up))
         if theirs is None:
             form_group(self.place, self.store)
             atexit.register(_destroy_group)  # until then, the script may use it too
@@ -78,15 +78,15 @@ class Job:
             self._group = dist.new_group(timeout=FOREVER, backend="gloo")
 
     @classmethod
-    def join(cls, timeout: float) -> "Job":
+    def join(cls, timeout: float) -> "ScriptJob":
         """The job of this process."""
         cls.current = cls.current or cls(timeout)
         return cls.current
 
     def close_if_idle(self) -> None:
         """Disconnect if no model is in training. All ranks must call this together."""
-        if not self.parts and Job.current is self:
-            Job.current = None
+        if not self.parts and ScriptJob.current is self:
+            ScriptJob.current = None
             self._open.close()
             if self._peers:
                 dist.destroy_process_group(self._group)
@@ -210,7 +210,7 @@ class Job:
 
     def end(self, ending: Ending, *, stops_others: bool = True) -> None:
         """Give up all trainings."""
-        Job.current = None
+        ScriptJob.current = None
         self._abandon(ending)
         if self._peers and stops_others:
             self._peers.end(ending)
@@ -241,10 +241,10 @@ def watch_exit() -> None:
     usual = sys.excepthook
 
     def report(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-        if Job.current and (reason := Job.current.reason_for(error)):
+        if ScriptJob.current and (reason := ScriptJob.current.reason_for(error)):
             error = RunError(reason.text)
         print_error(error, usual)
-        if (job := Job.current) and not hasattr(sys, "ps1"):  # at Python's prompt, the program goes on
+        if (job := ScriptJob.current) and not hasattr(sys, "ps1"):  # at Python's prompt, the program goes on
             interrupted = isinstance(error, KeyboardInterrupt)
             job.end(Ending("interrupted" if interrupted else describe_failure(error, job.place.rank), interrupted))
 
@@ -264,7 +264,7 @@ def print_error(error: BaseException, usual: Callable[..., object]) -> None:
 
 def _end_unfinished() -> None:
     """End a job that the script has not finished. The other ranks go on, because they may be saving a checkpoint."""
-    if job := Job.current:
+    if job := ScriptJob.current:
         text = "the script has ended without run.finish(), so the model may not have the workers' mean"
         if job.parts and job.place.rank == 0:
             notify(text)

@@ -23,7 +23,7 @@ UNREAD = torch.empty(0)
 """in the place of a gradient that stays in the model, because the strategy only passes it on to its step"""
 
 
-class Request(NamedTuple):
+class ScriptRequest(NamedTuple):
     """What the strategy needs from the script to go on."""
 
     kind: Literal["epoch", "gradient", "mean gradient", "step", "nothing"]
@@ -47,7 +47,7 @@ class ScriptNode(ConnectedNode):
     """
 
     strategy: Strategy
-    request: Request = field(default_factory=lambda: Request("epoch"))
+    request: ScriptRequest = field(default_factory=lambda: ScriptRequest("epoch"))
     rate: float = 0.0
     """of the script's optimizer, in the current step"""
     void: Tensor | None = None
@@ -57,7 +57,7 @@ class ScriptNode(ConnectedNode):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.thread = threading.Thread(target=self._run, name=self.strategy.name, daemon=True)
-        self._requests = SimpleQueue[Request | BaseException]()
+        self._requests = SimpleQueue[ScriptRequest | BaseException]()
         self._answers = SimpleQueue[tuple[Tensor | None, torch.cuda.Stream | None]]()
         self.thread.start()
 
@@ -66,7 +66,7 @@ class ScriptNode(ConnectedNode):
     def answer(self, gradient: Tensor = UNREAD) -> None:
         """Let the strategy run until its next request; raises what it raises."""
         device = self.initial_weights.device
-        self.request = Request("nothing")
+        self.request = ScriptRequest("nothing")
         self._answers.put((gradient, torch.cuda.current_stream(device) if device.type == "cuda" else None))
         if isinstance(request := self._requests.get(), BaseException):
             raise request
@@ -85,13 +85,13 @@ class ScriptNode(ConnectedNode):
             with suppress(StopIteration):
                 self.strategy.worker(self).send(None)
                 raise UserError(f"{self.strategy.name} awaits something that is not a call of its node")
-            self._requests.put(Request("nothing"))
+            self._requests.put(ScriptRequest("nothing"))
         except _Cancelled:
             pass
         except BaseException as error:
             self._requests.put(error)
 
-    def _ask(self, request: Request) -> Tensor:
+    def _ask(self, request: ScriptRequest) -> Tensor:
         self._requests.put(request)
         return self._wait()
 
@@ -110,18 +110,18 @@ class ScriptNode(ConnectedNode):
 
     async def prepare_step(self, batch: Batch) -> Callable[..., None]:
         self._use(batch)
-        return partial(self.step, self._ask(Request("gradient")))
+        return partial(self.step, self._ask(ScriptRequest("gradient")))
 
     async def _gradient(self, batch: Batch) -> Tensor:
         self._use(batch)
-        return self._ask(Request("gradient", reads=True))
+        return self._ask(ScriptRequest("gradient", reads=True))
 
     async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
         if self.initial_weights.is_mps:  # DDP cannot reach such gradients
             return await super()._overlapped_mean_gradient(batch)
         self._use(batch)
         passes_on = type(self.strategy).worker in (AllReduce.worker, PostLocalSGD.worker)
-        return self._ask(Request("mean gradient", reads=not passes_on))
+        return self._ask(ScriptRequest("mean gradient", reads=not passes_on))
 
     def _use(self, batch: Batch) -> None:
         if batch is self._used:
@@ -129,11 +129,11 @@ class ScriptNode(ConnectedNode):
         self._used = batch
 
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
-        self._ask(Request("step", gradient=gradient, scale=scale))
+        self._ask(ScriptRequest("step", gradient=gradient, scale=scale))
 
     async def _end_round(self) -> None:
         if 0 < self.completed < self.plan.total:
-            self._ask(Request("epoch"))
+            self._ask(ScriptRequest("epoch"))
 
     # A step that is skipped must not use up the errors that compression has kept.
 

@@ -15,14 +15,14 @@ from manyhands.clusters.emulated_hosts.counters import Meter
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.connections import Connections
 from manyhands.nodes.ledger import Ledger, NodeAccount
-from manyhands.nodes.trace import Trace, limit_for
+from manyhands.nodes.trace import NodeTrace, limit_for
 from manyhands.optim.optimizers import FromTask
-from manyhands.optim.schedule import Constant, Plan
+from manyhands.optim.schedule import Constant, TrainingPlan
 from manyhands.own_loop import checks
-from manyhands.own_loop.job import Job, in_script, watch_exit
-from manyhands.own_loop.journal import Journal, describe
+from manyhands.own_loop.job import ScriptJob, in_script, watch_exit
 from manyhands.own_loop.node import ScriptNode
-from manyhands.own_loop.steps import Steps
+from manyhands.own_loop.run_logger import RunLogger, describe
+from manyhands.own_loop.steps import ScriptSteps
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.own_loop.worker import Worker, finite_only, uncompiled
 from manyhands.strategies.base import Strategy
@@ -61,7 +61,7 @@ def distribute(
         chosen = checks.read_strategy(strategy)
         checks.check_model(model, optimizer)
         checks.check_options(out, scaler, timeout)
-        plan = Plan(
+        plan = TrainingPlan(
             total=checks.whole("epochs", epochs),
             steps_per_epoch=checks.whole("steps_per_epoch", steps_per_epoch),
             lr=checks.rate_of(optimizer),
@@ -69,7 +69,7 @@ def distribute(
         )
         seed = checks.whole("seed", seed, least=0)
         batch_size = None if batch_size is None else checks.whole("batch_size", batch_size)
-        job = Job.join(timeout)
+        job = ScriptJob.join(timeout)
         settings = {
             "workers": job.place.world,
             "strategy": str(chosen),
@@ -87,21 +87,21 @@ def distribute(
             chosen.check_model(weights.layout)
             node = _node(job, chosen, weights, plan, seed)
             number = len(job.parts) + 1
-            journal = _open(job, node, out, lambda: describe(node, model, optimizer, batch_size, number))
+            logger = _open(job, node, out, lambda: describe(node, model, optimizer, batch_size, number))
     except UserError as error:
-        if Job.current:
-            Job.current.close_if_idle()
+        if ScriptJob.current:
+            ScriptJob.current.close_if_idle()
         raise type(error)(in_script(str(error))) from None
-    steps = Steps(job, node, weights, optimizer, scaler, batch_size or 0)
+    steps = ScriptSteps(job, node, weights, optimizer, scaler, batch_size or 0)
     if node.rank == 0 and (lacking := checks.not_optimized(model, optimizer)):
         steps.warn(
             f"the optimizer lacks the trainable parameter '{lacking[0]}': freeze it; or if a second optimizer trains "
             "it, let that one step first, and save its state at each rank"
         )
-    return DistributedRun(Worker(steps, settings, journal), journal)
+    return DistributedRun(Worker(steps, settings, logger), logger)
 
 
-def _share(job: Job, model: nn.Module) -> SharedWeights:
+def _share(job: ScriptJob, model: nn.Module) -> SharedWeights:
     """Give the model the weights of rank 0. Those that the ranks have in common, as with one seed, do not travel."""
     taken = {id(one) for part in job.parts if isinstance(part, Worker) for one in part.weights.parameters}
     if any(id(one) in taken for one in model.parameters()):
@@ -115,7 +115,7 @@ def _share(job: Job, model: nn.Module) -> SharedWeights:
     return SharedWeights(model)
 
 
-def _node(job: Job, strategy: Strategy, weights: SharedWeights, plan: Plan, seed: int) -> ScriptNode:
+def _node(job: ScriptJob, strategy: Strategy, weights: SharedWeights, plan: TrainingPlan, seed: int) -> ScriptNode:
     rank, workers = job.place.rank, range(job.place.world)
     ledger = Ledger(measured_why="the script may use the network, too")
     return ScriptNode(
@@ -137,23 +137,25 @@ def _node(job: Job, strategy: Strategy, weights: SharedWeights, plan: Plan, seed
         sampler=Sampler(np.arange(1), 1, seed, rank),  # it only numbers the batches, whose samples the script has
         samples_per_worker=[plan.steps_per_epoch] * len(workers),
         decay_mask=None,
-        account=NodeAccount(ledger=ledger, trace=Trace(limit_for(len(workers)))),
+        account=NodeAccount(ledger=ledger, trace=NodeTrace(limit_for(len(workers)))),
     )
 
 
-def _open(job: Job, node: ScriptNode, out: Path | str | None, record: Callable[[], dict[str, Any]]) -> Journal | None:
+def _open(
+    job: ScriptJob, node: ScriptNode, out: Path | str | None, record: Callable[[], dict[str, Any]]
+) -> RunLogger | None:
     """The folder at rank 0. If it cannot be used, all ranks raise UserError."""
-    journal, refusal = None, ""
+    logger, refusal = None, ""
     if out is not None and node.rank == 0:
         try:
-            journal = Journal(Path(out).absolute(), node, record())
+            logger = RunLogger(Path(out).absolute(), node, record())
         except (UserError, RunError) as error:
             refusal = str(error)
     if refusal := job.gather("distribute()", refusal)[0]:
         node.cancel()
         node.links.close()
         raise UserError(refusal)
-    return journal
+    return logger
 
 
 class DistributedModel(nn.Module):
@@ -187,9 +189,9 @@ class DistributedModel(nn.Module):
 class DistributedRun:
     """What `distribute` returns. Its calls raise RunError if another rank has failed."""
 
-    def __init__(self, worker: Worker, journal: Journal | None) -> None:
+    def __init__(self, worker: Worker, journal: RunLogger | None) -> None:
         self._worker: Worker | None = worker
-        self._journal = journal
+        self._logger = journal
         self.model = DistributedModel(worker.weights.model, self._before_forward)
         """call this instead of your model when you train it"""
         self.rank = worker.node.rank
@@ -235,8 +237,8 @@ class DistributedRun:
         scores = {name: numbers.pop(name) for name in columns}
         if self._worker:
             self._worker.log(scores, numbers)
-        elif self._journal:
-            self._journal.amend(finite_only(scores), finite_only(numbers))
+        elif self._logger:
+            self._logger.amend(finite_only(scores), finite_only(numbers))
 
     def state_dict(self) -> dict[str, Any]:
         """For your checkpoint. All ranks must call it at the end of the same epoch.

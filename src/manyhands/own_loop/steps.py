@@ -14,7 +14,7 @@ from manyhands.clusters.processes.heartbeat import notify
 from manyhands.clusters.processes.wire import add_up
 from manyhands.own_loop.checks import looks_scaled, parameters_of, rate_of
 from manyhands.own_loop.ddp import AveragingBackward
-from manyhands.own_loop.job import Job
+from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import UNREAD, ScriptNode
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.updates.compression import Uncompressed
@@ -26,7 +26,7 @@ UNSETTLED = 10_000
 """the most steps whose collective operations a timer keeps until the ranks meet"""
 
 
-class Steps:
+class ScriptSteps:
     """A step is one or more backward passes, and then ``optimizer.step()``.
 
     A strategy that reads the gradient gets it in `backward`, so before the script clips it. Others go on only when the
@@ -36,7 +36,7 @@ class Steps:
 
     def __init__(
         self,
-        job: Job,
+        job: ScriptJob,
         node: ScriptNode,
         weights: SharedWeights,
         optimizer: Optimizer,

@@ -14,11 +14,11 @@ from manyhands.clusters.processes.peers import Ending
 from manyhands.clusters.processes.wire import add_up, expecting
 from manyhands.learner.state import checksum
 from manyhands.nodes.ledger import NodeAccount
-from manyhands.nodes.trace import Trace
+from manyhands.nodes.trace import NodeTrace
 from manyhands.own_loop import checkpoint
 from manyhands.own_loop.checks import check_alike
-from manyhands.own_loop.journal import Journal
-from manyhands.own_loop.steps import Steps
+from manyhands.own_loop.run_logger import RunLogger
+from manyhands.own_loop.steps import ScriptSteps
 from manyhands.runs.format import FORMAT
 from manyhands.trainer.callback import Row
 from manyhands.utils.config.json_files import Json
@@ -32,11 +32,11 @@ uncompiled: Callable[[Callable[..., None]], Callable[..., None]] = torch.compile
 
 
 class Worker:
-    """``settings``: what all ranks agree on. ``journal``: at rank 0, if the run has a folder."""
+    """``settings``: what all ranks agree on. ``logger``: at rank 0, if the run has a folder."""
 
-    def __init__(self, steps: Steps, settings: Json, journal: Journal | None) -> None:
+    def __init__(self, steps: ScriptSteps, settings: Json, logger: RunLogger | None) -> None:
         self.steps, self.job, self.node, self.weights = steps, steps.job, steps.node, steps.weights
-        self._settings, self._journal = settings, journal
+        self._settings, self._logger = settings, logger
         self._started = self._traced = False
         self._ending: Ending | None = None
         self._stops, self._pause = 0, ExitStack()
@@ -63,8 +63,8 @@ class Worker:
 
     def abandon(self, ending: Ending) -> None:
         self._ending = ending
-        if self._journal:
-            self._journal.close("stopped" if ending.interrupted else "failed", ending.text, self.steps.warnings)
+        if self._logger:
+            self._logger.close("stopped" if ending.interrupted else "failed", ending.text, self.steps.warnings)
 
     # ---- the clock runs from the first step to the last
 
@@ -147,8 +147,8 @@ class Worker:
         if not self.steps.done:  # the script may have loaded weights in the meantime
             self.weights.read()
             self.node.initial_weights[: self.node.layout.parameters] = self.node.parameters
-        if self._journal:
-            self._journal.begin()
+        if self._logger:
+            self._logger.begin()
         self._started = True
         self.start_clock()
 
@@ -211,11 +211,11 @@ class Worker:
         self.node.log(**others)
         if self._own is not None:
             self._scores |= scores
-        elif scores and self._journal and not self._ending:
+        elif scores and self._logger and not self._ending:
             # Other ranks may not be here. If all do the same, they have sent as much as this one.
             known = self.node.strategy.symmetric or len(self.node.workers) == 1
             sent = {"bytes": account.ledger.bytes_sent * len(self.node.workers)} if known else {}
-            self._journal.record(self.steps.done, self._seconds, [account], finite_only(scores), estimates=sent)
+            self._logger.record(self.steps.done, self._seconds, [account], finite_only(scores), estimates=sent)
             account.begin_row()
 
     def _record(self, distance: float, *, traced: bool) -> None:
@@ -228,16 +228,16 @@ class Worker:
         account.begin_row()
         self.job.gather("the end of run.averaged()", may_take_long=True)
         states, traces, distances, scores = zip(own, *self.job.collect(own), strict=True)
-        if not self._journal:
+        if not self._logger:
             return
         accounts = list(map(NodeAccount.from_state, states))
         for one, trace in zip(accounts, traces, strict=True):
-            one.trace = Trace.from_state(trace) if trace else Trace()
+            one.trace = NodeTrace.from_state(trace) if trace else NodeTrace()
         names = dict.fromkeys(name for one in scores for name in one)
         row = {name: fmean(one[name] for one in scores if name in one) for name in names}
         row |= {"consensus": sqrt(fmean(distances)), "bytes": sum(one.ledger.bytes_sent for one in accounts)}
-        self._journal.record(self.steps.done, self._seconds, accounts, finite_only(row))
-        self._journal.record_accounts(self._seconds, accounts, traced=traced)
+        self._logger.record(self.steps.done, self._seconds, accounts, finite_only(row))
+        self._logger.record_accounts(self._seconds, accounts, traced=traced)
 
     def finish(self) -> None:
         if self._own is not None:
@@ -249,8 +249,8 @@ class Worker:
                     f"the run has finished after {self.steps.done:,} of its {self.node.plan.steps:,} steps: unless you "
                     "have stopped it early, correct `epochs` and `steps_per_epoch`"
                 )
-            if self._journal:
-                self._journal.close("finished", None, self.steps.warnings)
+            if self._logger:
+                self._logger.close("finished", None, self.steps.warnings)
             self._hooks.close()
             self.steps.close()
             self.node.links.close()
@@ -278,7 +278,7 @@ class Worker:
             others = [checkpoint.sharing(other, own) for other in self.job.collect(own)]
         return {
             "format": FORMAT,
-            "run": self._journal.name if self._journal else "",
+            "run": self._logger.name if self._logger else "",
             "settings": {key: value for key, value in self._settings.items() if key != "epochs"},
             "workers": dict(enumerate([own, *others], self.node.rank)),
         }
@@ -303,8 +303,8 @@ class Worker:
         checkpoint.restore(self.steps, own)
         self._set_clock()
         self._loaded = {buffers: checkpoint.fingerprint(self.steps, buffers=buffers) for buffers in (False, True)}
-        if self._journal:
-            self._journal.resume(state["run"], self.steps.done)
+        if self._logger:
+            self._logger.resume(state["run"], self.steps.done)
 
 
 def finite_only(values: Mapping[str, float]) -> Row:

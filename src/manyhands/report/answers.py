@@ -12,7 +12,7 @@ from manyhands.report.headline import headline, notes
 from manyhands.report.ranking import Groups, rank
 from manyhands.report.series import Series, in_text
 from manyhands.report.settings import command, settings
-from manyhands.report.tables import Column, Row, Table, columns, for_terminal, sweep_columns
+from manyhands.report.tables import Row, Table, TableColumn, columns, for_terminal, sweep_columns
 from manyhands.report.twins import with_twins
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.measures import Measure
@@ -55,12 +55,12 @@ class Answers:
         return len({row.series.workers for row in self.rows}) > 1
 
     @property
-    def columns(self) -> tuple[Column, ...]:
+    def columns(self) -> tuple[TableColumn, ...]:
         """The columns of the table in a terminal."""
         return (sweep_columns if self.varies_workers else columns)(self.target, self.headline)
 
     @property
-    def wide_columns(self) -> tuple[Column, ...]:
+    def wide_columns(self) -> tuple[TableColumn, ...]:
         """The columns of the table on a page. If the workers vary, it is the table of that sweep, too."""
         return (wide_columns if self.varies_workers else columns)(self.target, self.headline)
 

@@ -169,7 +169,7 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Column:
+class TableColumn:
     """A column: ``heading`` on the page, ``short`` in a terminal of 80 columns, and ``meaning`` with the formula."""
 
     heading: str
@@ -182,13 +182,13 @@ SCORE = Measure(name="score")
 """heads the column of tasks with different metrics"""
 OWN = "*"
 OWN_WORDS = "* Each client has its own model, tested only on its own samples. Do not compare this with the others."
-STRATEGY = Column("Strategy", "strategy", lambda row: row.series.variant)
-CLOCK = Column("Timing", "timing", lambda row: row.series.timing)
-NETWORK = Column("Network", "network", lambda row: row.series.network or numbers.NONE)
-WORKERS = Column("Workers", "workers", lambda row: f"{row.series.workers:,}")
+STRATEGY = TableColumn("Strategy", "strategy", lambda row: row.series.variant)
+CLOCK = TableColumn("Timing", "timing", lambda row: row.series.timing)
+NETWORK = TableColumn("Network", "network", lambda row: row.series.network or numbers.NONE)
+WORKERS = TableColumn("Workers", "workers", lambda row: f"{row.series.workers:,}")
 
 
-def columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
+def columns(target: float | None, headline: Measure) -> tuple[TableColumn, ...]:
     """The columns of the ranking. Without a target, they have the whole time and all bytes."""
     times = (
         (_TOTALS[0], _SCALING[0], _TOTALS[1]) if target is None else _to_target(goal(target, headline), headline.name)
@@ -196,18 +196,18 @@ def columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
     return (STRATEGY, *times, _final(headline), *_ALWAYS)
 
 
-def sweep_columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
+def sweep_columns(target: float | None, headline: Measure) -> tuple[TableColumn, ...]:
     """The columns of a table with several numbers of workers."""
     to_target = () if target is None else _to_target(goal(target, headline), headline.name)[:1]
     return (STRATEGY, WORKERS, _TOTALS[0], *_SCALING, _ALWAYS[1], *to_target, _final(headline))
 
 
-def columns_of(rows: Sequence[Row]) -> tuple[Column, ...]:
+def columns_of(rows: Sequence[Row]) -> tuple[TableColumn, ...]:
     """The columns of a table of all rows, whether they can be compared or not."""
     targets, headlines = {row.target for row in rows}, {row.series.headline for row in rows}
     same = len(headlines) == 1
     _, *others = columns(targets.pop() if same and len(targets) == 1 else None, headlines.pop() if same else SCORE)
-    return Column("Strategy", "strategy", lambda row: row.series.name), CLOCK, WORKERS, NETWORK, *others
+    return TableColumn("Strategy", "strategy", lambda row: row.series.name), CLOCK, WORKERS, NETWORK, *others
 
 
 def time_text(row: Row) -> str:
@@ -230,9 +230,9 @@ def _speedup_text(row: Row) -> str:
     return numbers.times(numbers.mean(row.speedup)) + ("" if low == high else f" ({low}–{high})")
 
 
-def _to_target(goal: str, name: str) -> tuple[Column, ...]:
+def _to_target(goal: str, name: str) -> tuple[TableColumn, ...]:
     return (
-        Column(
+        TableColumn(
             f"Time to {goal}",
             f"time to\n{goal}",
             on_one_clock(time_text),
@@ -240,14 +240,14 @@ def _to_target(goal: str, name: str) -> tuple[Column, ...]:
             f"has validation data, on these. {MEASURED} "
             "Simulated times follow a model of devices and network.",
         ),
-        Column(
+        TableColumn(
             f"Speedup to {goal}",
             f"speedup\nto {goal}",
             _speedup_text,
             f"How many times as fast as one worker a strategy reached {goal}: the mean over the "
             "seeds, and in brackets their range. There is none if one of the two times is only an interval.",
         ),
-        Column(
+        TableColumn(
             f"Bytes per worker to {goal}",
             f"bytes per\nworker\nto {goal}",
             lambda row: row.traffic.text(numbers.size) if row.traffic else numbers.NONE,
@@ -262,13 +262,13 @@ MEASURED = (
 )
 _ALGORITHMIC = "These are algorithmic bytes, without protocol headers and retransmission. 1 MB = 10⁶ bytes."
 _TOTALS = (
-    Column(
+    TableColumn(
         "Time",
         "time",
         on_one_clock(lambda row: numbers.duration(row.seconds)),
         "Simulated or measured time until the end.",
     ),
-    Column(
+    TableColumn(
         "Bytes per worker",
         "bytes per\nworker",
         lambda row: numbers.size(row.bytes_per_worker),
@@ -276,14 +276,14 @@ _TOTALS = (
     ),
 )
 _SCALING = (
-    Column(
+    TableColumn(
         "Speedup per epoch",
         "speedup\nper\nepoch",
         lambda row: numbers.times(row.throughput),
         "T₁ / Tₙ: the time of one worker divided by the time of n workers, for the same number of samples. "
         "It does not say how soon a target is reached: with more workers, most strategies need more samples.",
     ),
-    Column(
+    TableColumn(
         "Efficiency",
         "effi-\nciency",
         lambda row: numbers.percent(row.efficiency, 0),
@@ -291,14 +291,14 @@ _SCALING = (
     ),
 )
 _ALWAYS = (
-    Column(
+    TableColumn(
         "Throughput",
         "through-\nput",
         on_one_clock(lambda row: numbers.in_unit(numbers.mean(row.samples_per_second), "1/s")),
         "Samples, or steps in environments, per second of all workers together. It does not say how soon a target is "
         "reached: with more workers, most strategies need more samples.",
     ),
-    Column(
+    TableColumn(
         "Time communicating or waiting",
         "comm.\ntime",
         lambda row: numbers.percent(row.in_communication, 0),
@@ -308,7 +308,7 @@ _ALWAYS = (
 )
 
 
-def _final(headline: Measure) -> Column:
+def _final(headline: Measure) -> TableColumn:
     what = (
         "Share of test samples that are classified correctly"
         if headline == ACCURACY
@@ -319,7 +319,7 @@ def _final(headline: Measure) -> Column:
         score = numbers.measured(row.series.headline, row.score)
         return score + OWN if row.series.runs[0].has_own_models else score
 
-    return Column(
+    return TableColumn(
         f"Final test {headline.name}",
         f"final\n{headline.name}",
         text,
@@ -394,7 +394,10 @@ def summary_table(rows: Sequence[Row]) -> Table:
 
 
 def terminal_table(
-    rows: Sequence[Row], apart: Sequence[tuple[str, Sequence[Row]]] = (), title: str = "", chosen: Sequence[Column] = ()
+    rows: Sequence[Row],
+    apart: Sequence[tuple[str, Sequence[Row]]] = (),
+    title: str = "",
+    chosen: Sequence[TableColumn] = (),
 ) -> "rich.console.Group":
     """The ranking for ``rich``, for terminals with 80 columns; below it the groups ``apart``, each with its reason."""
     from rich.console import Group, RenderableType
@@ -421,7 +424,7 @@ def terminal_table(
     return Group(*tables, *notes)
 
 
-def _in_two_lines(column: Column, row: Row) -> str:
+def _in_two_lines(column: TableColumn, row: Row) -> str:
     """A number with its interval or range below it."""
     text = column.text(row)
     return text if column is STRATEGY else text.replace(" ±", "\n±").replace(" (", "\n(")

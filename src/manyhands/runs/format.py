@@ -62,7 +62,7 @@ class KernelsRecord(TypedDict):
 
 
 class SourceRecord(TypedDict):
-    """See `manyhands.trainer.source`."""
+    """See `manyhands.trainer.fingerprint`."""
 
     manyhands: str
     revisions: NotRequired[list[int]]

@@ -33,7 +33,7 @@ class TableRecord(TypedDict):
     """of the schema as it was saved"""
 
 
-class Description(TypedDict):
+class ModelDescription(TypedDict):
     """The content of ``model.json``."""
 
     task: str
@@ -44,8 +44,8 @@ class Description(TypedDict):
     table: NotRequired[TableRecord]
 
 
-def describe(task: Task) -> Description:
-    description = Description(task=task.name, named=names_data(task.name), classes=list(task.classes))
+def describe(task: Task) -> ModelDescription:
+    description = ModelDescription(task=task.name, named=names_data(task.name), classes=list(task.classes))
     samples = task.train if isinstance(task.train, Samples) else None
     if task.encoding:
         usual_shape = [] if task.classes else [1]
@@ -78,8 +78,8 @@ def read_schema(folder: Path, table: TableRecord) -> Schema:
     return schema
 
 
-def read_description(folder: Path) -> Description | None:
+def read_description(folder: Path) -> ModelDescription | None:
     """None if the folder has none; raises UserError if it is damaged."""
     file = folder / DESCRIPTION
-    description: Description | None = read_json(file, Description) if file.exists() else None
+    description: ModelDescription | None = read_json(file, ModelDescription) if file.exists() else None
     return description

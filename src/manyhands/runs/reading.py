@@ -33,7 +33,7 @@ from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WO
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
-from manyhands.utils.measures import ACCURACY, Measure, headline_of
+from manyhands.utils.measures import ACCURACY, Measure, primary_metric_of
 from manyhands.utils.system.files import LocalPath
 
 _AS_HTML = "manyhands.report.notebook:run_html"
@@ -190,7 +190,7 @@ class RunView:
     @property
     def headline(self) -> Measure:
         """The first metric of the task, by which runs are compared."""
-        return headline_of(self.record)
+        return primary_metric_of(self.record)
 
     @property
     def acts(self) -> bool:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import Plan
+    from manyhands.optim.schedule import TrainingPlan
     from manyhands.tasks.sampler import Batch
     from manyhands.tasks.task import Task
 
@@ -200,7 +200,7 @@ class Strategy(Component):
         """The expected number of passes over all training data in one unit of the strategy."""
         return 1.0
 
-    def exchanges(self, plan: "Plan") -> Sequence[int] | None:
+    def exchanges(self, plan: "TrainingPlan") -> Sequence[int] | None:
         """The steps after which the workers communicate, counted from the start of the run; None: all of them.
 
         Within an epoch, a run is evaluated only then: in between, the mean of the workers would cost them nothing.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import Plan
+    from manyhands.optim.schedule import TrainingPlan
     from manyhands.tasks.sampler import Batch
 
 
@@ -73,7 +73,7 @@ class Periodic(Strategy):
     def joint_steps(self) -> bool:
         return self.period == 1
 
-    def exchanges(self, plan: "Plan") -> Sequence[int] | None:
+    def exchanges(self, plan: "TrainingPlan") -> Sequence[int] | None:
         period = plan.steps_per_epoch if self.period == "epoch" else self.period
         return range(period, plan.steps + 1, period)
 

@@ -10,7 +10,7 @@ from manyhands.utils.bounds import WithinOne
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import Plan
+    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("post-local-sgd")
@@ -42,7 +42,7 @@ class PostLocalSGD(Periodic):
                     # Compression must not add the errors of gradients to changes of the weights.
                     self.adopt(node, await self.average(node, stream="weights"))
 
-    def exchanges(self, plan: "Plan") -> Sequence[int] | None:
+    def exchanges(self, plan: "TrainingPlan") -> Sequence[int] | None:
         switch = round(self.switch * plan.steps)
         if self.period == "epoch":
             later = range(

@@ -12,9 +12,9 @@ from manyhands.report.page import write_page
 from manyhands.report.paper import SCREEN, WIDTH, Look, Picture, picture_of
 from manyhands.report.series import Bands
 from manyhands.runs import reading
-from manyhands.runs.briefing import Briefing
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
+from manyhands.runs.run_summary import RunSummary
 from manyhands.studies.grid import StudyPlan, title, with_seeds
 from manyhands.studies.search import search
 from manyhands.trainer.specification import Specification
@@ -175,10 +175,10 @@ def run_and_report(
     from manyhands.studies.tuning import tune
 
     networks = [parse_network(one) for one in study.networks]
-    briefing = Briefing(workers=False, rates=_shares_rate(study))
+    summary = RunSummary(workers=False, rates=_shares_rate(study))
 
     def run(plan: StudyPlan, folder: Path) -> None:
-        shown = partial(watching, scored_on=plan.scored_on, briefing=briefing)
+        shown = partial(watching, scored_on=plan.scored_on, summary=summary)
         run_study(
             plan,
             folder,

@@ -286,7 +286,7 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
     from manyhands.nodes.layout import Layout
     from manyhands.tasks.registry import outline_task
     from manyhands.tasks.shapes import without_weights
-    from manyhands.trainer.checks import check_division, check_task
+    from manyhands.trainer.checks import check_parallel_plan, check_task
     from manyhands.trainer.experiment import Experiment
 
     outline = outline_task(task)
@@ -297,7 +297,7 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
             experiment = Experiment(Specification(strategy=strategy), outline)
             check_task(experiment)
             strategy.check_model(layout)
-            check_division(experiment)
+            check_parallel_plan(experiment)
             suitable.append(strategy)
     return tuple(suitable)
 

@@ -9,7 +9,7 @@ from math import isfinite
 
 from manyhands.report.clients import counted
 from manyhands.report.numbers import count, measured, timed
-from manyhands.runs.briefing import Briefing
+from manyhands.runs.run_summary import RunSummary
 from manyhands.studies.bench.results import Progress
 from manyhands.studies.grid import ScoredOn
 from manyhands.trainer.callback import Callback, Row
@@ -93,12 +93,12 @@ class Forecast:
 class Watcher:
     """Shows a bar for each run under way. Several runs also share a bar, and each prints a line when it ends.
 
-    With a ``briefing``, the runs also say what they have understood.
+    With a ``summary``, the runs also say what they have understood.
     """
 
-    def __init__(self, runs: int, whole: Bar, scored_on: ScoredOn = "test", briefing: Briefing | None = None) -> None:
+    def __init__(self, runs: int, whole: Bar, scored_on: ScoredOn = "test", summary: RunSummary | None = None) -> None:
         self._runs, self._done, self._scored_on, self._forecast = runs, 0, scored_on, Forecast(runs)
-        self._briefing = briefing
+        self._summary = summary
         self._lines: list[Bar] = []
         self._warned: list[Specification] = []
         """settings whose warnings were shown; runs that differ only in the seed have the same ones"""
@@ -118,7 +118,7 @@ class Watcher:
                 specification.cluster.clock,
                 warns=warns,
                 scored_on=self._scored_on,
-                briefing=self._briefing,
+                summary=self._summary,
             )
             try:
                 with self._forecasting(observer, specification):
@@ -170,13 +170,13 @@ class _OfRun(RunBar):
     """A bar that also shows the time of its run, and keeps its outcome for the line at its end."""
 
     def __init__(
-        self, line: Bar, label: str, clock: str, warns: bool, scored_on: ScoredOn, briefing: Briefing | None
+        self, line: Bar, label: str, clock: str, warns: bool, scored_on: ScoredOn, summary: RunSummary | None
     ) -> None:
-        super().__init__(line, label, warns=warns, briefing=briefing)
+        super().__init__(line, label, warns=warns, summary=summary)
         self._scored_on, self._clock, self.outcome = scored_on, clock, ""
 
     def on_evaluation(self, row: Row) -> None:
-        skipped, headline = _skipped(row), self._headline
+        skipped, headline = _skipped(row), self._primary_metric
         score = row.get(headline.validation_key if self._scored_on == "validation" else headline.key)
         data = "test" if self._scored_on == "test" else "validation"
         self.outcome = f"{data} {headline.name} {measured(headline, score)}{skipped}"
@@ -196,10 +196,10 @@ def _skipped(row: Row) -> str:
 
 
 @contextmanager
-def watching(runs: int, scored_on: ScoredOn = "test", briefing: Briefing | None = None) -> Iterator[Watcher]:
+def watching(runs: int, scored_on: ScoredOn = "test", summary: RunSummary | None = None) -> Iterator[Watcher]:
     """Show the progress of this number of runs."""
     with terminal.bar("all", runs, "runs") if runs > 1 else nullcontext(Bar("", runs, "runs")) as whole:
-        yield Watcher(runs, whole, scored_on, briefing)
+        yield Watcher(runs, whole, scored_on, summary)
 
 
 @contextmanager

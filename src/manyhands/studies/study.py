@@ -23,7 +23,7 @@ from manyhands.tasks.registry import load_task, outline_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.source import fingerprint_of, own_changes
+from manyhands.trainer.fingerprint import fingerprint_of, own_changes
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.utils.errors import BusyError, RunError, UserError
 from manyhands.utils.system import terminal
@@ -57,7 +57,7 @@ def run_study(
     Several commands can do this at the same time, also on several machines that share the folder. Each computes runs on
     which no other command is working. If one is killed, the others take over its runs.
 
-    A run is known by its content: its specification, and its data and code (`manyhands.trainer.source`). Finished
+    A run is known by its content: its specification, and its data and code (`manyhands.trainer.fingerprint`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
     again if a fix of manyhands concerns it (`manyhands._compat.revisions`). Runs that no longer belong to the study
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.

@@ -7,7 +7,7 @@ from typing import Any, Self
 import numpy as np
 from torch.utils import data as torch_data
 
-from manyhands.tasks.sampler import Drawing
+from manyhands.tasks.sampler import SamplerConfig
 from manyhands.tasks.sources import Indices, digest_of
 from manyhands.utils.errors import UserError
 
@@ -96,13 +96,13 @@ class Loaders:
         """Whether they can belong to these samples."""
         return all(one is None or len(one) == len(samples) for one in (self.owners, self.chances))
 
-    def drawing(self, places: Indices) -> Drawing:
+    def sampler_config(self, places: Indices) -> SamplerConfig:
         """How a worker with these samples draws them."""
         own = self.select(places)
         counts = [len(places)] if own.owners is None else np.bincount(own.owners).tolist()
         held = [(loader, count) for loader, count in zip(self.each, counts, strict=False) if count]
         differ = any(loader.weighted or loader.draws != held[0][0].draws for loader, _ in held)
-        return Drawing(
+        return SamplerConfig(
             length=max(min(1, len(places)), round(sum(loader.draws * count for loader, count in held))),
             drops_last=any(loader.drops_last for loader, _ in held),
             batch_size=min((loader.batch_size or 1 for loader, _ in held), default=1),

@@ -88,7 +88,7 @@ class Traits:
     """how long it takes to read a training sample; no result depends on it"""
 
 
-class Moment(NamedTuple):
+class ForwardProgress(NamedTuple):
     """What a forward pass has done so far, for its whole batch."""
 
     number: int = 0
@@ -103,12 +103,12 @@ class Moment(NamedTuple):
     """numbers in the first tensor that a block gets or returns at this moment"""
 
 
-class Block(NamedTuple):
+class ProfiledBlock(NamedTuple):
     """A call of a member of an nn.Sequential, nn.ModuleList or nn.ModuleDict."""
 
     name: str
-    start: Moment
-    end: Moment
+    start: ForwardProgress
+    end: ForwardProgress
     inputs: Mapping[int, int]
     """the bytes of its inputs, by storage"""
 
@@ -124,11 +124,11 @@ class ForwardPass:
     samples: int
     cost: Cost
     """of one sample, until `outputs`"""
-    blocks: tuple[Block, ...] = ()
+    blocks: tuple[ProfiledBlock, ...] = ()
     """in the order in which they begin; they can be inside each other"""
-    outputs: Moment = field(default_factory=Moment)
+    outputs: ForwardProgress = field(default_factory=ForwardProgress)
     """when the model has returned; if it or a step computes the loss, that is the `end`"""
-    end: Moment = field(default_factory=Moment)
+    end: ForwardProgress = field(default_factory=ForwardProgress)
     """when the loss is known"""
     saved: tuple[tuple[int, int], ...] = ()
     """the storage and the bytes of each activation that is saved for the backward pass, in order, with repetitions"""
@@ -137,26 +137,26 @@ class ForwardPass:
     uncounted: str = ""
     """what the operations leave out, as a clause; empty if nothing is known to be missing"""
 
-    def calls(self, names: Collection[str]) -> list[Block]:
+    def calls(self, names: Collection[str]) -> list[ProfiledBlock]:
         """The calls of the blocks with these names, without those inside another one of them."""
-        outermost: list[Block] = []
+        outermost: list[ProfiledBlock] = []
         for block in self.blocks:
             is_nested = bool(outermost) and block.start.number < outermost[-1].end.number
             if block.name in names and not is_nested:
                 outermost.append(block)
         return outermost
 
-    def saved_between(self, start: Moment, end: Moment) -> dict[int, int]:
+    def saved_between(self, start: ForwardProgress, end: ForwardProgress) -> dict[int, int]:
         """The bytes of the activations that are saved in this time, by storage."""
         return dict(self.saved[start.saved : end.saved])
 
-    def saved_until(self, moment: Moment) -> int:
+    def saved_until(self, progress: ForwardProgress) -> int:
         """The bytes of all activations that are saved until then."""
-        return sum(dict(self.saved[: moment.saved]).values())
+        return sum(dict(self.saved[: progress.saved]).values())
 
 
 @dataclass(frozen=True, kw_only=True)
-class Passes:
+class ForwardPasses:
     """Forward passes of a few samples, from which those of any batch follow."""
 
     typical: ForwardPass
@@ -200,5 +200,5 @@ class Profile:
 
     state: State
     traits: Traits
-    passes: Passes
+    passes: ForwardPasses
     """in float32"""

@@ -79,7 +79,7 @@ def micro_sizes(samples: int, micro_batch: int | None) -> list[int]:
 
 
 @dataclass(frozen=True, eq=False, kw_only=True, slots=True)
-class Drawing:
+class SamplerConfig:
     """How a worker draws a pass over its samples."""
 
     length: int
@@ -110,7 +110,7 @@ class Drawing:
 
 
 class Sampler:
-    """An endless stream of a worker's samples: one random permutation after another, or what a `Drawing` says.
+    """An endless stream of a worker's samples: one random permutation after another, or what a `SamplerConfig` says.
 
     Permutation p depends only on (seed, rank, p), so the whole state is three integers.
     """
@@ -119,10 +119,10 @@ class Sampler:
     """what makes the worker's data, if they do not come from the training set"""
 
     def __init__(
-        self, samples: np.ndarray, batch_size: int, seed: int, rank: int, drawing: Drawing | None = None
+        self, samples: np.ndarray, batch_size: int, seed: int, rank: int, config: SamplerConfig | None = None
     ) -> None:
-        self.samples, self.drawing = samples, drawing or Drawing(length=len(samples))
-        self.length = self.drawing.kept or self.drawing.length
+        self.samples, self.config = samples, config or SamplerConfig(length=len(samples))
+        self.length = self.config.kept or self.config.length
         """of a pass in the stream, which cannot do without samples"""
         self.batch_size = min(batch_size, self.length)
         self.seed, self.rank = seed, rank
@@ -145,7 +145,7 @@ class Sampler:
 
     def one_pass(self) -> list[np.ndarray]:
         """A new permutation in batches, the last of which may be smaller."""
-        order = self._new_pass()[: self.drawing.kept]
+        order = self._new_pass()[: self.config.kept]
         batches = [order[start : start + self.batch_size] for start in range(0, len(order), self.batch_size)]
         self.drawn += len(batches)
         return batches
@@ -153,7 +153,7 @@ class Sampler:
     def whole(self) -> tuple[int, np.ndarray]:
         """The number of the next batch, and all samples in it."""
         number = self.drawn
-        self.drawn += ceil(self.drawing.length / self.batch_size)
+        self.drawn += ceil(self.config.length / self.batch_size)
         return number, self._new_pass()
 
     def _new_pass(self) -> np.ndarray:
@@ -161,7 +161,7 @@ class Sampler:
         return self._current_pass()
 
     def _current_pass(self) -> np.ndarray:
-        return self.drawing.order(self.samples, self.seed, self.rank, "order", self.passes)
+        return self.config.order(self.samples, self.seed, self.rank, "order", self.passes)
 
     def _take(self, count: int) -> np.ndarray:
         if self.offset >= self.length:

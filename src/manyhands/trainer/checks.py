@@ -2,11 +2,11 @@
 
 from torch import Tensor, nn
 
-from manyhands.learner.inspection.examination import try_model
+from manyhands.learner.inspection.profiling import try_model
 from manyhands.learner.known_layers import is_known, is_ordinary
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.loss import CrossEntropy
-from manyhands.learner.parallel.traced_division import TracedDivision
+from manyhands.learner.parallel.traced_plan import TracedParallelPlan
 from manyhands.learner.parallel.traced_stage import try_pipeline
 from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.nodes.faults import LabelFlip
@@ -93,7 +93,7 @@ def check_strategy(experiment: Experiment) -> None:
         raise UserError(
             f"{optimizer.name} needs {needs}, but each server has only a part of it: use --strategy.servers 1"
         )
-    check_division(experiment)
+    check_parallel_plan(experiment)
     check_loss_scaling(experiment)
     if spec.kernels in ("native", "winograd", "channels-last"):
         kernels_for(experiment)
@@ -170,37 +170,37 @@ def _check_messages(experiment: Experiment) -> None:
         )
 
 
-def check_division(experiment: Experiment) -> None:
+def check_parallel_plan(experiment: Experiment) -> None:
     """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
     spec, divided = experiment.specification, experiment.placement.divided
     if divided and divided.divided_axis == "pipeline":
         most = divided.micro_batches * experiment.placement.accumulated
         for parts in {min(samples, most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
-    if not (division := experiment.placement.division):
+    if not (parallel_plan := experiment.placement.parallel_plan):
         return
-    division.check(spec.chosen_optimizer, spec.strategy.compression)
+    parallel_plan.check(spec.chosen_optimizer, spec.strategy.compression)
     if divided and divided.micro_batches * experiment.placement.accumulated > spec.accumulate:
-        _check_micro_batches(division.skeleton)
-    traits, traced = experiment.task.traits, isinstance(division, TracedDivision)
-    if traits and (traits.touches_gradients or trainer_of(division.skeleton)):
+        _check_micro_batches(parallel_plan.skeleton)
+    traits, traced = experiment.task.traits, isinstance(parallel_plan, TracedParallelPlan)
+    if traits and (traits.touches_gradients or trainer_of(parallel_plan.skeleton)):
         what = "calls zero_grad or backward itself" if traits.touches_gradients else "is that of a LightningModule"
         raise UserError(f"the step of {experiment.task.name} {what}, so it needs the whole model: use all-reduce")
     if traits is None or (traits.known and not traced):
         return
     route = experiment.architecture.tracer.route
-    lost = [*route.assigned, *route.changed] if traced or division.shared_by > 1 else list(route.assigned)
+    lost = [*route.assigned, *route.changed] if traced or parallel_plan.shared_by > 1 else list(route.assigned)
     if lost:
         raise UserError(
             f"the model changes its parameter '{lost[0]}' itself, which workers that divide it would lose: "
             "use all-reduce"
         )
     if (
-        isinstance(division, TracedDivision)
-        and division.mesh.pipeline * division.chunks > 1
-        and not division.tracer.dry
+        isinstance(parallel_plan, TracedParallelPlan)
+        and parallel_plan.mesh.pipeline * parallel_plan.chunks > 1
+        and not parallel_plan.tracer.dry
     ):
-        try_pipeline(division, traits)
+        try_pipeline(parallel_plan, traits)
 
 
 def _check_micro_batches(model: nn.Module) -> None:

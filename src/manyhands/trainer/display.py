@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from math import nan
 
-from manyhands.runs.briefing import Briefing
+from manyhands.runs.run_summary import RunSummary
 from manyhands.trainer.callback import Callback, Row, RunProgress
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.measures import ACCURACY, headline_of
+from manyhands.utils.measures import ACCURACY, primary_metric_of
 from manyhands.utils.system import terminal
 from manyhands.utils.system.terminal import Bar
 
@@ -15,23 +15,23 @@ class SummaryCallback(Callback):
     """Prints the summary of a run: its model, data, optimizer and hardware."""
 
     def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
-        Briefing().tell(record)
+        RunSummary().tell(record)
 
 
 class RunBar(Callback):
     """Moves the bar of a run at each evaluation, and between evaluations as the training reports.
 
-    ``warns``: whether to print the run's warnings. With a ``briefing``, it also prints the summary of the run.
+    ``warns``: whether to print the run's warnings. With a ``summary``, it also prints the summary of the run.
     """
 
-    def __init__(self, line: Bar, label: str, *, warns: bool, briefing: Briefing | None) -> None:
-        self._line, self._label, self._warns, self._briefing = line, label, warns, briefing
-        self._headline, self.warned = ACCURACY, False
+    def __init__(self, line: Bar, label: str, *, warns: bool, summary: RunSummary | None) -> None:
+        self._line, self._label, self._warns, self._summary = line, label, warns, summary
+        self._primary_metric, self.warned = ACCURACY, False
         self.share: Callable[[], float] = lambda: nan
         """the fraction of the training that is done"""
 
     def on_start(self, record: Json, *, resumed: bool) -> None:
-        self._headline = headline_of(record)
+        self._primary_metric = primary_metric_of(record)
         if self._line.unit == "epochs" and (epochs := record.get("specification", {}).get("epochs")):
             self._line.move(total=epochs)  # the default for a table depends on its rows
         if not resumed:
@@ -45,13 +45,13 @@ class RunBar(Callback):
                 self._line.move(state=f"evaluating {now.tested:,} of {now.to_test:,}")
             return now.training
 
-        if self._briefing:
-            self._briefing.tell(record, self._label)
+        if self._summary:
+            self._summary.tell(record, self._label)
         self._line.follow(gauge)
         self.share = lambda: progress().training
 
     def on_evaluation(self, row: Row) -> None:
-        metric, state = self._headline, ""
+        metric, state = self._primary_metric, ""
         if (score := row.get(metric.key)) is not None:
             form = ".1%" if metric.share else ".4g"
             state = f"test {metric.name} {score:{form}}"

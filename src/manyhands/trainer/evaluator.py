@@ -17,7 +17,7 @@ from torch import Tensor
 
 from manyhands.learner.evaluation import ByClient, Evaluation
 from manyhands.learner.learner import Learner
-from manyhands.learner.tally import Tallies, whole_metrics
+from manyhands.learner.metric_state import MetricStates, whole_metrics
 from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.tasks.batches import is_flat
@@ -25,7 +25,7 @@ from manyhands.tasks.images import are_images, picture
 from manyhands.tasks.sources import Source
 from manyhands.trainer.callback import RunProgress
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.recorder import Clients, Model
+from manyhands.trainer.recorder import Clients, RecordedModel
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.system.tensors import evaluation_mode
 
@@ -122,13 +122,17 @@ class Evaluator:
         self, learner: Learner, weights: Tensor, data: Data, parts: Sequence[range], done: Callable[[range], None]
     ) -> Evaluation:
         task, found = self.runtime.task, []
-        tallies, clients = Tallies(task, learner.device), self.experiment.specification.size
+        metric_states, clients = MetricStates(task, learner.device), self.experiment.specification.size
         for part in parts:
             owners = self._owners[part.start : part.stop] if self.by_client and data == "test" else None
             samples, batch = self._samples(data).between(part.start, part.stop), task.batch_size_of(data)
-            found.append(learner.evaluate(weights, samples, owners, clients, part.start, batch=batch, tallies=tallies))
+            found.append(
+                learner.evaluate(
+                    weights, samples, owners, clients, part.start, batch=batch, metric_states=metric_states
+                )
+            )
             done(part)
-        return Evaluation.merge(found).finished(tallies)
+        return Evaluation.merge(found).finished(metric_states)
 
     def on_all(
         self, learner: Learner, weights: Tensor, data: Data, progress: Callable[[float], None] = lambda share: None
@@ -165,19 +169,21 @@ class Evaluator:
     ) -> Evaluation:
         """The evaluation of all samples of these clients, each with the weights of its client."""
         task, places = self.runtime.task, getattr(self.experiment.split, data)
-        tallies, tested = Tallies(task, self.runtime.device), [rank for rank in ranks if len(places[rank])]
+        metric_states, tested = MetricStates(task, self.runtime.device), [rank for rank in ranks if len(places[rank])]
 
         def evaluate(learner: Learner, rank: int) -> Evaluation:
             samples = self._samples(data).select(places[rank])
-            return learner.evaluate(weights_of(rank), samples, batch=task.batch_size_of(data), tallies=tallies)
+            return learner.evaluate(
+                weights_of(rank), samples, batch=task.batch_size_of(data), metric_states=metric_states
+            )
 
         jobs = [partial(evaluate, rank=rank) for rank in tested]
-        # Tallies take one client after the other.
+        # MetricStates take one client after the other.
         found = [compute([job])[0] for job in jobs] if whole_metrics(task) else compute(jobs)
         by_client = ByClient.gather(dict(zip(tested, found, strict=True)), len(places))
-        return replace(Evaluation.merge(found).finished(tallies), by_client=by_client)
+        return replace(Evaluation.merge(found).finished(metric_states), by_client=by_client)
 
-    def of_model(self, model: Model, initial: Tensor, compute: Compute) -> Evaluation:
+    def of_model(self, model: RecordedModel, initial: Tensor, compute: Compute) -> Evaluation:
         """Its evaluation on the test and validation data. ``initial``: the weights with which the run began."""
         if self.personal is None:
             return Evaluation.merge(compute(self.on_test_set(model.weights)))
@@ -257,8 +263,10 @@ class Evaluator:
     def at_site(self, learner: Learner, weights: Tensor, data: Data, rank: int) -> Evaluation:
         """The evaluation of a site's samples, whose outputs may not leave it. What they do not define is NaN."""
         task, samples = self.runtime.task, self._samples(data).select(getattr(self.experiment.split, data)[rank])
-        tallies = Tallies(task, learner.device, of_site=True)
-        return learner.evaluate(weights, samples, batch=task.batch_size_of(data), tallies=tallies).finished(tallies)
+        metric_states = MetricStates(task, learner.device, of_site=True)
+        return learner.evaluate(weights, samples, batch=task.batch_size_of(data), metric_states=metric_states).finished(
+            metric_states
+        )
 
     def sum_up(
         self, on_test_set: Sequence[Evaluation], at_clients: Mapping[int, AtClient]

@@ -20,12 +20,12 @@ from manyhands.nodes.calls import Call
 from manyhands.nodes.faults import Fault, by_rank
 from manyhands.nodes.layout import Layout
 from manyhands.optim.optimizers import FromTask, Optimizer
-from manyhands.optim.schedule import Plan, lr_scale
-from manyhands.tasks.sampler import Drawing, micro_sizes
+from manyhands.optim.schedule import TrainingPlan, lr_scale
+from manyhands.tasks.sampler import SamplerConfig, micro_sizes
 from manyhands.tasks.task import Task
-from manyhands.trainer.beginning import Beginning
 from manyhands.trainer.cluster import Sites
-from manyhands.trainer.members import Members
+from manyhands.trainer.membership import Membership
+from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.placement import Architecture, Placement, holds_shares, place_model
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, split_data
@@ -39,11 +39,11 @@ class Experiment:
     task: Task
     _: KW_ONLY
     membership: Mapping[str, Any] = field(default_factory=dict)
-    """who has crashed so far, see `Members.state`"""
+    """who has crashed so far, see `Membership.state`"""
     one_block: InitVar[bool] = False
-    """sets `Beginning.one_block`"""
-    beginning: Beginning = field(default_factory=Beginning)
-    """the overrides that `begun_with` has applied"""
+    """sets `ResumeOverrides.one_block`"""
+    beginning: ResumeOverrides = field(default_factory=ResumeOverrides)
+    """the overrides that `with_overrides` has applied"""
 
     is_dry_run: ClassVar[bool] = False
     """whether it only predicts times and bytes, so that its model and samples need no values"""
@@ -56,11 +56,11 @@ class Experiment:
         """Another process finds out the rest by itself."""
         return {given.name: getattr(self, given.name) for given in fields(self)}
 
-    def begun_with(self, beginning: Beginning) -> Self:
+    def with_overrides(self, overrides: ResumeOverrides) -> Self:
         """The experiment with the overrides of a run that has begun."""
-        if beginning == self.beginning:
+        if overrides == self.beginning:
             return self
-        return replace(self, task=beginning.applied_to(self.task), beginning=beginning)
+        return replace(self, task=overrides.applied_to(self.task), beginning=overrides)
 
     # ---- the data and the model
 
@@ -105,9 +105,11 @@ class Experiment:
     # ---- who takes part
 
     @cached_property
-    def members(self) -> Members:
+    def members(self) -> Membership:
         """Who takes part, and when that changes. This is the one thing here that a cluster changes during a run."""
-        return Members.of(self.specification, self.plan.steps_per_epoch, self.split.sizes, self.mesh, self.membership)
+        return Membership.of(
+            self.specification, self.plan.steps_per_epoch, self.split.sizes, self.mesh, self.membership
+        )
 
     @property
     def workers(self) -> Ranks:
@@ -153,35 +155,36 @@ class Experiment:
     # ---- steps and their batches
 
     @cached_property
-    def drawings(self) -> list[Drawing]:
+    def sampler_configs(self) -> list[SamplerConfig]:
         """How each worker draws its samples. The loaders of other sites are unknown."""
         spec, loader, split = self.specification, self.task.loader, self.split
         batch_size = spec.batch_size * self.draws_for
         plain = {
-            size: Drawing(length=size, drops_last=spec.drop_last, batch_size=batch_size) for size in {*split.sizes}
+            size: SamplerConfig(length=size, drops_last=spec.drop_last, batch_size=batch_size)
+            for size in {*split.sizes}
         }
-        drawings = [plain[size] for size in split.sizes]
+        sampler_configs = [plain[size] for size in split.sizes]
         is_small = max(split.sizes) < batch_size and spec.size > 1
         for rank, places in enumerate(split.train):
             if loader and len(places):
-                drawing = loader.drawing(places)
+                config = loader.sampler_config(places)
                 # A worker keeps its only batch if it is the run's batch size or many workers that make it too small.
-                keeps_only_batch = drawing.length < batch_size and (is_small or drawing.kept)
-                drops_last = spec.drop_last or (drawing.drops_last and not keeps_only_batch)
-                drawings[rank] = replace(drawing, drops_last=drops_last, batch_size=batch_size)
-        return drawings
+                keeps_only_batch = config.length < batch_size and (is_small or config.kept)
+                drops_last = spec.drop_last or (config.drops_last and not keeps_only_batch)
+                sampler_configs[rank] = replace(config, drops_last=drops_last, batch_size=batch_size)
+        return sampler_configs
 
     @property
     def _epoch_samples(self) -> int:
         """What all workers draw in an epoch. Sites must agree on it, so their loaders have no say."""
         spec, samples, drops = self.specification, self.samples, self.specification.drop_last
         if self.task.loader and not isinstance(spec.cluster, Sites):
-            drawing = self.task.loader.drawing(np.arange(samples))
-            samples, drops = drawing.length, drops or drawing.drops_last
+            config = self.task.loader.sampler_config(np.arange(samples))
+            samples, drops = config.length, drops or config.drops_last
         return spec.in_full_batches(samples, self.draws_for) if drops else samples
 
     @cached_property
-    def plan(self) -> Plan:
+    def plan(self) -> TrainingPlan:
         spec = self.specification
         counts_epochs, holders = spec.strategy.unit == "epoch", self.mesh.holders
         joint_workers = spec.strategy.cohort_size(spec.size) if spec.strategy.joint_steps else holders
@@ -194,7 +197,7 @@ class Experiment:
             # In an epoch, each copy of the model takes ceil(samples / copies), as with torch's DistributedSampler.
             left = ceil(samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
             last_batch = left * self.draws_for // holders
-        return Plan(
+        return TrainingPlan(
             total=spec.total,
             steps_per_epoch=steps,
             lr=spec.chosen_lr * scale,
@@ -215,7 +218,7 @@ class Experiment:
             return self.plan.steps_per_epoch
         if not strategy.steps_locally:
             return 1
-        batches = ceil(max(drawing.kept for drawing in self.drawings) / spec.samples_per_step)
+        batches = ceil(max(config.kept for config in self.sampler_configs) / spec.samples_per_step)
         return getattr(strategy, "local_steps", 0) or getattr(strategy, "local_epochs", 1) * batches
 
     @property
@@ -238,8 +241,8 @@ class Experiment:
             whole.append(self.plan.last_batch or 1)
         elif not getattr(spec.strategy, "local_steps", 0):  # a client goes through all its samples
             steps_locally = spec.strategy.steps_locally
-            return {drawing.kept if steps_locally else drawing.length for drawing in self.drawings} - {0}
-        available = {drawing.kept or drawing.length for drawing in self.drawings if drawing.length}
+            return {config.kept if steps_locally else config.length for config in self.sampler_configs} - {0}
+        available = {config.kept or config.length for config in self.sampler_configs if config.length}
         return {min(size, samples) for size in whole for samples in available}
 
     @property

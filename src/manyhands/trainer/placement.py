@@ -7,13 +7,13 @@ from math import ceil
 from torch import nn
 
 from manyhands.learner.inspection import models
-from manyhands.learner.inspection.examination import passes_of, profile_of
+from manyhands.learner.inspection.profiling import passes_of, profile_of
 from manyhands.learner.loss import CrossEntropy, OwnLoss
 from manyhands.learner.mesh import Mesh
-from manyhands.learner.parallel.division import Division, example_for, weighted_blocks, why_blocks_fail, why_no_chain
+from manyhands.learner.parallel.plan import ParallelPlan, example_for, weighted_blocks, why_blocks_fail, why_no_chain
 from manyhands.learner.parallel.recomputation import Recomputation
 from manyhands.learner.parallel.splitting import Splitting, divides_positions, ends_of
-from manyhands.learner.parallel.traced_division import TracedDivision, Tracer
+from manyhands.learner.parallel.traced_plan import TracedParallelPlan, Tracer
 from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.step import TaskStep
 from manyhands.strategies.base import DividedModel
@@ -21,7 +21,7 @@ from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.next_token import next_character
-from manyhands.tasks.profile import Passes
+from manyhands.tasks.profile import ForwardPasses
 from manyhands.tasks.shapes import blocks_of
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes
@@ -53,7 +53,7 @@ class Architecture:
     """in which a dry run counts the bytes of a traced model, or of recomputed blocks"""
     pages: bool = False
     """whether its models are `paged`"""
-    _passes: dict[Precision, Passes] = field(default_factory=dict, init=False)
+    _passes: dict[Precision, ForwardPasses] = field(default_factory=dict, init=False)
     _recomputations: dict[tuple[Precision, bool], Recomputation] = field(default_factory=dict, init=False)
 
     @cached_property
@@ -68,7 +68,7 @@ class Architecture:
         with paged(self.pages):
             return models.skeleton(self.task)
 
-    def passes(self, precision: Precision = FP32) -> Passes:
+    def passes(self, precision: Precision = FP32) -> ForwardPasses:
         """The operations and saved activations of its blocks. The profile has them for float32."""
         if precision not in self._passes:
             is_usual = precision.name == "fp32"
@@ -123,7 +123,7 @@ class Placement:
     """the parts of a step that a copy of the model computes in turn, each in the micro-batches of `divided`"""
     by_block: bool = False
     one_at_a_time: bool = False
-    """see `Division`"""
+    """see `ParallelPlan`"""
     recompute: bool = False
     sequence_parallel: bool = False
 
@@ -137,13 +137,13 @@ class Placement:
         return recomputation if recomputation.blocks else None
 
     @cached_property
-    def division(self) -> Division | None:
+    def parallel_plan(self) -> ParallelPlan | None:
         """The layers of each worker; None if each has all of them. Raises UserError if the model cannot be divided."""
         if self.divided is None:
             return None
         model, mesh, chunks = self.architecture, self.mesh, self.divided.schedule.chunks
         if not model.no_chain:
-            return Division(
+            return ParallelPlan(
                 model.recomputing_skeleton if self.recomputation() else model.skeleton,
                 model.passes().typical,
                 mesh,
@@ -157,7 +157,7 @@ class Placement:
             raise UserError(
                 f"workers can only split the layers of an nn.Sequential, but {model.no_chain}: use zero or pipeline"
             )
-        return TracedDivision(
+        return TracedParallelPlan(
             model.tracer, mesh, chunks=chunks, shared_by=self.shared_by, one_at_a_time=self.one_at_a_time
         )
 

@@ -12,9 +12,9 @@ from torch import Tensor
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
-from manyhands.learner.inspection.adoption import Adopted, adopt, made_once
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.model_factory import ModelFactory, made_once, model_factory_of
 from manyhands.learner.inspection.models import structure
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.parallel.recomputation import blocks_to_recompute
 from manyhands.learner.reader import holds_open_files
 from manyhands.nodes.faults import Crash, LabelFlip
@@ -28,7 +28,7 @@ from manyhands.tasks.registry import load_task
 from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Metric, Task, learning_by
-from manyhands.trainer import checks, fidelity
+from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.placement import holds_shares
@@ -71,11 +71,11 @@ def prepare_as(
     task = _with_data(task, specification)
     if backend.starts_processes:
         task = _for_other_processes(task)
-    fidelity.check_own_update(specification, task)
-    fidelity.check_loss_mean(specification)
+    equivalence_checks.check_own_update(specification, task)
+    equivalence_checks.check_loss_mean(specification)
 
     with paged(holds_shares(specification) and not kind.is_dry_run):
-        task = _examined(adopt(task), specification, predicts=kind.is_dry_run)
+        task = _profiled(model_factory_of(task), specification, predicts=kind.is_dry_run)
         experiment = _checked(kind, specification, task, trains)
     backend.check(experiment)
     if specification.device != "auto":
@@ -103,24 +103,24 @@ class Preparations:
             return prepare_as(kind, run, self._task, None)
         data = run.samples, run.test_samples, run.validation, run.partition.assigning.by_class
         key = (*data, run.batch_size, run.lora, run.pretrained, run.loss_mean)
-        fidelity.check_own_update(run, self._task)
-        fidelity.check_loss_mean(run)
+        equivalence_checks.check_own_update(run, self._task)
+        equivalence_checks.check_loss_mean(run)
         if key not in self._known or self._known[key][1] not in (None, run.seed):
-            adopted = adopt(_with_data(self._task, run))
-            only_seed = run.seed if adopted.loads else None
-            self._known[key] = _examined(adopted, run, predicts=False), only_seed
+            factory = model_factory_of(_with_data(self._task, run))
+            only_seed = run.seed if factory.loads else None
+            self._known[key] = _profiled(factory, run, predicts=False), only_seed
         experiment = _checked(kind, run, self._known[key][0], trains=True)
         backend_of(run.cluster).check(experiment)
         return experiment
 
 
-def _examined(adopted: Adopted, specification: Specification, *, predicts: bool) -> Task:
+def _profiled(factory: ModelFactory, specification: Specification, *, predicts: bool) -> Task:
     """The task with what its model shows. `Preparations` lists the options on which that depends."""
-    task = examine(
-        with_trained_model(adopted, specification), adopted, batch_size=specification.batch_size, predicts=predicts
+    task = profile_task(
+        with_trained_model(factory, specification), factory, batch_size=specification.batch_size, predicts=predicts
     )
-    task = with_classes_of_data(task, specification, adopted.task.classes)
-    return fidelity.with_loss_weights(task) if specification.loss_mean == "global" else task
+    task = with_classes_of_data(task, specification, factory.task.classes)
+    return equivalence_checks.with_loss_weights(task) if specification.loss_mean == "global" else task
 
 
 def _checked(kind: type[AnyExperiment], specification: Specification, task: Task, trains: bool) -> AnyExperiment:
@@ -132,8 +132,8 @@ def _checked(kind: type[AnyExperiment], specification: Specification, task: Task
     experiment = kind(specification, task)
     checks.check_task(experiment)
     members = experiment.members  # they need the split of the samples, whose errors come first
-    fidelity.check_drawing(experiment)
-    fidelity.check_synced_norms(experiment)
+    equivalence_checks.check_sampling(experiment)
+    equivalence_checks.check_synced_norms(experiment)
     checks.check_strategy(experiment)
     members.check()
     if trains and not experiment.synced_norms:
@@ -171,14 +171,14 @@ def _for_other_processes(task: Task) -> Task:
     return task.without_open_files(partial(holds_open_files, when_sent=True))
 
 
-def with_trained_model(adopted: Adopted, specification: Specification) -> Task:
+def with_trained_model(factory: ModelFactory, specification: Specification) -> Task:
     """The task with the model that the run trains: pretrained or with LoRA adapters, if the run asks for that."""
-    task = adopted.task
+    task = factory.task
     if specification.pretrained:
-        task = _pretrained(adopted, RunFolder(Path(specification.pretrained)))
+        task = _pretrained(factory, RunFolder(Path(specification.pretrained)))
     if specification.lora:
         task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
-    return made_once(task, specification.seed) if adopted.loads else task
+    return made_once(task, specification.seed) if factory.loads else task
 
 
 def with_task_defaults(specification: Specification, task: Task) -> Specification:
@@ -222,14 +222,14 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"
 
 
-def _pretrained(adopted: Adopted, run: RunFolder) -> Task:
+def _pretrained(factory: ModelFactory, run: RunFolder) -> Task:
     """The task with a model that starts with the final weights of a run."""
-    record, task, state = run.read_run(), adopted.task, run.read_model()
+    record, task, state = run.read_run(), factory.task, run.read_model()
     if has_own_models(record):
         task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
 
     check_pretrained(run.path, task)
-    expected = adopted.outline.state_dict(keep_vars=True)
+    expected = factory.outline.state_dict(keep_vars=True)
     if expected.keys() != state.keys() or any(
         not is_lazy(tensor) and tensor.shape != state[name].shape for name, tensor in expected.items()
     ):

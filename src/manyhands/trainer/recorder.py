@@ -11,7 +11,7 @@ from torch import Tensor
 
 from manyhands.learner.evaluation import Evaluation
 from manyhands.nodes.ledger import Ledger, NodeAccount
-from manyhands.nodes.trace import Trace, encode
+from manyhands.nodes.trace import NodeTrace, encode
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
 from manyhands.runs.format import EarlyRow, OrderRow
 from manyhands.runs.statistics import spread, worst_decile
@@ -20,9 +20,9 @@ from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
-from manyhands.utils.measures import ACCURACY, LOSS, Measure, headline_of
+from manyhands.utils.measures import ACCURACY, LOSS, Measure, primary_metric_of
 from manyhands.utils.system import terminal
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 
 DIGITS = 5
 """decimal places in ``clients.jsonl`` and ``workers.jsonl``, which can be large"""
@@ -31,7 +31,7 @@ BEST, BEST_PERSONAL = "best/weights", "best/personal/"
 """in a checkpoint: the weights that ``--keep best`` would save; those of a client end with its rank"""
 
 
-class Model(NamedTuple):
+class RecordedModel(NamedTuple):
     """What a run evaluates and saves."""
 
     weights: Tensor
@@ -115,10 +115,10 @@ class Recorder:
     best: Tensor | None = None
     """with ``--keep best``: the weights with the best validation so far"""
     best_personal: Mapping[int, Tensor] = field(default_factory=dict)
-    """and `Model.personal` at that time"""
+    """and `RecordedModel.personal` at that time"""
     _validated: list[Row] = field(default_factory=list)
     """the rows after the first epoch or round, if there are validation data"""
-    _headline: Measure = ACCURACY
+    _primary_metric: Measure = ACCURACY
 
     def go_on_from(self, checkpoint: Checkpoint) -> None:
         """Remove the rows that were written after the checkpoint."""
@@ -132,7 +132,7 @@ class Recorder:
         keys = [key for key in checkpoint.tensors if key.startswith(BEST_PERSONAL)]
         self.best_personal = {int(key.removeprefix(BEST_PERSONAL)): checkpoint.tensors[key] for key in keys}
         self._validated = [row for row in self.folder.read_history() if row["completed"] and "validation_loss" in row]
-        self._headline = headline_of(self.folder.read_run())
+        self._primary_metric = primary_metric_of(self.folder.read_run())
 
     def saved(self) -> dict[str, Tensor]:
         """What a checkpoint must have of the recorder."""
@@ -141,12 +141,12 @@ class Recorder:
 
     def scores(self, mode: str) -> list[float]:
         """The result of each validation: with ``min`` the loss, with ``max`` the first metric; otherwise nothing."""
-        key = {"min": LOSS, "max": self._headline}[mode].validation_key if mode else ""
+        key = {"min": LOSS, "max": self._primary_metric}[mode].validation_key if mode else ""
         return [nan if row.get(key) is None else row[key] for row in self._validated] if mode else []
 
     def _best_row(self) -> Row:
         """The first of those with the best validation. As long as the metric has had no value, the last one."""
-        key, sign = self._headline.validation_key, 1 if self._headline.higher_is_better else -1
+        key, sign = self._primary_metric.validation_key, 1 if self._primary_metric.higher_is_better else -1
         rows = [row for row in self._validated if row.get(key) is not None]
         return max(rows, key=lambda row: sign * row[key], default=self._validated[-1])
 
@@ -156,7 +156,7 @@ class Recorder:
         evaluation: Evaluation,
         nodes: Sequence[NodeAccount],
         *,
-        model: Model | None = None,
+        model: RecordedModel | None = None,
         seconds: float,
         consensus: float,
         clients: Clients | None = None,
@@ -196,7 +196,7 @@ class Recorder:
             "bytes": sum(node.ledger.bytes_sent for node in nodes),
         }
         if validation := evaluation.validation:
-            self._headline = validation.metrics[0]
+            self._primary_metric = validation.metrics[0]
             if completed:
                 self._validated.append(row)
             if completed and self.specification.keep == "best" and model and self._best_row() is row:
@@ -270,8 +270,10 @@ class Recorder:
         if self.specification.until is not None:
             self.folder.update_run(reached=self._reached(evaluation))
         selects = self.specification.patience or self.specification.keep == "best"
-        if selects and self._validated and self._best_row().get(self._headline.validation_key) is None:
-            self.warn(f"'{self._headline.name}' never had a value on the validation data, so it has selected nothing")
+        if selects and self._validated and self._best_row().get(self._primary_metric.validation_key) is None:
+            self.warn(
+                f"'{self._primary_metric.name}' never had a value on the validation data, so it has selected nothing"
+            )
         elif self.best is not None:
             self.folder.update_run(kept=self._best_row()["completed"])
         self.folder.write_json("evaluation.json", evaluation.to_json() | ({"confused": confused} if confused else {}))
@@ -283,7 +285,7 @@ class Recorder:
 
 
 def _copied(weights: Tensor) -> Tensor:
-    rest()  # the weights of all clients may not fit into memory
+    release_pages()  # the weights of all clients may not fit into memory
     return weights.to("cpu", copy=True)
 
 
@@ -338,6 +340,6 @@ def write_ledger(folder: RunFolder, ledgers: Mapping[int, Ledger], clock: str, w
     folder.write_bytes("ledger.json", f'{head[:-1]}, "nodes": [\n{lines}\n]}}\n'.encode())
 
 
-def write_trace(folder: RunFolder, traces: Mapping[int, Trace], clock: str, workers: int) -> None:
+def write_trace(folder: RunFolder, traces: Mapping[int, NodeTrace], clock: str, workers: int) -> None:
     """Write ``trace.json``; nodes with ranks from ``workers`` on are servers."""
     folder.write_bytes("trace.json", encode(traces, workers, clock=clock))

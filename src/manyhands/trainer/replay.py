@@ -16,7 +16,7 @@ from manyhands.strategies.federated import Federated
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated, Sites
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.members import as_happened
+from manyhands.trainer.membership import as_happened
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.run_record import command_for, stored_specification

@@ -13,21 +13,21 @@ from manyhands.learner.learner import Learner
 from manyhands.learner.loss import OwnLoss, loss_of
 from manyhands.learner.mesh import Ranks
 from manyhands.learner.own_update import UpdatingLearner
-from manyhands.learner.parallel.division import Division
-from manyhands.learner.parallel.hollow import Hollow
+from manyhands.learner.parallel.empty_weights import EmptyWeights
 from manyhands.learner.parallel.paged_learner import PagedLearner
+from manyhands.learner.parallel.plan import ParallelPlan
 from manyhands.learner.parallel.recomputation import Recomputation
 from manyhands.learner.parallel.stage import Stage
 from manyhands.learner.parallel.synced_gradient import PausingLearner, SyncedGradient
-from manyhands.learner.parallel.traced_division import TracedDivision
+from manyhands.learner.parallel.traced_plan import TracedParallelPlan
 from manyhands.learner.parallel.traced_stage import PipelineStage, ZeroStage
 from manyhands.learner.private_learner import PrivateLearner
-from manyhands.learner.reader import Reader, holds_open_files
+from manyhands.learner.reader import BatchReader, holds_open_files
 from manyhands.learner.step import TaskStep
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
-from manyhands.nodes.trace import Trace, limit_for
+from manyhands.nodes.trace import NodeTrace, limit_for
 from manyhands.optim.optimizers import decay_mask
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
@@ -42,7 +42,7 @@ from manyhands.utils.system import terminal
 from manyhands.utils.system.cores import available_cores
 from manyhands.utils.system.forks import can_fork
 from manyhands.utils.system.paging import paged, windows
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 
 N = TypeVar("N", bound=Node)
 L = TypeVar("L", bound=Learner)
@@ -154,7 +154,7 @@ class Runtime:
             return min(torch.get_num_threads() - 1, MOST_READERS)
         return 0
 
-    def make_reader(self, workers: int) -> Reader | None:
+    def make_reader(self, workers: int) -> BatchReader | None:
         """What reads ahead for this number of workers in this process; None if nothing does. Close it at the end."""
         spec, placement = self.experiment.specification, self.experiment.placement
         if not self.reads_ahead or (placement.divided and spec.cluster.clock == "simulated"):
@@ -162,14 +162,16 @@ class Runtime:
         processes = self._readers or max(1, min(workers, available_cores() // 2))
         parts = placement.accumulated * placement.divided.micro_batches if placement.divided else spec.accumulate
         batches_per_worker = 1 + max(1, self._readers)  # the present one, and those that are read ahead
-        return Reader(self.task.train, processes, most=batches_per_worker * min(workers, 64) * parts + 2)
+        return BatchReader(self.task.train, processes, most=batches_per_worker * min(workers, 64) * parts + 2)
 
     # ---- nodes
 
     @cached_property
     def activations(self) -> int:
         """The bytes that a worker with the whole model keeps from a forward pass for the backward pass."""
-        return 0 if self.experiment.placement.division else self.experiment.activation_bytes(self.hardware.precision)
+        return (
+            0 if self.experiment.placement.parallel_plan else self.experiment.activation_bytes(self.hardware.precision)
+        )
 
     @overload
     def make_nodes(self, learner: Learner) -> Callable[[int], Node]: ...
@@ -199,7 +201,7 @@ class Runtime:
                 keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
                 reads_ahead=max(1, self._readers) if learner.loader.reader else 0,
                 activations=self.activations if is_worker else 0,
-                account=NodeAccount(trace=Trace(limit_for(spec.nodes))),
+                account=NodeAccount(trace=NodeTrace(limit_for(spec.nodes))),
             )
             if experiment.synced_norms:
                 make_learner = partial(self._learner, PausingLearner)
@@ -253,30 +255,39 @@ class Runtime:
         """If the model is divided, give a node its part, and the groups of workers that it exchanges tensors with."""
         experiment = self.experiment
         divided = experiment.placement.divided
-        if not (divided and (division := experiment.placement.division)):
+        if not (divided and (parallel_plan := experiment.placement.parallel_plan)):
             return
         node.groups = dict(experiment.mesh.groups_of(node.rank))
-        if division.shared_by > 1:
+        if parallel_plan.shared_by > 1:
             node.groups["model"] = experiment.workers
         node.part_gradient = partial(divided.gradient, node)
-        node.ties = division.ties(node.rank)
+        node.ties = parallel_plan.ties(node.rank)
         node.recomputed_bytes = self.recomputation.largest if self.recomputation else 0
-        node.hold(*self._part(node, learner, division))
+        node.hold(*self._part(node, learner, parallel_plan))
 
-    def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
+    def _part(self, node: Node, learner: Learner, parallel_plan: ParallelPlan) -> tuple[Stage, Tensor]:
         """A node's part of the model, and the weights with which it begins."""
         is_paged = isinstance(learner, PagedLearner)
-        borrows = isinstance(division, TracedDivision) and not is_paged
-        hollow = Hollow(learner.module, self.device, shards_frozen=division.one_at_a_time, borrows_frozen=borrows)
+        borrows = isinstance(parallel_plan, TracedParallelPlan) and not is_paged
+        empty_weights = EmptyWeights(
+            learner.module, self.device, shards_frozen=parallel_plan.one_at_a_time, borrows_frozen=borrows
+        )
         learner.bind(learner.initial_weights)
         with paged(is_paged):
-            chunks, places = division.part(learner.module, node.rank, hollow), division.places(node.rank)
+            chunks, places = (
+                parallel_plan.part(learner.module, node.rank, empty_weights),
+                parallel_plan.places(node.rank),
+            )
         divided = self.experiment.placement.divided
         make_stage: Callable[..., Stage] = Stage
-        if isinstance(division, TracedDivision):
+        if isinstance(parallel_plan, TracedParallelPlan):
             load = partial(learner.loader.inputs, rank=node.place)
-            make_stage = partial(ZeroStage if division.pauses else PipelineStage, load=load)
-        step = TaskStep(learner.task, OwnLoss(next_token_of_shares)) if division.splitting.vocabulary else learner.step
+            make_stage = partial(ZeroStage if parallel_plan.pauses else PipelineStage, load=load)
+        step = (
+            TaskStep(learner.task, OwnLoss(next_token_of_shares))
+            if parallel_plan.splitting.vocabulary
+            else learner.step
+        )
         stage = make_stage(
             chunks,
             self.hardware.precision,
@@ -286,13 +297,13 @@ class Runtime:
             model=learner.module,
             place=node.groups["pipeline"].index(node.rank),
             late=bool(divided and divided.schedule.splits_backward),
-            sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
-            one_at_a_time=division.one_at_a_time,
+            sharing=(node.place, len(node.workers)) if parallel_plan.shared_by > 1 else (0, 1),
+            one_at_a_time=parallel_plan.one_at_a_time,
         )
-        stage.frozen.keep(hollow.frozen)
+        stage.frozen.keep(empty_weights.frozen)
         if node.optimizer.needs_decay_mask:
             node.decay_mask = stage.decay_mask()
-        if node.optimizer.clip_norm and (counted := division.counted(node.rank)) is not None:
+        if node.optimizer.clip_norm and (counted := parallel_plan.counted(node.rank)) is not None:
             node.counted = counted.to(self.device)
         return stage, places.take(learner.initial_weights, self.device)
 
@@ -305,8 +316,8 @@ class Runtime:
         size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
         if self.experiment.task.acting:
             return TurnSampler(samples, self.experiment.task.acting.actor(size, spec.seed, place))
-        drawing = self.experiment.drawings[rank]
-        return Sampler(samples, drawing.batch_size * spec.accumulate, spec.seed, place, drawing)
+        config = self.experiment.sampler_configs[rank]
+        return Sampler(samples, config.batch_size * spec.accumulate, spec.seed, place, config)
 
     def _shard(self, rank: int, layout: Layout) -> slice:
         """The parameters that a node is responsible for: all of them, unless several servers share them."""
@@ -322,8 +333,8 @@ class Runtime:
 
         Servers do not share batch statistics; the first server adds them.
         """
-        if division := self.experiment.placement.division:
-            return division.contribution(node.rank, node.weights)
+        if parallel_plan := self.experiment.placement.parallel_plan:
+            return parallel_plan.contribution(node.rank, node.weights)
         if not self.experiment.specification.strategy.sharded:
             return node.weights / len(node.coordinators)
         part = torch.zeros_like(node.weights)
@@ -336,15 +347,15 @@ class Runtime:
         """The run's weights, if all coordinators are in this process."""
         weights = self.contribution(coordinators[0])
         for node in coordinators[1:]:
-            rest()
+            release_pages()
             weights += self.contribution(node)
         return weights
 
     def squared_distance(self, node: Node, weights: Tensor) -> float:
         """Squared distance of a coordinator's weights from the run's; zero for servers that share the parameters."""
-        rest()
-        if division := self.experiment.placement.division:
-            return division.squared_distance(node.rank, node.weights, weights)
+        release_pages()
+        if parallel_plan := self.experiment.placement.parallel_plan:
+            return parallel_plan.squared_distance(node.rank, node.weights, weights)
         if self.experiment.specification.strategy.sharded:
             return 0.0
         return sum(float((piece - mean).square_().sum()) for piece, mean in windows(node.weights, weights))

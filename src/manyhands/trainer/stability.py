@@ -65,7 +65,7 @@ def warnings(runtime: "Runtime") -> list[str]:
     The curvature is estimated only where it is needed: for SGD without clipping, if gradients are old, or if the
     learning rate is scaled up without a warm-up. The lines of `fidelity.warnings` follow.
     """
-    from manyhands.trainer import fidelity  # with torch
+    from manyhands.trainer import equivalence_checks as equivalence_checks  # with torch
     from manyhands.utils.system import paging
 
     experiment = runtime.experiment
@@ -87,7 +87,7 @@ def warnings(runtime: "Runtime") -> list[str]:
             old = f" for gradients that are {delay:g} updates old" if delay else ""
             scaled = f" with --lr-scaling {specification.lr_scaling}" if rate > lr else ""
             found.append(_warning("--lr", lr, lr / times, old + scaled))
-    return found + fidelity.warnings(runtime)
+    return found + equivalence_checks.warnings(runtime)
 
 
 def _warning(flag: str, value: float, limit: float, reason: str = "") -> str:

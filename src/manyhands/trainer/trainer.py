@@ -8,21 +8,21 @@ from dataclasses import replace
 from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
-from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import RunFolder, Stage, new_run_path, require_task
 from manyhands.runs.reading import RunPath
+from manyhands.runs.run_summary import RunSummary
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
-from manyhands.trainer.beginning import Beginning
 from manyhands.trainer.callback import Observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.fingerprint import fingerprint_of, own_changes
+from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.run_record import changed_options, describe_run, with_chosen_hardware
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.source import fingerprint_of, own_changes
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
 from manyhands.trainer.writer import Run
@@ -204,7 +204,7 @@ class Trainer:
             if self._shows_bar:
                 strategy = experiment.specification.strategy
                 with terminal.bar(strategy.name, experiment.specification.total, f"{strategy.unit}s") as line:
-                    yield RunBar(line, strategy.name, warns=True, briefing=Briefing())
+                    yield RunBar(line, strategy.name, warns=True, summary=RunSummary())
             elif self._observer or self._quiet:
                 yield self._observer
             else:
@@ -234,10 +234,10 @@ def _check_fingerprint(folder: RunFolder, experiment: Experiment) -> None:
 def _stage_at_checkpoint(folder: RunFolder, experiment: Experiment) -> Stage:
     """Check the newest readable checkpoint, set newer ones aside, and say whether anything is left to train."""
     checkpoint = Checkpoint.load(folder)
-    layout, division = experiment.layout, experiment.placement.division
+    layout, parallel_plan = experiment.layout, experiment.placement.parallel_plan
     whole, ranks = layout.parameters + layout.buffers, range(experiment.specification.nodes)
     with paged(experiment.architecture.pages):
-        checkpoint.check([division.size_of(rank) if division else whole for rank in ranks])
+        checkpoint.check([parallel_plan.size_of(rank) if parallel_plan else whole for rank in ranks])
     for path in folder.checkpoints():
         if int(path.name) > checkpoint.completed:
             kept = folder.set_aside(path)
@@ -266,7 +266,7 @@ def _with_changed_buffers(prepared: Experiment, failed: Experiment, change: Late
     if any(failed.task.profile.state.changes.get(name, True) for name in change.args):
         raise change  # a part of a divided model has its own names
     statistics = (*failed.beginning.statistics, *change.args)
-    experiment = prepared.begun_with(Beginning(statistics=statistics))
+    experiment = prepared.with_overrides(ResumeOverrides(statistics=statistics))
     checks.check_task(experiment)
     with paged(experiment.architecture.pages):
         checks.check_strategy(experiment)

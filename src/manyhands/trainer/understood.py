@@ -1,4 +1,4 @@
-"""What a run has understood of its task and its options. `manyhands.runs.briefing` puts it into words."""
+"""What a run has understood of its task and its options. `manyhands.runs.run_summary` puts it into words."""
 
 import torch
 

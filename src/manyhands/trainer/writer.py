@@ -13,7 +13,7 @@ from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.learner import Learner
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.node import Node
-from manyhands.nodes.trace import Trace
+from manyhands.nodes.trace import NodeTrace
 from manyhands.runs.client_models import write_client_models
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.saved_model import save_model
@@ -23,7 +23,7 @@ from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.early import EarlyRows, Snapshot, position
 from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
 from manyhands.trainer.kernel_choice import Kernels
-from manyhands.trainer.recorder import Model, Recorder
+from manyhands.trainer.recorder import RecordedModel, Recorder
 from manyhands.trainer.records import for_the_report
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.config.json_files import Json
@@ -85,7 +85,7 @@ class NodeReport:
     def from_json(cls, data: Mapping[str, Any], tensors: dict[str, Tensor]) -> Self:
         """The report that `to_json` has written in another process, with its tensors."""
         account = NodeAccount.from_state(data["numbers"])
-        account.trace = Trace.from_state(data["trace"]) if data["trace"] else Trace()
+        account.trace = NodeTrace.from_state(data["trace"]) if data["trace"] else NodeTrace()
         return cls(
             account,
             data["numbers"],
@@ -210,7 +210,7 @@ class RunWriter:
         accounts, coordinators = [report.account for report in reports], self.experiment.coordinators
         parts = [report.evaluation for report in reports if report.evaluation]
         personal = {rank: report.tensors[PERSONAL] for rank, report in enumerate(reports) if PERSONAL in report.tensors}
-        model = Model(weights, {} if self.evaluator.personal is None else personal)
+        model = RecordedModel(weights, {} if self.evaluator.personal is None else personal)
         evaluation, clients = self.evaluator.sum_up(
             parts or [self._evaluate(model, compute)],
             {rank: report.client for rank, report in enumerate(reports) if report.client},
@@ -238,7 +238,7 @@ class RunWriter:
         self.save(completed, now, reports, cluster)
         return over
 
-    def _evaluate(self, model: Model, compute: Compute | None = None) -> Evaluation:
+    def _evaluate(self, model: RecordedModel, compute: Compute | None = None) -> Evaluation:
         return self.evaluator.of_model(model, self._tester.initial_weights, compute or self._one_by_one)
 
     def _note_privacy(self, rounds: int) -> None:
@@ -252,14 +252,14 @@ class RunWriter:
             self._accounted = phases
 
     def _finish(
-        self, completed: int, now: int, model: Model, evaluation: Evaluation, accounts: Sequence[NodeAccount]
+        self, completed: int, now: int, model: RecordedModel, evaluation: Evaluation, accounts: Sequence[NodeAccount]
     ) -> None:
         if self._strategy.evaluates_while_training and completed < self.experiment.plan.total:
             for account in accounts:
                 account.ledger.fill(now)  # the node may have been in the middle of something
         best = self.recorder.best
         if best is not None and (model.personal or _differ(best, model.weights)):
-            model = Model(best.to(model.weights.device), self.recorder.best_personal)
+            model = RecordedModel(best.to(model.weights.device), self.recorder.best_personal)
             evaluation = self._evaluate(model)
         self.recorder.finish(
             evaluation,
@@ -271,7 +271,7 @@ class RunWriter:
         )
         self.write_own_results()
 
-    def _save_model(self, model: Model, accounts: Sequence[NodeAccount], folder: RunFolder) -> None:
+    def _save_model(self, model: RecordedModel, accounts: Sequence[NodeAccount], folder: RunFolder) -> None:
         tester, (weights, personal) = self._tester, model
         if self.evaluator.personal is not None and self.experiment.task.has_data:  # sites save their own
             names = self.experiment.split.names

@@ -51,7 +51,7 @@ LOSS = Measure(name="loss", higher_is_better=False)
 """the mean loss, without label smoothing"""
 
 
-def headline_of(record: Json) -> Measure:
+def primary_metric_of(record: Json) -> Measure:
     """The primary metric of a run, by which runs are compared: the first one in its ``run.json``."""
     metrics = record.get("metrics")
     return Measure.from_json(metrics[0]) if metrics else ACCURACY

@@ -4,7 +4,7 @@ from typing import Any
 
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.machines import Machines, memory_for_tensors
-from manyhands.advice.plan.model import Model
+from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.transformer import SHAPES
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.studies.networks import link_inside, parse_network
@@ -13,7 +13,7 @@ LLAMA = SHAPES["llama-3.2-1b"].model("llama", 2048)
 
 
 def job_of(
-    model: Model = LLAMA,
+    model: PlannedModel = LLAMA,
     hosts: int = 2,
     per_host: int = 4,
     network: str = "10Gbit/s",

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from tests.advice.plan.jobs import LLAMA, job_of
 
-from manyhands.advice.plan.answer import RATES, Answer
+from manyhands.advice.plan.answer import RATES, PlanAnswer
 from manyhands.advice.plan.layout import ParallelLayout, read_layout
 from manyhands.advice.plan.methods import predict_methods
 from manyhands.advice.plan.pipeline import StageChain
@@ -60,7 +60,7 @@ def test_the_chart_has_the_best_plan_of_each_rate_without_simulating_all(simulat
     ]
     ranking = SearchResult([PredictedPlan.of(job, layout) for layout in layouts], [])
     simulate.reset_mock()
-    rows = Answer(job=job, ranking=ranking, ddp=None).by_bandwidth()
+    rows = PlanAnswer(job=job, ranking=ranking, ddp=None).by_bandwidth()
     assert simulate.call_count < 2 * len(RATES)
     for rate, row in zip(RATES, rows, strict=True):
         other = job_of(hosts=4, per_host=1, batch=8, network=f"{rate}Gbit/s,{job.machines.network.latency}")
@@ -73,7 +73,7 @@ def test_the_chart_chooses_micro_batches_again() -> None:
     """On a slow link, ZeRO 2 hides its traffic behind one large pass with recomputation. A fast link needs neither."""
     job = job_of(network="7Gbit/s")
     slow = best_with(job, job.complete({"zero": 2}))
-    rows = Answer(job=job, ranking=SearchResult([slow], []), ddp=None).by_bandwidth()
+    rows = PlanAnswer(job=job, ranking=SearchResult([slow], []), ddp=None).by_bandwidth()
     assert [(row["bits_per_second"], row["best"]) for row in rows if row["own"]] == [(7e9, slow.seconds)]
     assert slow.layout.recompute == "full"
     assert "recompute=none" in rows[-1]["layout"]
@@ -84,7 +84,7 @@ def test_the_chart_does_not_simulate_a_long_pipeline_again(simulate: Mock) -> No
     job = job_of(SHAPES["llama-2-7b"].model("llama", 2048), hosts=8, network="100Gbit/s", batch=32)
     plan = PredictedPlan.of(job, ParallelLayout(pipeline=32))
     simulate.reset_mock()
-    rows = Answer(job=job, ranking=SearchResult([plan], []), ddp=None).by_bandwidth()
+    rows = PlanAnswer(job=job, ranking=SearchResult([plan], []), ddp=None).by_bandwidth()
     simulate.assert_not_called()
     for row in rows:
         assert row["at_least"] == ([] if row["own"] else ["best", "advised"])

@@ -8,7 +8,7 @@ from tests.advice.plan.jobs import LLAMA, job_of
 from manyhands import Specification, lab
 from manyhands.advice.plan.commands import train_options
 from manyhands.advice.plan.layout import ParallelLayout
-from manyhands.advice.plan.pipeline import Passes, StageChain
+from manyhands.advice.plan.pipeline import PassCosts, StageChain
 from manyhands.advice.plan.search import PredictedPlan
 from manyhands.advice.plan.stages import stages_of
 from manyhands.advice.plan.step import StepModel
@@ -26,7 +26,7 @@ from manyhands.tasks.registry import outline_task
 def test_the_bubble_of_a_pipeline(chunks: int) -> None:
     """Narayanan et al. 2021, section 2.2: (p - 1) / v micro-batches."""
     schedule = Interleaved(chunks) if chunks > 1 else OneForwardOneBackward()
-    pipeline = StageChain(schedule, ((Passes(1 / chunks, 2 / chunks, 0),) * chunks,) * 4, Network.star(4, 1.0))
+    pipeline = StageChain(schedule, ((PassCosts(1 / chunks, 2 / chunks, 0),) * chunks,) * 4, Network.star(4, 1.0))
     assert max(pipeline.ends(64)) == pytest.approx(3 * (64 + 3 / chunks))
 
 
@@ -34,7 +34,7 @@ def test_the_bubble_of_a_pipeline(chunks: int) -> None:
 @pytest.mark.parametrize(("size", "latency"), [(0.0, 0), (0.5, 10**9), (6.0, 10**8)])
 def test_a_short_step_gives_a_long_one_and_the_bound_is_lower(chunks: int, size: float, latency: int) -> None:
     schedule = Interleaved(chunks) if chunks > 1 else OneForwardOneBackward()
-    loads = tuple((Passes(forward, 2 * forward, size),) * chunks for forward in (1.0, 1.2, 0.8))
+    loads = tuple((PassCosts(forward, 2 * forward, size),) * chunks for forward in (1.0, 1.2, 0.8))
     pipeline = StageChain(schedule, loads, Network.star(3, 1.0, latency))
     whole = pipeline.simulate(120).ends
     assert pipeline.ends(120) == pytest.approx(whole, rel=0.01)

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from manyhands.advice.predict.advise import Advice, averages_gradients, rank
+from manyhands.advice.predict.advise import RankedOptions, averages_gradients, rank
 from manyhands.advice.predict.configurations import grid
-from manyhands.advice.predict.predictor import Predictions, Predictor, predict
+from manyhands.advice.predict.predictor import Predictor, RunPredictions, predict
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.strategies import parse_strategy
 from manyhands.studies.bench.noise_scale import GradientNoise, Reference
@@ -32,7 +32,7 @@ def reference(scale: float, reached: bool = True) -> Reference:
     )
 
 
-def predictions(*strategies: str, profile: DeviceProfile = NOMINAL, network: str = "10G") -> Predictions:
+def predictions(*strategies: str, profile: DeviceProfile = NOMINAL, network: str = "10G") -> RunPredictions:
     configurations = grid(
         Specification(task="mnist-mini/logistic"),
         Simulated(),
@@ -84,7 +84,7 @@ def test_infinite_noise_wastes_nothing() -> None:
     (best, _) = rank(predictions("all-reduce").predicted, lost)
     assert best.statistical_efficiency.value == 1
     assert best.lr == pytest.approx(0.1 * 16)
-    content = Advice(target=0.9, reference=lost, options=[best], predictions=predictions("all-reduce")).to_json()
+    content = RankedOptions(target=0.9, reference=lost, options=[best], predictions=predictions("all-reduce")).to_json()
     assert content["reference"]["noise_scale"] is None
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.advice.predict.links import Link, describe_network, fit_link
+from manyhands.advice.predict.links import MeasuredLink, describe_network, fit_link
 from manyhands.cli.clusters import network_options
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.studies.networks import parse_network
@@ -22,15 +22,15 @@ def test_the_fit_finds_a_link_in_spite_of_bursts_and_stalls(bits: float, latency
         return [seconds + 1, *[seconds] * (count - 1)]
 
     rates, found = fit_link(trips)
-    link = Link(sender="a", receiver="b", bytes_per_second=tuple(rates), latency_seconds=found)
+    link = MeasuredLink(sender="a", receiver="b", bytes_per_second=tuple(rates), latency_seconds=found)
     assert link.bandwidth == pytest.approx(rate, rel=0.03)
     assert found == pytest.approx(latency)
     assert sum(spent) < 30
 
 
 def test_the_file_stands_for_the_slowest_link(tmp_path: Path) -> None:
-    there = Link(sender="a", receiver="b", bytes_per_second=(12.5e6,), latency_seconds=2e-3)
-    back = Link(sender="b", receiver="a", bytes_per_second=(2.5e6,), latency_seconds=1e-3)
+    there = MeasuredLink(sender="a", receiver="b", bytes_per_second=(12.5e6,), latency_seconds=2e-3)
+    back = MeasuredLink(sender="b", receiver="a", bytes_per_second=(2.5e6,), latency_seconds=1e-3)
     file = tmp_path / "network.json"
     file.write_text(json.dumps(describe_network([there, back])))
     assert str(parse_network(str(file))) == "20Mbit/s,2ms"

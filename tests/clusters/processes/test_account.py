@@ -208,7 +208,7 @@ def test_an_all_reduce_that_has_only_begun_is_not_free(hands: Hands, gpu: SlowGp
     gpu.compute(50)
     account.lap("compute")
     gpu.compute(40)  # by NCCL
-    end = account.moment()
+    end = account.timestamp()
     account.later(lambda now: account.operate(50, [Transfer("all-reduce", 50, end.before(now))], end.before(now)))
     account.catch_up()
     account.settle(None, 1)

@@ -15,7 +15,7 @@ from manyhands.clusters.processes import account as module
 from manyhands.clusters.processes import connected_node as node_module
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.node import ProcessNode
-from manyhands.clusters.processes.wire import Header, Kind
+from manyhands.clusters.processes.wire import Kind, MessageHeader
 from manyhands.learner.loss import Objective
 from manyhands.nodes.node import Node
 from manyhands.strategies import LocalSGD
@@ -75,7 +75,7 @@ def node(clock: Clock) -> ProcessNode:
 
     learner = takes_time(gradient=(torch.ones(2), 1.0), train=[1.0])
     learner.device, learner.loader = runtime.device, takes_time(tensors=())
-    header = Header(Kind.DATA, 1, 0.0, 0, ())
+    header = MessageHeader(Kind.DATA, 1, 0.0, 0, ())
     links = SimpleNamespace(
         channel=takes_time(halt=None, announced=1, next_number=0, until_halted=[]),
         wire=takes_time(send=8, receive_header=header, receive_tensors=(), ask=None, arriving=None),

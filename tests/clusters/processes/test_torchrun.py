@@ -97,11 +97,11 @@ def test_the_processes_of_a_plain_launcher_share_one_run(tmp_path: Path) -> None
 PATIENT_UNTIL = """
 import os, sys
 from manyhands.cli.main import main
-from manyhands.clusters.processes import heartbeat, meeting, peers
+from manyhands.clusters.processes import heartbeat, rendezvous, peers
 
 verdict = heartbeat.Monitor.verdict
 heartbeat.Monitor.verdict = lambda monitor: verdict(monitor) if os.path.exists({file!r}) else ""
-meeting.LATE, peers.GRACE = 1000, 0.1
+rendezvous.LATE, peers.GRACE = 1000, 0.1
 sys.exit(main())
 """
 """manyhands, whose timeout counts only when a file exists"""
@@ -178,9 +178,9 @@ class Agents:
     def __init__(self, hosts: tuple[str, str], scratch: Path, program: Sequence[str]) -> None:
         self.processes = []
         for number, host in enumerate(hosts):
-            meeting = f"--nnodes 2 --nproc-per-node 1 --node-rank {number} --master-addr 10.77.0.1 --master-port 29400"
+            launch = f"--nnodes 2 --nproc-per-node 1 --node-rank {number} --master-addr 10.77.0.1 --master-port 29400"
             flags = f"--cluster.interface veth0 --out {scratch / str(number)}"
-            command = ["ip", "netns", "exec", host, *TORCHRUN, *meeting.split(), *program, *flags.split()]
+            command = ["ip", "netns", "exec", host, *TORCHRUN, *launch.split(), *program, *flags.split()]
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
             self.processes.append(subprocess.Popen(command, env=ENVIRONMENT, text=True, **pipes))
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from emulated_gpu import Graph, emulated_gpu
 from manyhands import Specification, lab
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.loss import CrossEntropy
 from manyhands.learner.precision import Precision
 from manyhands.optim.optimizers import SGD
@@ -78,7 +78,7 @@ def test_micro_batches_weigh_as_many_tokens_as_count_in_them() -> None:
     text = torch.randint(7, (60, 8), generator=torch.Generator().manual_seed(0))
     samples = text, text.masked_fill(torch.arange(8) < torch.arange(60)[:, None] % 8, -100)
     task = Task(model=partial(nn.Embedding, 7, 7), train=samples, test=samples)
-    task = examine(task)
+    task = profile_task(task)
     with emulated_gpu():
         (expected, _), (weights, _) = train(task, "torch"), train(task, "cuda-graph", micro_batch=4)
     assert torch.allclose(weights, expected, atol=1e-6)

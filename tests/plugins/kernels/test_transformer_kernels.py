@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands import Specification, lab
 from manyhands.learner.fallback import Unsupported
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import CrossEntropy, loss_of
 from manyhands.learner.precision import FP32
@@ -112,7 +112,7 @@ def test_gradients_are_those_of_exact_arithmetic(name: str, loss: Any, smoothing
 def test_micro_batches_in_which_no_target_counts_add_nothing() -> None:
     task = make_task(*MODELS["small"], None)
     task.train.targets[12:16] = -100
-    learner = make_learner(examine(task), micro_batch=2)
+    learner = make_learner(profile_task(task), micro_batch=2)
     gradient, loss = learner.gradient(trained(learner), Batch(np.arange(12, 16), 0), 0)
     assert (loss.item(), gradient.abs().max().item()) == (0, 0)
 

@@ -11,7 +11,7 @@ import pytest
 
 from manyhands import RunView
 from manyhands.cli.main import main
-from manyhands.plugins.nvflare.job import JOB, SETTINGS, Job, Settings
+from manyhands.plugins.nvflare.job import JOB, SETTINGS, Settings, SubmittedJob
 from manyhands.runs.folder import RunFolder
 from manyhands.utils.errors import UserError
 from waiting import PATIENCE
@@ -133,15 +133,15 @@ def test_a_job_has_no_code_and_cannot_name_any(simulated: Path, tmp_path: Path) 
     files = [file for file in (tmp_path / "job").rglob("*") if file.is_file()]
     assert all(file.suffix == ".json" and ".py" not in file.read_text() for file in files)
     config = tmp_path / "job" / "app" / "config"
-    assert Job.read(config).specification().strategy.name == "scaffold"
+    assert SubmittedJob.read(config).specification().strategy.name == "scaffold"
 
     job = json.loads((config / JOB).read_text())
     write(config / JOB, job | {"options": job["options"] | {"task": "mine.py:task"}})
     with pytest.raises(UserError, match="a job cannot name a file or code"):
-        Job.read(config).specification()
+        SubmittedJob.read(config).specification()
     write(config / JOB, job | {"name": "../elsewhere"})
     with pytest.raises(UserError, match="cannot be a name"):
-        Job.read(config)
+        SubmittedJob.read(config)
 
 
 @pytest.mark.parametrize(

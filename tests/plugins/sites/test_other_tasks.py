@@ -10,7 +10,7 @@ import torch
 from federation import NAMES, TRAIN, Federation, events, finish, in_thread, network, own, specified
 from torch import Tensor, nn
 
-from briefed import briefing
+from briefed import summary
 from manyhands import Metric, Node, RunView, Task, lab
 from manyhands.learner.state import mark
 from manyhands.optim.optimizers import FromTask
@@ -127,7 +127,7 @@ def test_the_server_and_a_site_each_say_what_they_know(tmp_path: Path, capsys: p
     federation = Federation(tmp_path, NAMES[:1])
     federation.train(specified("fedavg", 1, workers=1, kernels="torch"))
     optimizer = ("optimizer", "sgd, lr 0.05; no scheduler")
-    assert briefing(capsys.readouterr().err) == [
+    assert summary(capsys.readouterr().err) == [
         ("data", "22 training and 9 test samples at this site; 3 classes"),
         ("inputs", "not scaled by the run"),
         ("metric", "accuracy, higher is better; the loss of a batch is a mean"),

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from manyhands import RunView, Specification, Task, lab
 from manyhands.plugins.sites.messages import Done, Packet
-from manyhands.plugins.sites.privacy import RELEASES, Budget, SecretPrivacy, enforcing
+from manyhands.plugins.sites.privacy import RELEASES, PrivacyBudget, SecretPrivacy, enforcing
 from manyhands.report.summary import guarantee
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.fedavg import FedAvg
@@ -161,7 +161,7 @@ def test_the_budget_survives_any_number_of_crashes(tmp_path: Path) -> None:
     folder, privacy = Folder(tmp_path), DifferentialPrivacy(1.0, 1.0)
     folder.write_json("run.json", {"facts": {}})
     for numbers in ([0], [0, 1, 2], [1], [2, 3]):
-        budget = Budget(folder, privacy, rate=1.0 if numbers[0] < 2 else 0.5, rounds=4)
+        budget = PrivacyBudget(folder, privacy, rate=1.0 if numbers[0] < 2 else 0.5, rounds=4)
         for number in numbers:
             budget.spend(number)
     facts = folder.read_run()["facts"]

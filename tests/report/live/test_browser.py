@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from manyhands.cli.ui import forms
-from manyhands.report.live.server import Application, Server, bind
+from manyhands.report.live.server import Application, LiveServer, bind
 from manyhands.utils.system.network import LOOPBACK
 from waiting import PATIENCE, until
 
@@ -33,7 +33,7 @@ class Running:
         self.listener = bind(self.port)
         self.port = self.listener.getsockname()[1]
         self.application = Application(self.root, forms(), allow_launch=self.allow_launch)
-        self.server = Server(self.application, TOKEN, self.port)
+        self.server = LiveServer(self.application, TOKEN, self.port)
         self.thread = threading.Thread(target=self.server.run, kwargs={"sockets": [self.listener]})
         self.thread.start()
 

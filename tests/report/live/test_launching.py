@@ -10,7 +10,7 @@ import pytest
 from manyhands.cli.ui import forms
 from manyhands.report.live import launching
 from manyhands.report.live.form import Reading
-from manyhands.report.live.launching import Job, Launcher
+from manyhands.report.live.launching import LaunchedJob, Launcher
 from manyhands.utils.errors import UserError
 from waiting import PATIENCE, until
 
@@ -39,7 +39,7 @@ def pretend(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     return instead
 
 
-def ended(job: Job) -> Job:
+def ended(job: LaunchedJob) -> LaunchedJob:
     job.process.finish(PATIENCE)
     return job
 

@@ -8,7 +8,7 @@ from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.studies.bench.communication import (
     FACTORS,
     NUMBER,
-    Limit,
+    TcpLimit,
     link_limit,
     read_size,
     size_text,
@@ -61,7 +61,7 @@ def test_bus_bandwidth_is_the_rate_of_the_link(operation: str, traffic: float) -
     assert FACTORS[operation](4) == pytest.approx(traffic)
     rate, size = 1e8, 4_000_000
     seconds = size * traffic / rate  # of an operation that uses the link as well as can be
-    summary, whole = tables({(operation, size): Spread(seconds, seconds, seconds, 1)}, 4, Limit(rate, 1e-5, None))
+    summary, whole = tables({(operation, size): Spread(seconds, seconds, seconds, 1)}, 4, TcpLimit(rate, 1e-5, None))
     row = whole.rows[0]
     assert isinstance(row["busbw"], Spread)
     assert isinstance(row["algbw"], Spread)

@@ -6,7 +6,7 @@ from toys import toy
 
 from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.studies.bench.step_time import Overlap, Steps, _on_device, time_alone, time_overlap
+from manyhands.studies.bench.step_time import Overlap, TimedSteps, _on_device, time_alone, time_overlap
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
@@ -56,7 +56,7 @@ def test_steps_are_timed_with_the_kernels_of_the_run():
 
 
 def test_steps_train_a_little_and_return() -> None:
-    steps = Steps(Runtime(_experiment(1)))
+    steps = TimedSteps(Runtime(_experiment(1)))
     before = steps.learner.initial_weights.clone()
     steps.take(3)
     moved = (steps._node.weights - before).norm()

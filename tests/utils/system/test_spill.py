@@ -80,7 +80,7 @@ def test_resting_frees_the_memory_and_keeps_the_changes(tmp_path: Path, monkeypa
     held = Spill(tmp_path, room=0).hold(torch.zeros(2**22))
     held += 3
     before = spill._mapped_bytes()
-    spill.rest()
+    spill.release_pages()
     assert before - spill._mapped_bytes() > held.nbytes // 2
     assert held.min() == 3
 

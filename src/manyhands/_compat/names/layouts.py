@@ -9,7 +9,7 @@ from manyhands.advice.plan.commands import batches_of
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import Precision
 from manyhands.advice.plan.machines import Machines
-from manyhands.advice.plan.model import Model
+from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.search import best_with
 from manyhands.advice.plan.step import StepModel
 from manyhands.advice.plan.tracing import model_of_task
@@ -47,7 +47,7 @@ class LayoutPredictor:
     numbers: Precision = "mixed"
 
     @cached_property
-    def _model(self) -> Model:
+    def _model(self) -> PlannedModel:
         return model_of_task(self.task)
 
     @property

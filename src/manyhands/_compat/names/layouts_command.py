@@ -59,7 +59,7 @@ class Layouts:
 def run(argv: Sequence[str]) -> int:
     options = parse(Layouts, argv, "manyhands layouts", DESCRIPTION)
 
-    from manyhands.advice.plan.answer import Answer
+    from manyhands.advice.plan.answer import PlanAnswer
     from manyhands.advice.plan.commands import why_not_train
     from manyhands.advice.plan.search import plain_ddp, search
     from manyhands.report.plan import terminal_plan
@@ -73,7 +73,7 @@ def run(argv: Sequence[str]) -> int:
     if options.json:
         print(json.dumps(_cluster(options, job) | {"layouts": [_row(job, plan) for plan in runnable]}))
     elif not options.quiet:
-        terminal_plan(Answer(job=job, ranking=ranking, ddp=plain_ddp(job, given)).to_json())
+        terminal_plan(PlanAnswer(job=job, ranking=ranking, ddp=plain_ddp(job, given)).to_json())
         terminal.warn([f"layouts is an older form of {_as_plan(options, job)}"])
     elif runnable[0].fits:
         print(_row(job, runnable[0])["options"])

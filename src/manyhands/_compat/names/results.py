@@ -28,7 +28,7 @@ def _add_accuracy_to_runs(module: ModuleType) -> None:
 @after_import("advice.predict.advise")
 def _add_accuracy_to_advice(module: ModuleType) -> None:
     """So is ``reference.accuracy`` of ``manyhands advise``."""
-    to_json = module.Advice.to_json
+    to_json = module.RankedOptions.to_json
 
     @wraps(to_json)
     def with_accuracy(self: Any) -> Any:
@@ -37,4 +37,4 @@ def _add_accuracy_to_advice(module: ModuleType) -> None:
         reference["accuracy"] = reference["score"] if reference["metric"]["name"] == "accuracy" else None
         return content
 
-    module.Advice.to_json = with_accuracy
+    module.RankedOptions.to_json = with_accuracy

@@ -10,7 +10,7 @@ from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.machines import Machines, memory_for_tensors
 from manyhands.advice.plan.memory import needs_of
-from manyhands.advice.plan.model import Model
+from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.search import PredictedPlan, divisors, meshes_of, search, with_room
 from manyhands.advice.plan.step import StepModel
 from manyhands.clusters.simulated.gpus import GPUS, USABLE
@@ -65,7 +65,7 @@ def _counts(most: int) -> set[int]:
     return {*divisors(most), *(2**power for power in range(most.bit_length()))}
 
 
-def what_would_fit(job: TrainingJob, plans: Sequence[PredictedPlan], adapted: Callable[[Lora], Model]) -> str:
+def what_would_fit(job: TrainingJob, plans: Sequence[PredictedPlan], adapted: Callable[[Lora], PlannedModel]) -> str:
     """For a job of which no plan fits. ``adapted`` gives its model with adapters."""
     machines, least = job.machines, min(plans, key=lambda plan: plan.needs)
     ways = []
@@ -89,7 +89,7 @@ def what_would_fit(job: TrainingJob, plans: Sequence[PredictedPlan], adapted: Ca
     )
 
 
-def _leaner(job: TrainingJob, adapted: Callable[[Lora], Model]) -> Iterator[tuple[str, TrainingJob]]:
+def _leaner(job: TrainingJob, adapted: Callable[[Lora], PlannedModel]) -> Iterator[tuple[str, TrainingJob]]:
     """The job with fewer bits or fewer trained weights, each with the options that ask for it."""
     starts = {"": job}
     if not job.model.has_adapters:

@@ -41,7 +41,7 @@ NO_TASK = "it has no built-in model like this; plan a task, such as DATA/hf:MODE
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class PlanAnswer:
     job: TrainingJob
     ranking: SearchResult
     ddp: PredictedPlan | None

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from manyhands.advice.plan.model import Block, Model
+from manyhands.advice.plan.model import Block, PlannedModel
 from manyhands.advice.plan.tracing import model_of, model_of_task
 from manyhands.advice.plan.transformer import (
     SAME_SHAPES,
@@ -28,7 +28,7 @@ from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS
 from manyhands.plugins.zoo.models import pretrained
 from manyhands.tasks import transformers_library
 from manyhands.tasks.names import HUB, OWN_DATA, acts, parse_name
-from manyhands.tasks.profile import Passes
+from manyhands.tasks.profile import ForwardPasses
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.shapes import on_meta
 from manyhands.utils import seeds
@@ -45,7 +45,7 @@ _VARIANT = re.compile(r"^meta-|-(instruct|chat|hf|v0\.[23])\b")
 """what the name of a model on the hub has besides its shape"""
 
 
-def find_model(text: str, context: int | None, lora: Lora | None = None) -> Model:
+def find_model(text: str, context: int | None, lora: Lora | None = None) -> PlannedModel:
     """A well-known shape, a ``config.json`` or its folder, a task, or a model of the Hugging Face hub.
 
     ``context``: the tokens of a sample. Raises UserError if there is no such model.
@@ -68,7 +68,7 @@ def find_model(text: str, context: int | None, lora: Lora | None = None) -> Mode
     return _from_config(pretrained.config_of(source).to_dict(), source, context, lora)
 
 
-def _with_valid_task(model: Model) -> Model:
+def _with_valid_task(model: PlannedModel) -> PlannedModel:
     """The built-in model cannot have every shape, such as heads of an odd width."""
     try:
         if model.task:
@@ -83,7 +83,7 @@ def _is_task(text: str) -> bool:
     return bool(with_data or acts(text) or file_of(text) or (text.startswith(HUB) and text.count("/") > 1))
 
 
-def _from_task(name: str, context: int | None, lora: Lora | None) -> Model:
+def _from_task(name: str, context: int | None, lora: Lora | None) -> PlannedModel:
     if context and name.startswith("shakespeare/") and "context" not in parse_name(name)[2]:
         name += f"{',' if ':' in name else ':'}context={context}"
     model = model_of_task(outline_task(name), lora)
@@ -93,7 +93,7 @@ def _from_task(name: str, context: int | None, lora: Lora | None) -> Model:
     return model
 
 
-def _from_config(config: dict[str, Any], source: str, context: int | None, lora: Lora | None) -> Model:
+def _from_config(config: dict[str, Any], source: str, context: int | None, lora: Lora | None) -> PlannedModel:
     if config.pop("quantization_config", None):
         terminal.warn([f"the plan follows --weights, not the quantization_config of {source}; nf4 has 4 bits"])
     if shape := from_config(config, source):
@@ -116,7 +116,7 @@ def _from_config(config: dict[str, Any], source: str, context: int | None, lora:
         raise UserError(f"cannot plan {source} ({kind}) from its shapes alone: {in_one_line(error)}") from None
 
 
-def _built(transformers: Any, config: Any, source: str, context: int | None, lora: Lora | None) -> Model:
+def _built(transformers: Any, config: Any, source: str, context: int | None, lora: Lora | None) -> PlannedModel:
     """A language model of transformers, on the device "meta"."""
     is_masked = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING
     if config.is_encoder_decoder or not (is_masked or type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING):
@@ -139,10 +139,10 @@ def _built(transformers: Any, config: Any, source: str, context: int | None, lor
     text = torch.zeros(1, tokens, dtype=torch.int64, device="meta")
     mask = torch.ones(1, 1, tokens, tokens, dtype=torch.bool, device="meta")  # making one would need values
 
-    def traced() -> Model:
+    def traced() -> PlannedModel:
         with seeds.seeded(0):
             forward = measure(module.train(), lambda: module(text, attention_mask=mask), 1, as_on_gpu=True)
-        return model_of(source, module, Passes(typical=forward, few=forward, more=forward, alike=True), check)
+        return model_of(source, module, ForwardPasses(typical=forward, few=forward, more=forward, alike=True), check)
 
     model, sizes = traced(), config.get_text_config()
     if not is_masked and (shape := _shape_of(model, sizes, tokens)):
@@ -156,7 +156,7 @@ def _built(transformers: Any, config: Any, source: str, context: int | None, lor
     return replace(model, tokens=tokens, lora=lora)
 
 
-def _shape_of(traced: Model, config: Any, tokens: int) -> Transformer | None:
+def _shape_of(traced: PlannedModel, config: Any, tokens: int) -> Transformer | None:
     """The dense decoder with the sizes of the configuration, if it has the parameters and operations that were traced.
 
     So models of one shape get one plan, whatever their ``model_type`` is.

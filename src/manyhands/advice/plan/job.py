@@ -9,7 +9,7 @@ import torch
 
 from manyhands.advice.plan.layout import ParallelLayout, Precision
 from manyhands.advice.plan.machines import Machines
-from manyhands.advice.plan.model import Model
+from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.software import MemoryFormat, Software
 from manyhands.optim.optimizers import AdamW, FromTask, Optimizer
 from manyhands.utils import limits
@@ -20,7 +20,7 @@ from manyhands.utils.errors import UserError
 class TrainingJob:
     """A model that some machines train, with ``batch`` samples in each step of all together."""
 
-    model: Model
+    model: PlannedModel
     machines: Machines
     batch: int
     optimizer: Optimizer = field(default_factory=AdamW)

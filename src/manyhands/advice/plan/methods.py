@@ -19,7 +19,7 @@ from manyhands.advice.plan.stages import stages_of
 from manyhands.advice.plan.step import StepModel
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
 from manyhands.learner.inspection.measurement import measure_passes
-from manyhands.learner.learner import UNEXAMINED
+from manyhands.learner.learner import UNPROFILED
 from manyhands.optim.optimizers import AdamW, FromTask
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
@@ -131,7 +131,7 @@ def _simulate(job: TrainingJob, plan: PredictedPlan, strategy: Strategy) -> Pred
     task = Task(model=lambda: _Weights(parameters), train=samples, test=samples, classes=("0", "1"))
     passes = measure_passes(task, without_weights(task.model))  # the rest of an examination would need a gradient
     task = replace(
-        task, profile=Profile(state=State(parameters=round(parameters), changes={}), traits=UNEXAMINED, passes=passes)
+        task, profile=Profile(state=State(parameters=round(parameters), changes={}), traits=UNPROFILED, passes=passes)
     )
     outline = Outline(run, task, counts_activations=False, in_hosts=True)
     alone = plan.time._replace(data=0.0, stragglers=0.0)

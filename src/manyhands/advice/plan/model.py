@@ -81,7 +81,7 @@ class Block:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Model:
+class PlannedModel:
     """A model as it is written. `blocks_with` gives what some software makes of it."""
 
     name: str
@@ -124,7 +124,7 @@ class Model:
         return bool(self.task) and self.task == self.name
 
     @cached_property
-    def as_task(self) -> "Model":
+    def as_task(self) -> "PlannedModel":
         return replace(self, name=self.task)
 
     @cached_property
@@ -161,7 +161,7 @@ class Model:
 
 
 @lru_cache(maxsize=256)
-def blocks_with(model: Model, software: Software) -> list[Block]:
+def blocks_with(model: PlannedModel, software: Software) -> list[Block]:
     """The last one includes the loss. As in QLoRA, embeddings and the output layer are not quantized."""
     written, itemsize = model.fused if software.kernels == "fused" else model.blocks, WEIGHT_BYTES[software.weights]
     blocks = [replace(block, frozen_itemsize=max(2.0, itemsize)) for block in written]

@@ -14,7 +14,7 @@ SETTLED = 32
 """micro-batches, at least, after which the messages of a pipeline have found their rhythm"""
 
 
-class Passes(NamedTuple):
+class PassCosts(NamedTuple):
     """What a micro-batch costs in a chunk."""
 
     forward: float
@@ -34,7 +34,7 @@ class StageChain:
     """Stage s is host s of the network. The schedule is 1F1B, perhaps interleaved."""
 
     schedule: PipelineSchedule
-    loads: tuple[tuple[Passes, ...], ...]
+    loads: tuple[tuple[PassCosts, ...], ...]
     """by stage and chunk"""
     network: Network
     tied: float = 0.0

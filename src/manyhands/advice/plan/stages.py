@@ -6,9 +6,9 @@ from functools import cached_property, lru_cache
 
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
-from manyhands.advice.plan.model import Block, Model, blocks_with
+from manyhands.advice.plan.model import Block, PlannedModel, blocks_with
 from manyhands.advice.plan.software import Software
-from manyhands.learner.parallel.division import divide
+from manyhands.learner.parallel.plan import divide
 from manyhands.tasks.cost import ForwardWork, buckets
 
 MATRICES = 4
@@ -93,7 +93,7 @@ def stages_of(job: TrainingJob, layout: ParallelLayout) -> list[Stage]:
 
 
 @lru_cache(maxsize=256)
-def _stages(model: Model, software: Software, tensor: int, pipeline: int, chunks: int) -> list[Stage]:
+def _stages(model: PlannedModel, software: Software, tensor: int, pipeline: int, chunks: int) -> list[Stage]:
     whole = blocks_with(model, software)
     parts = {block: block.split(tensor, model.divides_sequence(tensor)) for block in set(whole)}
     blocks = [parts[block] for block in whole]
@@ -111,6 +111,6 @@ def _stages(model: Model, software: Software, tensor: int, pipeline: int, chunks
 _cuts = lru_cache(maxsize=256)(divide)
 
 
-def tied_share(model: Model, tensor: int) -> float:
+def tied_share(model: PlannedModel, tensor: int) -> float:
     """The tied parameters of one GPU."""
     return model.tied / (tensor if model.blocks[0].exchanges else 1)

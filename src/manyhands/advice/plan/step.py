@@ -15,7 +15,7 @@ from typing import NamedTuple
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.machines import Machines
-from manyhands.advice.plan.pipeline import Passes, StageChain
+from manyhands.advice.plan.pipeline import PassCosts, StageChain
 from manyhands.advice.plan.stages import Chunk, Stage, stages_of, tied_share
 from manyhands.clusters.simulated.network import Network
 from manyhands.clusters.simulated.profile import DeviceProfile
@@ -55,7 +55,7 @@ class StepModel:
 
     def time(self) -> StepTime:
         stages, passes = len(self._stages), [one for own in self._passes for one in own]
-        mean = Passes(*(self._parts * sum(kind) / stages for kind in zip(*passes, strict=True)))
+        mean = PassCosts(*(self._parts * sum(kind) / stages for kind in zip(*passes, strict=True)))
         busy = mean.forward + mean.backward
         update = sum(map(self._update, self._stages)) / stages
         computed, end = self._ends((1.0,) * stages)
@@ -118,11 +118,11 @@ class StepModel:
     # ---- passes through a chunk
 
     @cached_property
-    def _passes(self) -> list[list[Passes]]:
+    def _passes(self) -> list[list[PassCosts]]:
         """The passes of each chunk, by stage."""
         return [[self._passes_of(chunk) for chunk in stage] for stage in self._stages]
 
-    def _passes_of(self, chunk: Chunk, slower: float = 1.0) -> Passes:
+    def _passes_of(self, chunk: Chunk, slower: float = 1.0) -> PassCosts:
         """The processor starts kernels while the GPU computes earlier ones, so the slower of the two sets the pace.
 
         ``slower``: how many times as long both compute.
@@ -132,7 +132,7 @@ class StepModel:
         again = self._forward(chunk.body, slower) if self.layout.recompute == "full" else (0.0, 0.0, 0.0, 0.0)
         spared = self._profile.frozen_seconds(chunk.work, self.layout.micro_batch) if self._profile.gpu else 0.0
         back_compute, back_tensor = max(0.0, longer * compute - slower * spared) + again[0], tensor + again[1]
-        return Passes(
+        return PassCosts(
             forward=max(compute + tensor, launch + calls),
             backward=max(back_compute + back_tensor, longer * launch + calls + again[2] + again[3]),
             outputs=chunk.blocks[-1].outputs * (self.layout.micro_batch * self.layout.itemsize),

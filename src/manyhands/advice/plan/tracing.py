@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.advice.plan.model import EAGER, Block, Model
+from manyhands.advice.plan.model import EAGER, Block, PlannedModel
 from manyhands.clusters.simulated.outline import Outline
 from manyhands.learner.inspection.blocks import lists_of
-from manyhands.learner.inspection.examination import passes_of
+from manyhands.learner.inspection.profiling import passes_of
 from manyhands.learner.lora import Lora
 from manyhands.learner.scheduler import as_list
 from manyhands.learner.torch_optimizer import optimizer_for
@@ -22,7 +22,7 @@ from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import ForwardWork
 from manyhands.tasks.layers.protocols import Shareable
 from manyhands.tasks.layers.vocabulary import Head, TokenEmbedding
-from manyhands.tasks.profile import ForwardPass, Moment, Passes
+from manyhands.tasks.profile import ForwardPass, ForwardPasses, ForwardProgress
 from manyhands.tasks.shapes import blocks_of, without_weights
 from manyhands.tasks.task import Task
 from manyhands.trainer.checks import check_strategy
@@ -32,7 +32,7 @@ from manyhands.utils.system import terminal
 from manyhands.utils.system.tensors import trainable
 
 
-def model_of_task(task: Task, lora: Lora | None = None) -> Model:
+def model_of_task(task: Task, lora: Lora | None = None) -> PlannedModel:
     """Raises UserError if the task cannot be trained, or if its workers act in an environment."""
     if task.acting:
         raise UserError(
@@ -71,7 +71,7 @@ def model_of_task(task: Task, lora: Lora | None = None) -> Model:
     )
 
 
-def _with_plain_loss(model: Model, logits: int) -> Model:
+def _with_plain_loss(model: PlannedModel, logits: int) -> PlannedModel:
     """A language model of transformers computes its loss itself, so its pass has saved one copy of the logits."""
     *body, last = model.blocks
     blocks = [*body, replace(last, kept=max(0.0, last.kept - logits))]
@@ -89,7 +89,7 @@ def _moments(task: Task) -> float:
         for optimizer in optimizers:
             optimizer.step()
     except Exception:  # it needs values or a real device, as with fused=True
-        return Model.moments
+        return PlannedModel.moments
     kept = tensors_in([list(optimizer.state.values()) for optimizer in optimizers])
     return round(sum(map(Tensor.numel, kept)) / sum(map(Tensor.numel, trainable(module))), 1)
 
@@ -124,7 +124,7 @@ def _sections(forward: ForwardPass, exchanges: Mapping[str, int]) -> list[_Secti
     """A pass, cut where these blocks begin and end. A section without parameters goes with the one before it."""
     cuts = [cut for call in forward.calls(exchanges) for cut in ((call.start, 0), (call.end, exchanges[call.name]))]
     sections: list[_Section] = []
-    for (start, _), (end, exchanged) in pairwise([(Moment(), 0), *cuts, (forward.outputs, 0)]):
+    for (start, _), (end, exchanged) in pairwise([(ForwardProgress(), 0), *cuts, (forward.outputs, 0)]):
         parameters, saved = end.parameters - start.parameters, forward.saved_until(end) - forward.saved_until(start)
         new = _Section(end.work - start.work, end.flops - start.flops, parameters, saved, end.passed, exchanged)
         if sections and not (new.has_weights and sections[-1].has_weights) and not (exchanged and new.flops):
@@ -135,8 +135,8 @@ def _sections(forward: ForwardPass, exchanges: Mapping[str, int]) -> list[_Secti
     return sections
 
 
-def model_of(name: str, module: nn.Module, passes: Passes, check: Callable[[int, int], None]) -> Model:
-    """The model that has these passes. ``check``: as in `Model`."""
+def model_of(name: str, module: nn.Module, passes: ForwardPasses, check: Callable[[int, int], None]) -> PlannedModel:
+    """The model that has these passes. ``check``: as in `PlannedModel`."""
     listed = [module.get_submodule(path) for paths in lists_of(module) for path in paths]
     chosen = set(chain if len(chain := blocks_of(module)) > 1 else listed)
     exchanges = {path: _exchanges(block) for path, block in module.named_modules() if block in chosen}
@@ -149,7 +149,7 @@ def model_of(name: str, module: nn.Module, passes: Passes, check: Callable[[int,
     blocks = _blocks(sections, passes.typical.samples, [size / first.element_size() for size in saved])
     frozen = sum(map(Tensor.numel, parameters)) - passes.typical.outputs.parameters
     blocks = _with_frozen(blocks, frozen, tied=first.numel() if uses > 1 and not first.requires_grad else 0)
-    return Model(
+    return PlannedModel(
         name=name,
         blocks=blocks,
         fused=[block.fused() for block in blocks],

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any
 
-from manyhands.advice.plan.model import Block, Model
+from manyhands.advice.plan.model import Block, PlannedModel
 from manyhands.learner.lora import Lora
 from manyhands.tasks.cost import ForwardWork
 from manyhands.utils import limits
@@ -40,10 +40,10 @@ class Transformer:
     unwindowed: frozenset[int] = frozenset()
     """the layers that attend to all tokens nevertheless"""
 
-    def model(self, name: str, context: int | None, lora: Lora | None = None) -> Model:
+    def model(self, name: str, context: int | None, lora: Lora | None = None) -> PlannedModel:
         """The model with ``context`` tokens in a sample. Raises UserError if ``lora`` names no layer."""
         tokens = context or min(USUAL_CONTEXT, self.positions or USUAL_CONTEXT)
-        model = Model(
+        model = PlannedModel(
             name=name,
             blocks=self._blocks(tokens, lora, fused=False),
             fused=self._blocks(tokens, lora, fused=True),

@@ -10,7 +10,7 @@ from statistics import fmean
 
 import numpy as np
 
-from manyhands.advice.predict.validate import Outcome
+from manyhands.advice.predict.validate import CaseOutcome
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.studies.bench.results import Result, ResultColumn, ResultTable, Row, Spread
 from manyhands.utils.config.units import format_seconds
@@ -121,7 +121,7 @@ GROUPS = (
         "Mean error when the mean of the other repeats predicts a repeat."
     ),
 )
-FACTORS: Sequence[Callable[[Outcome], str]] = (
+FACTORS: Sequence[Callable[[CaseOutcome], str]] = (
     lambda outcome: "all",
     lambda outcome: outcome.case.task,
     lambda outcome: outcome.case.strategy,
@@ -131,7 +131,7 @@ FACTORS: Sequence[Callable[[Outcome], str]] = (
 )
 
 
-def report(result: Result, outcomes: Sequence[Outcome]) -> Accuracy:
+def report(result: Result, outcomes: Sequence[CaseOutcome]) -> Accuracy:
     """Add tables and sentences to the result of a validation. Returns the accuracy over all configurations.
 
     Runs of one worker alone are controls and do not count.
@@ -170,7 +170,7 @@ def report(result: Result, outcomes: Sequence[Outcome]) -> Accuracy:
     return whole
 
 
-def _bytes_sentence(outcomes: Sequence[Outcome]) -> str:
+def _bytes_sentence(outcomes: Sequence[CaseOutcome]) -> str:
     runs = [(one.prediction, run) for one in outcomes for run in one.measurements]
     ledger = max(abs(prediction.bytes / run.bytes - 1) for prediction, run in runs)
     kernel = max([abs(run.wire_bytes / run.kernel_bytes - 1) for _, run in runs if run.kernel_bytes], default=0.0)
@@ -180,7 +180,7 @@ def _bytes_sentence(outcomes: Sequence[Outcome]) -> str:
     )
 
 
-def _groups(outcomes: Sequence[Outcome]) -> list[Row]:
+def _groups(outcomes: Sequence[CaseOutcome]) -> list[Row]:
     rows: list[Row] = []
     for key in FACTORS:
         for name in dict.fromkeys(map(key, outcomes)):
@@ -203,7 +203,7 @@ def _groups(outcomes: Sequence[Outcome]) -> list[Row]:
     return rows
 
 
-def _configurations(key: str, title: str, outcomes: Sequence[Outcome]) -> ResultTable:
+def _configurations(key: str, title: str, outcomes: Sequence[CaseOutcome]) -> ResultTable:
     rows: list[Row] = []
     for one in outcomes:
         kernel = [run.kernel_bytes for run in one.measurements if run.kernel_bytes is not None]
@@ -227,7 +227,7 @@ def _configurations(key: str, title: str, outcomes: Sequence[Outcome]) -> Result
 # ---- the document
 
 
-def write_document(path: Path, result: Result, outcomes: Sequence[Outcome], profiles: Mapping[str, Path]) -> None:
+def write_document(path: Path, result: Result, outcomes: Sequence[CaseOutcome], profiles: Mapping[str, Path]) -> None:
     """Write the findings as a Markdown page. In an existing page, the text between the two marks stays.
 
     ``profiles`` maps tasks to the files of their profiles. Raises UserError if the page cannot be written.
@@ -241,7 +241,7 @@ def write_document(path: Path, result: Result, outcomes: Sequence[Outcome], prof
         raise UserError(f"cannot write {path}: {error.strerror}; name another file with --document") from None
 
 
-def _document(result: Result, outcomes: Sequence[Outcome], profiles: Mapping[str, Path], written: str) -> str:
+def _document(result: Result, outcomes: Sequence[CaseOutcome], profiles: Mapping[str, Path], written: str) -> str:
     frozen = [DeviceProfile.load(str(path)) for path in profiles.values()]
     conditions = "\n".join(f"- {name}: {value}" for name, value in result.conditions.items())
     hashes = "\n".join(f"- `{profile.digest}`: {profile.description} ({profile.source})" for profile in frozen)

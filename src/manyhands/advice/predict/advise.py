@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.advice.predict.predictor import PredictedValue, Prediction, Predictions
+from manyhands.advice.predict.predictor import PredictedValue, Prediction, RunPredictions
 from manyhands.runs.files import finite
 from manyhands.strategies import Single, Strategy
 from manyhands.studies.bench.noise_scale import Reference
@@ -43,7 +43,7 @@ def averages_gradients(strategy: Strategy) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Candidate:
+class RankedCandidate:
     """One way to train, with the values that it is ranked by. `FORMULAS` explains them."""
 
     prediction: Prediction
@@ -68,12 +68,12 @@ class Candidate:
         }
 
 
-def rank(predictions: Sequence[Prediction], reference: Reference) -> list[Candidate]:
+def rank(predictions: Sequence[Prediction], reference: Reference) -> list[RankedCandidate]:
     """Best first: the highest goodput, which also means the shortest time to the target."""
     return sorted((_option(prediction, reference) for prediction in predictions), key=lambda one: -one.goodput.value)
 
 
-def _option(prediction: Prediction, reference: Reference) -> Candidate:
+def _option(prediction: Prediction, reference: Reference) -> RankedCandidate:
     configuration = prediction.configuration
     total = configuration.workers * configuration.batch_size * configuration.base.accumulate
     epoch = prediction.epoch_seconds
@@ -93,7 +93,7 @@ def _option(prediction: Prediction, reference: Reference) -> Candidate:
     gain = total / reference.batch_size
     if not math.isinf(scale):
         gain *= (scale + reference.batch_size) / (scale + total)
-    return Candidate(
+    return RankedCandidate(
         prediction=prediction,
         total_batch=total,
         throughput=throughput,
@@ -106,13 +106,13 @@ def _option(prediction: Prediction, reference: Reference) -> Candidate:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Advice:
+class RankedOptions:
     """Ranked options, and what the ranking is based on."""
 
     target: float
     reference: Reference
-    options: Sequence[Candidate]
-    predictions: Predictions
+    options: Sequence[RankedCandidate]
+    predictions: RunPredictions
 
     def to_json(self) -> dict[str, Any]:
         reference, (low, high) = self.reference, self.reference.noise_interval()

@@ -17,7 +17,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
-from manyhands.clusters.processes.meeting import Meeting, meet
+from manyhands.clusters.processes.rendezvous import Rendezvous, meet
 from manyhands.clusters.processes.worker_process import BACKEND, ProcessRank, is_loss
 from manyhands.nodes.ledger import HEADERS, SEGMENT
 from manyhands.trainer.cluster import Processes
@@ -35,7 +35,7 @@ SECONDS, ROUND_TRIPS = 0.4, 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class Link:
+class MeasuredLink:
     """What was measured from one host to another."""
 
     sender: str
@@ -54,7 +54,7 @@ class Link:
         return f"{format_rate(self.bandwidth)} ({spread}), latency {format_seconds(self.latency_seconds)}"
 
 
-def describe_network(links: Sequence[Link]) -> Json:
+def describe_network(links: Sequence[MeasuredLink]) -> Json:
     """The file that ``--network`` reads. It has the lowest bandwidth and the longest latency: all wait for these."""
     bandwidth = format_rate(min(link.bandwidth for link in links))
     latency = format_seconds(max(link.latency_seconds for link in links))
@@ -66,20 +66,20 @@ def describe_network(links: Sequence[Link]) -> Json:
 
 
 @contextmanager
-def connected(place: ProcessRank, cluster: Processes) -> Iterator[Meeting]:
+def connected(place: ProcessRank, cluster: Processes) -> Iterator[Rendezvous]:
     """Connect all processes of the launcher. Raises UserError if there is only one, and RunError if one is lost."""
     if place.world < 2:
         raise UserError("a network needs two hosts or more: start torchrun on each of them, with --nnodes")
     cluster.check(place.world)
     if cluster.interface:
         os.environ["GLOO_SOCKET_IFNAME"] = cluster.interface
-    with meet(place, cluster.timeout) as meeting:
+    with meet(place, cluster.timeout) as rendezvous:
         try:
             timeout = timedelta(seconds=cluster.timeout)
             dist.init_process_group(
-                BACKEND, store=meeting.store, rank=place.rank, world_size=place.world, timeout=timeout
+                BACKEND, store=rendezvous.store, rank=place.rank, world_size=place.world, timeout=timeout
             )
-            yield meeting
+            yield rendezvous
             dist.barrier()  # the store may end with rank 0
         except RuntimeError as error:
             if not is_loss(error):
@@ -101,28 +101,28 @@ def from_all(value: T) -> list[T]:
     return [json.loads(bytes(one.tolist())) for one in gathered]
 
 
-def first_of_hosts(meeting: Meeting) -> list[int]:
+def first_of_hosts(rendezvous: Rendezvous) -> list[int]:
     """The lowest rank on each host."""
-    hosts = [(member.host, member.address) for member in meeting.members]
+    hosts = [(member.host, member.address) for member in rendezvous.members]
     return [hosts.index(host) for host in dict.fromkeys(hosts)]
 
 
-def measure_ring(meeting: Meeting, ranks: Sequence[int], tell: Callable[[str], None]) -> list[Link]:
+def measure_ring(rendezvous: Rendezvous, ranks: Sequence[int], tell: Callable[[str], None]) -> list[MeasuredLink]:
     """The link from each of the ranks to the next. All `connected` processes must call this."""
-    links, own = [], meeting.place.rank
+    links, own = [], rendezvous.place.rank
     for number, (sender, receiver) in enumerate(zip(ranks, [*ranks[1:], ranks[0]], strict=True), 1):
-        start, end = meeting.members[sender].address, meeting.members[receiver].address
+        start, end = rendezvous.members[sender].address, rendezvous.members[receiver].address
         tell(f"measuring link {number} of {len(ranks)}, from {start} to {end}")
         if own == receiver:
             _answer(sender)
         rates, latency = from_all(_ask(receiver) if own == sender else ([], 0.0))[sender]
-        links.append(Link(sender=start, receiver=end, bytes_per_second=tuple(rates), latency_seconds=latency))
+        links.append(MeasuredLink(sender=start, receiver=end, bytes_per_second=tuple(rates), latency_seconds=latency))
         tell(f"  {links[-1]}")
     return links
 
 
 def fit_link(trips: Callable[[int, int], list[float]]) -> tuple[list[float], float]:
-    """The numbers of a `Link`. ``trips(size, count)`` times messages of so many bytes, each until its answer."""
+    """The numbers of a `MeasuredLink`. ``trips(size, count)`` times messages of so many bytes, each until its answer."""
     ping, size = min(trips(1, PINGS)), SMALLEST
     while size < LARGEST and min(trips(size, 2)) < max(SECONDS, ROUND_TRIPS * ping) / 2:
         size *= 2

@@ -164,7 +164,7 @@ class Predictor:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Predictions:
+class RunPredictions:
     """The predictions for a task and a profile, and the configurations that cannot be predicted, with reasons."""
 
     task: str
@@ -191,7 +191,7 @@ def predict(
     *,
     warnings: Sequence[str] = (),
     show: Callable[[Configuration], None] = lambda configuration: None,
-) -> Predictions:
+) -> RunPredictions:
     """Predict the configurations, and call ``show`` before each one.
 
     If none of them can be predicted, this raises the first error.
@@ -208,7 +208,7 @@ def predict(
     if first is not None and not predicted:
         raise first
     warnings = [*warnings, *dict.fromkeys(filter(None, map(_too_short, predicted)))]
-    return Predictions(
+    return RunPredictions(
         task=predictor.task.name, profile=predictor.profile, predicted=predicted, refused=refused, warnings=warnings
     )
 

@@ -23,7 +23,7 @@ from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.clusters.simulated.profile import BackendCosts, TransferCosts, packets
-from manyhands.learner.inspection.examination import profile_of
+from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner
 from manyhands.nodes.ledger import HEADERS, SEGMENT
 from manyhands.tasks.sampler import Batch

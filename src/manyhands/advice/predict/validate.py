@@ -222,7 +222,7 @@ def _check_cores(cluster: Processes) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class CaseOutcome:
     """A case with its prediction and its real runs, one per repeat."""
 
     case: Case
@@ -254,8 +254,8 @@ def validate(
     repeats: int,
     seed: int = 0,
     progress: Progress | None = None,
-    note: Callable[[list[Outcome]], None] = lambda outcomes: None,
-) -> list[Outcome]:
+    note: Callable[[list[CaseOutcome]], None] = lambda outcomes: None,
+) -> list[CaseOutcome]:
     """Predict all cases, then run all of them ``repeats`` times. Calls ``note`` with the outcomes after each repeat.
 
     Raises UserError for fewer than two repeats, and RunError if a real run fails.
@@ -264,7 +264,8 @@ def validate(
         raise UserError(f"--repeats must be at least 2, to separate errors from noise, not {repeats}")
     cases = design.cases()
     outcomes = [
-        Outcome(case=case, prediction=predict_step(case, task, design.options), measurements=[]) for case, task in cases
+        CaseOutcome(case=case, prediction=predict_step(case, task, design.options), measurements=[])
+        for case, task in cases
     ]
     order = random.Random(seed)
     nodes = max(case.nodes for case, _ in cases)

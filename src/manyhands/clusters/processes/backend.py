@@ -11,9 +11,9 @@ from typing import NoReturn
 import torch.distributed as dist
 
 from manyhands.clusters.processes.heartbeat import waiting
-from manyhands.clusters.processes.meeting import Meeting, meet
 from manyhands.clusters.processes.peers import Ending, Peers
 from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.rendezvous import Rendezvous, meet
 from manyhands.clusters.processes.worker_process import (
     ProcessRank,
     describe_failure,
@@ -26,9 +26,9 @@ from manyhands.clusters.processes.worker_process import (
 from manyhands.nodes.calls import CALLS
 from manyhands.runs.folder import Stage
 from manyhands.trainer.backend import Backend
-from manyhands.trainer.beginning import Beginning
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import PLAIN_CPU, Hardware
+from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
@@ -114,12 +114,12 @@ class TorchrunBackend(ProcessBackend):
         if options.interface:
             os.environ["GLOO_SOCKET_IFNAME"] = options.interface
         with (
-            meet(self._place, options.timeout) as meeting,
-            Peers(meeting, options.timeout, partial(give_up, run)) as peers,
+            meet(self._place, options.timeout) as rendezvous,
+            Peers(rendezvous, options.timeout, partial(give_up, run)) as peers,
         ):
             try:
-                set_threads(options, meeting.place)
-                _take_part(experiment, meeting, stage, run)
+                set_threads(options, rendezvous.place)
+                _take_part(experiment, rendezvous, stage, run)
             except BaseException as error:
                 if is_loss(error) and (ending := peers.why_ended()):
                     _raise(ending)
@@ -130,18 +130,20 @@ class TorchrunBackend(ProcessBackend):
                     dist.destroy_process_group()
 
 
-def _take_part(experiment: Experiment, meeting: Meeting, stage: Stage | None, run: Run | None) -> None:
+def _take_part(experiment: Experiment, rendezvous: Rendezvous, stage: Stage | None, run: Run | None) -> None:
     """The lead tells the others how far the run is, and on which hardware it began."""
-    store = meeting.store
-    form_group(meeting.place, store)
+    store = rendezvous.store
+    form_group(rendezvous.place, store)
     if stage:
         chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}
         store.set("stage", json.dumps([stage, chosen, asdict(experiment.beginning)]))
-    stage, chosen, beginning = json.loads(store.get("stage"))
+    stage, chosen, overrides = json.loads(store.get("stage"))
     if stage != "finished":
         experiment = replace(experiment, specification=replace(experiment.specification, **chosen))
-        experiment = experiment.begun_with(Beginning(**beginning | {"statistics": tuple(beginning["statistics"])}))
-        run_node(experiment, meeting.place, store, run, resume=stage == "stopped")
+        experiment = experiment.with_overrides(
+            ResumeOverrides(**overrides | {"statistics": tuple(overrides["statistics"])})
+        )
+        run_node(experiment, rendezvous.place, store, run, resume=stage == "stopped")
     with waiting():
         dist.barrier()  # the store may end with rank 0
 

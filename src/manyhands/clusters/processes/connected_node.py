@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from manyhands.clusters.processes.account import Moment, Stopwatch, Timer, Transfer
+from manyhands.clusters.processes.account import Stopwatch, Timer, Timestamp, Transfer
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.ddp import count
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
-from manyhands.clusters.processes.wire import Abandoned, Exchange, Header, Kind, add_up
+from manyhands.clusters.processes.wire import Abandoned, Exchange, Kind, MessageHeader, add_up
 from manyhands.learner.mesh import Axis, Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, Collective, HalfRing, Native, mean_of_parts
 from manyhands.nodes.message import NOTHING, Message, Tensors
@@ -96,11 +96,11 @@ class ConnectedNode(Node):
             self.order.append(header.source)
         return self._message(header, tensors)
 
-    def _answer(self, header: Header) -> None:
+    def _answer(self, header: MessageHeader) -> None:
         """Handle a message of the cluster itself."""
         raise AssertionError(header.kind)
 
-    def _message(self, header: Header, tensors: Tensors) -> Message:
+    def _message(self, header: MessageHeader, tensors: Tensors) -> Message:
         """A message that has arrived; it counts from now on."""
         self.received += 1
         self.account.ledger.note_received(sum(tensor.nbytes for tensor in tensors))
@@ -199,16 +199,16 @@ class ConnectedNode(Node):
         """Start an exchange that runs while this node computes. Its time is hidden until the node waits for it."""
         timer, exchange = self.timer, self._start_exchange(vector, sizes, collective, self.workers)
         timer.lap("exposed", name)
-        start, ends = timer.moment(), list[Moment]()
-        exchange.at_end(lambda: ends.append(timer.moment()))
+        start, ends = timer.timestamp(), list[Timestamp]()
+        exchange.at_end(lambda: ends.append(timer.timestamp()))
 
         async def finish() -> list[Tensor]:
             timer.arithmetic()
             end = ends[0] if ends else None
             received = exchange.result()
-            end = end or timer.moment()
+            end = end or timer.timestamp()
 
-            def book(now: Moment) -> None:
+            def book(now: Timestamp) -> None:
                 timer.booked = self.account.book_transfer(timer.booked, start.before(now), end.before(now), name)
 
             timer.later(book)
@@ -218,9 +218,9 @@ class ConnectedNode(Node):
 
     def _book_collective(self) -> None:
         """Book a collective operation that has just ended, since the last lap."""
-        timer, end = self.timer, self.timer.moment()
+        timer, end = self.timer, self.timer.timestamp()
 
-        def book(now: Moment) -> None:
+        def book(now: Timestamp) -> None:
             ready, done = timer.booked, end.before(now)
             timer.operate(ready, [Transfer("all-reduce", ready, done)], done)
 

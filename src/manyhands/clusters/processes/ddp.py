@@ -9,7 +9,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
-from manyhands.clusters.processes.account import Moment, Timer, Transfer
+from manyhands.clusters.processes.account import Timer, Timestamp, Transfer
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import trim_heap
 from manyhands.clusters.processes.wire import expecting
@@ -27,9 +27,9 @@ class Buckets:
 
     def __init__(self, node: Node, timer: Timer, group: dist.ProcessGroup | None) -> None:
         self.node, self.timer, self.group = node, timer, group
-        self._starts: list[Moment] = []
+        self._starts: list[Timestamp] = []
         """when the backward pass finished each bucket"""
-        self._ends: dict[int, Moment] = {}
+        self._ends: dict[int, Timestamp] = {}
         """when the mean of each bucket was there"""
 
     def wrap(self, module: torch.nn.Module, *, unused: bool, as_views: bool = False) -> DistributedDataParallel:
@@ -58,9 +58,9 @@ class Buckets:
 
     def book(self) -> None:
         """After it."""
-        starts, ends, end = self._starts, self._ends, self.timer.moment()
+        starts, ends, end = self._starts, self._ends, self.timer.timestamp()
 
-        def book(now: Moment) -> None:
+        def book(now: Timestamp) -> None:
             transfers = [
                 Transfer(f"bucket {number}", start.before(now), ends[number].before(now))
                 for number, start in enumerate(starts)
@@ -72,7 +72,7 @@ class Buckets:
 
     def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
         number = len(self._starts)
-        self._starts.append(self.timer.moment())
+        self._starts.append(self.timer.timestamp())
         exact = bucket.buffer()
         if scaler := self.node.scaler:  # before the mean, because workers may have different scales
             exact.div_(scaler.scale)
@@ -84,7 +84,7 @@ class Buckets:
         future: torch.futures.Future[list[Tensor]] = work.get_future()
 
         def conclude(done: torch.futures.Future[list[Tensor]]) -> Tensor:
-            self._ends[number] = self.timer.moment()
+            self._ends[number] = self.timer.timestamp()
             return done.value()[0] if buffer is exact else exact.copy_(done.value()[0])
 
         return future.then(conclude)

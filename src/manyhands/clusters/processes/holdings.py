@@ -8,8 +8,8 @@ from torch import Tensor
 
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import add_up
-from manyhands.learner.parallel.division import Division
-from manyhands.learner.parallel.hollow import absent
+from manyhands.learner.parallel.empty_weights import absent
+from manyhands.learner.parallel.plan import ParallelPlan
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.single import Single
@@ -17,7 +17,7 @@ from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.system.paging import WINDOW, Scratch, windows
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 
 FORGETFUL = (AllReduce, Pipeline, Single, TensorParallel, Zero)
 """strategies that never read `Node.initial_weights`; their subclasses may"""
@@ -83,7 +83,7 @@ class Holding:
 class DividedHolding(Holding):
     """What a process holds of a divided model. The weights of the run go to a file, one window at a time."""
 
-    division: Division
+    parallel_plan: ParallelPlan
 
     def drop_initial_weights(self) -> None:
         node, learner = self.node, self.node.learner
@@ -100,16 +100,16 @@ class DividedHolding(Holding):
         return self._mean(self.node.weights, wanted)
 
     def _mean(self, own: Tensor, wanted: bool) -> tuple[Tensor, float]:
-        places, size, distance = self.division.places(self.node.rank), self.division.size, 0.0
+        places, size, distance = self.parallel_plan.places(self.node.rank), self.parallel_plan.size, 0.0
         weights = self._scratch.zeros([size if wanted else 0], own.dtype)
         for start in range(0, size, WINDOW):
             window = places.contribute(own, torch.zeros(min(WINDOW, size - start)), start)
             if self.group:
                 add_up(window, self.group)
-            distance += self.division.squared_distance(self.node.rank, own, window, start)
+            distance += self.parallel_plan.squared_distance(self.node.rank, own, window, start)
             if wanted:
                 weights[start : start + WINDOW] = window
-                rest()
+                release_pages()
         return weights.to(self.node.learner.home), distance
 
     def drop_assembled(self) -> None:
@@ -122,5 +122,5 @@ class DividedHolding(Holding):
 
 
 def holding_of(runtime: Runtime, node: ProcessNode) -> Holding:
-    group, division = node.links.groups[node.coordinators], runtime.experiment.placement.division
-    return DividedHolding(runtime, node, group, division) if division else Holding(runtime, node, group)
+    group, parallel_plan = node.links.groups[node.coordinators], runtime.experiment.placement.parallel_plan
+    return DividedHolding(runtime, node, group, parallel_plan) if parallel_plan else Holding(runtime, node, group)

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Self
 
 from manyhands.clusters.processes.heartbeat import Beat, Monitor, beat_of, period
-from manyhands.clusters.processes.meeting import Meeting
 from manyhands.clusters.processes.pool import GRACE, STOPPED
+from manyhands.clusters.processes.rendezvous import Rendezvous
 
 NAP = 0.2
 """the most seconds between two looks at the connections"""
@@ -36,12 +36,12 @@ class Peers:
     and nothing can end its wait. So the thread calls ``give_up`` a little later, which must end the process.
     """
 
-    def __init__(self, meeting: Meeting, timeout: float, give_up: Callable[[Ending], None]) -> None:
-        self._meeting, self._rank, self._give_up = meeting, meeting.place.rank, give_up
-        names = {rank: f"node {rank} at {member.address}" for rank, member in enumerate(meeting.members)}
+    def __init__(self, rendezvous: Rendezvous, timeout: float, give_up: Callable[[Ending], None]) -> None:
+        self._rendezvous, self._rank, self._give_up = rendezvous, rendezvous.place.rank, give_up
+        names = {rank: f"node {rank} at {member.address}" for rank, member in enumerate(rendezvous.members)}
         self._monitor, self._period = Monitor(names, timeout), period(timeout)
         self._listeners: list[socket.socket] = []
-        self._unread = dict.fromkeys(meeting.connections, b"")
+        self._unread = dict.fromkeys(rendezvous.connections, b"")
         """the beginning of each peer's next line"""
         self._endings: list[Ending] = []
         self._ended, self._over = threading.Event(), threading.Event()
@@ -55,9 +55,9 @@ class Peers:
         """the ranks that have ended, with or without a reason"""
 
     def __enter__(self) -> Self:
-        self._meeting.listener.setblocking(False)
+        self._rendezvous.listener.setblocking(False)
         self._selector = selectors.DefaultSelector()
-        for rank, connection in self._meeting.connections.items():
+        for rank, connection in self._rendezvous.connections.items():
             self._selector.register(connection, selectors.EVENT_READ, rank)
         self._thread = threading.Thread(target=self._watch, daemon=True)
         self._thread.start()
@@ -100,7 +100,7 @@ class Peers:
     def _tell(self, kind: str, content: Any) -> None:
         with suppress(OSError):
             while True:
-                self._listeners.append(self._meeting.listener.accept()[0])
+                self._listeners.append(self._rendezvous.listener.accept()[0])
                 self._listeners[-1].setblocking(False)
         line = json.dumps([kind, content]).encode() + b"\n"
         for listener in self._listeners:
@@ -108,7 +108,7 @@ class Peers:
                 listener.sendall(line)
 
     def _read(self, rank: int) -> None:
-        connection, received = self._meeting.connections[rank], b""
+        connection, received = self._rendezvous.connections[rank], b""
         with suppress(OSError):
             received = connection.recv(2**16)
         *lines, self._unread[rank] = (self._unread[rank] + received).split(b"\n")

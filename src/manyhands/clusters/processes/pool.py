@@ -16,6 +16,7 @@ from typing import Any
 from torch._C._distributed_c10d import Store, TCPStore
 
 from manyhands.clusters.emulated_hosts.hosts import Hosts
+from manyhands.clusters.payload import Payload
 from manyhands.clusters.processes import program
 from manyhands.clusters.processes.heartbeat import Beat, Monitor
 from manyhands.clusters.processes.store import PROGRESS, read_progress
@@ -27,13 +28,12 @@ from manyhands.clusters.processes.worker_process import (
     serve,
     train,
 )
-from manyhands.clusters.shipment import Shipment
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.trainer.callback import Observer, RunProgress, as_callback
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.members import Members
+from manyhands.trainer.membership import Membership
 from manyhands.utils.config.units import bytes_per_second, nanoseconds
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.machine_memory import return_freed_memory
@@ -183,7 +183,7 @@ class ProcessPool:
                 self._change_members(experiment.members, folder, *stopped)
             resume = True
 
-    def _change_members(self, members: Members, folder: RunFolder, done: int, now: int) -> None:
+    def _change_members(self, members: Membership, folder: RunFolder, done: int, now: int) -> None:
         """Kill the workers that crash now, and write the state from which the others go on.
 
         A new process takes the place of each. It does nothing until the worker returns.
@@ -285,7 +285,7 @@ class ProcessPool:
         self._check_size(nodes)
         assert self._port, "use the pool as a context manager"
         self._calls += 1
-        work = Shipment.of((function, arguments), known=self._imported or ())
+        work = Payload.of((function, arguments), known=self._imported or ())
         call = Call(self._calls, nodes, options, work, grouped)
         try:
             if self._workers:

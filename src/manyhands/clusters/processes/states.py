@@ -8,7 +8,7 @@ from torch import Tensor
 
 from manyhands.clusters.processes.wire import Kind, Wire
 from manyhands.utils.system.paging import WINDOW, Scratch, windows
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import same_bits
 
 AT_ONCE = 2**22
@@ -49,5 +49,5 @@ def receive_state(
                 tensor = scratch.copy(tensor) if start else scratch.zeros(shape, empty.dtype)
             if tensor is not twin:
                 tensor.view(-1)[place] = piece
-            rest()
+            release_pages()
         found[name] = tensor

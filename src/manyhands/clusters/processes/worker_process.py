@@ -20,12 +20,12 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from manyhands.clusters.emulated_hosts.hosts import INTERFACE, Host
+from manyhands.clusters.payload import Payload
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.heartbeat import FOREVER, beating, waiting
 from manyhands.clusters.processes.memory import forget_peaks
 from manyhands.clusters.processes.store import ProgressWriter
 from manyhands.clusters.processes.wire import PeerLost
-from manyhands.clusters.shipment import Shipment
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
@@ -89,7 +89,7 @@ class Call:
     """each call of a pool has its own"""
     world: int
     options: Processes
-    work: Shipment
+    work: Payload
     """the function and its arguments; before these, it gets the place of the process and the store of the group"""
     grouped: bool
     """whether even a single process needs a process group"""
@@ -147,7 +147,7 @@ def serve(
             return
 
 
-def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> Shipment:
+def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> Payload:
     """The result of a call. If it fails, this process ends, and the others notice it when they wait for this one."""
     try:
         with beating(pipe.send, call.options.timeout):
@@ -178,14 +178,14 @@ def describe_failure(error: BaseException, rank: int) -> str:
     return f"node {rank} died ({type(error).__name__}: {str(error).partition(chr(10))[0]}); the run was stopped"
 
 
-def _work(call: Call, place: ProcessRank, store: Store) -> Shipment:
+def _work(call: Call, place: ProcessRank, store: Store) -> Payload:
     function, arguments = call.work.open()
     own = call.store_in(store)
     grouped = call.grouped or call.world > 1
     if grouped:
         form_group(place, own)
     set_threads(call.options, place)
-    result = Shipment.of(function(place, own, *arguments))
+    result = Payload.of(function(place, own, *arguments))
     if grouped:
         dist.destroy_process_group()
     # Cycles of references keep Gloo's groups alive, whose idle threads would take processor time from later runs.

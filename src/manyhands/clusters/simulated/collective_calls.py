@@ -19,7 +19,7 @@ from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, mean_of_
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 
 T = TypeVar("T")
 
@@ -326,5 +326,5 @@ def total(tensors: Iterable[Tensor]) -> Tensor:
     for tensor in remaining:
         result += tensor
         del tensor  # before the next one is made
-        rest()
+        release_pages()
     return result

@@ -15,13 +15,13 @@ from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.outline import DryRuntime
 from manyhands.clusters.simulated.outline import Outline as Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.learner.inspection.examination import profile_of
+from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
-from manyhands.nodes.trace import Trace
+from manyhands.nodes.trace import NodeTrace
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import Cost
 from manyhands.tasks.rollouts import Actor
@@ -59,7 +59,7 @@ class DryRun(NamedTuple):
     environment_steps: int
     """that all workers together would take"""
     rows: list[EndOfRound]
-    traces: dict[int, Trace]
+    traces: dict[int, NodeTrace]
     """by rank; empty unless asked for"""
     steps: Mapping[int, float] = MappingProxyType({})
     """the seconds until all coordinators had taken each of the steps that were asked for"""
@@ -135,7 +135,7 @@ def dry_loop(
 ) -> Loop:
     """The simulation of an experiment, ready to run without learning; ``at_end`` and ``profile`` as in `Loop`."""
     learner, cost, example = model
-    untraced = Trace(0)
+    untraced = NodeTrace(0)
     weights = as_meta(
         learner.initial_weights.to(experiment.numbers if isinstance(experiment, Outline) else torch.float32)
     )

@@ -19,14 +19,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.clusters.shipment import Shipment
+from manyhands.clusters.payload import Payload
 from manyhands.learner.learner import ClientSteps, Learner
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
 from manyhands.utils.errors import RunError
 from manyhands.utils.system.forks import fork, portable
 from manyhands.utils.system.signals import end_when_terminated, ignore_interrupts
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 
 NUMBERS = 2**20
 """weights of clients that are sent at once, if they are small; there is always room for two vectors"""
@@ -100,7 +100,7 @@ class Helper(LearnerProxy):
             set_loss_weights(part, batch_weights)
             for place, client in zip(places, part, strict=True):
                 client.weights.copy_(place)
-            rest()
+            release_pages()
         return losses
 
     def _ask(self, compute: Callable[..., Any], *arguments: Any) -> Any:
@@ -171,11 +171,11 @@ def _send(pipe: Connection, content: Any) -> None:
         pickler.dispatch_table = {Tensor: lambda tensor: (torch.from_numpy, (tensor.numpy(),))}
         pickler.dump(content)
     except (pickle.PicklingError, AttributeError, TypeError):  # a lambda, a local class or a type that numpy lacks
-        pipe.send(Shipment.of(content))
+        pipe.send(Payload.of(content))
     else:
         pipe.send_bytes(buffer.getbuffer())
 
 
 def _receive(pipe: Connection) -> Any:
     content = pipe.recv()
-    return content.open() if isinstance(content, Shipment) else content
+    return content.open() if isinstance(content, Payload) else content

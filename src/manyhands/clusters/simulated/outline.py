@@ -14,18 +14,18 @@ from torch import Tensor, nn
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.learner.inspection.models import device_of, skeleton
 from manyhands.learner.learner import Learner
-from manyhands.learner.parallel.division import Division
 from manyhands.learner.parallel.passes import try_pass
+from manyhands.learner.parallel.plan import ParallelPlan
 from manyhands.learner.parallel.recomputation import BlockCost, Recomputation
 from manyhands.learner.parallel.stage import Of, Stage
-from manyhands.learner.parallel.traced_division import TracedDivision
+from manyhands.learner.parallel.traced_plan import TracedParallelPlan
 from manyhands.learner.parallel.traced_stage import cut_of
 from manyhands.learner.precision import Precision
 from manyhands.learner.step import StepOutput
 from manyhands.learner.torch_optimizer import FlatOptimizer
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.node import Node
-from manyhands.optim.schedule import Plan
+from manyhands.optim.schedule import TrainingPlan
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.trainer.experiment import Experiment
@@ -86,8 +86,8 @@ class Outline(Experiment):
         return Architecture(self.task, self.loss, dry=True, precision=self.precision)
 
     @cached_property
-    def plan(self) -> Plan:
-        plan: Plan = super().plan
+    def plan(self) -> TrainingPlan:
+        plan: TrainingPlan = super().plan
         return replace(plan, steps_per_epoch=self.steps) if self.steps else plan
 
     @property
@@ -166,22 +166,22 @@ class DryRuntime(Runtime):
             seed=outline.specification.seed,
         )
 
-    def _part(self, node: Node, learner: Learner, division: Division) -> tuple[Stage, Tensor]:
-        place = node.rank % division.mesh.holders
+    def _part(self, node: Node, learner: Learner, parallel_plan: ParallelPlan) -> tuple[Stage, Tensor]:
+        place = node.rank % parallel_plan.mesh.holders
         known = self.experiment.stages.get(place)
         kind: Callable[..., _DryStage] = _DryStage
-        if isinstance(division, TracedDivision):
+        if isinstance(parallel_plan, TracedParallelPlan):
             kind = partial(_DryTracedStage, recomputed=self.recomputation.blocks if self.recomputation else {})
         stage = kind(
-            known.chunks if known else division.part(division.skeleton, node.rank),
+            known.chunks if known else parallel_plan.part(parallel_plan.skeleton, node.rank),
             self.experiment.precision,
-            device_of(division.skeleton),
+            device_of(parallel_plan.skeleton),
             step=learner.step,
             traits=replace(learner.traits, known=True),  # nothing will change that needs to be watched
-            model=division.skeleton,
+            model=parallel_plan.skeleton,
             place=node.groups["pipeline"].index(node.rank),
-            sharing=(node.place, len(node.workers)) if division.shared_by > 1 else (0, 1),
-            one_at_a_time=division.one_at_a_time,
+            sharing=(node.place, len(node.workers)) if parallel_plan.shared_by > 1 else (0, 1),
+            one_at_a_time=parallel_plan.one_at_a_time,
         )
         if node.optimizer.needs_decay_mask:
             node.decay_mask = stage.decay_mask()
@@ -196,14 +196,14 @@ class DryRuntime(Runtime):
         sampler = super().sampler_of(rank)
         if sampler is None or sampler.actor:
             return sampler
-        return _Unshuffled(sampler.samples, sampler.batch_size, sampler.seed, rank, sampler.drawing)
+        return _Unshuffled(sampler.samples, sampler.batch_size, sampler.seed, rank, sampler.config)
 
 
 class _Unshuffled(Sampler):
     """Batches of the right sizes, always in the same order."""
 
     def _current_pass(self) -> np.ndarray:
-        length = self.drawing.length
+        length = self.config.length
         return self.samples if length == len(self.samples) else np.resize(self.samples, length)
 
 
@@ -278,7 +278,7 @@ class _DryStage(Stage):
 
 
 class _DryTracedStage(_DryStage):
-    """The same for the chunks of a `TracedDivision`: a traced step of the whole model shows their shapes."""
+    """The same for the chunks of a `TracedParallelPlan`: a traced step of the whole model shows their shapes."""
 
     def __init__(self, *arguments: Any, recomputed: Mapping[str, BlockCost], **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -20,7 +20,7 @@ from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.batches import on_device, tensors_in
 from manyhands.tasks.cost import Cost, loss_work
-from manyhands.tasks.profile import EXAMPLES, FEW, Block, ForwardPass, Moment, Passes
+from manyhands.tasks.profile import EXAMPLES, FEW, ForwardPass, ForwardPasses, ForwardProgress, ProfiledBlock
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
@@ -29,7 +29,9 @@ from manyhands.utils.system.redirection import redirected
 from manyhands.utils.system.tensors import graph_of, trainable
 
 
-def measure_passes(task: Task, model: nn.Module, precision: Precision = FP32, *, as_on_gpu: bool = False) -> Passes:
+def measure_passes(
+    task: Task, model: nn.Module, precision: Precision = FP32, *, as_on_gpu: bool = False
+) -> ForwardPasses:
     """The passes of a task's profile, with one of its models. ``as_on_gpu``: see `FusedAttention`.
 
     If a model that has weights cannot be measured, it can still be trained: then its passes are empty, and say why.
@@ -47,7 +49,7 @@ def measure_passes(task: Task, model: nn.Module, precision: Precision = FP32, *,
         )
     with suppress(Exception):  # batch norm needs two samples
         typical = of(1) if alike else typical
-    return Passes(typical=typical, few=few, more=more, alike=alike)
+    return ForwardPasses(typical=typical, few=few, more=more, alike=alike)
 
 
 def measure_step(
@@ -89,7 +91,7 @@ def measure(
         meter = _Meter(model, saved)
         with meter.watching_blocks(), counting_flops(meter.count):
             outputs = forward()
-            returned = meter.moment(outputs)
+            returned = meter.progress(outputs)
             cost = meter.cost(returned, samples)
             loss(outputs)
     return ForwardPass(
@@ -97,7 +99,7 @@ def measure(
         cost=cost,
         blocks=tuple(sorted(meter.blocks, key=lambda block: block.start.number)),
         outputs=returned,
-        end=meter.moment(None),
+        end=meter.progress(None),
         saved=tuple(saved),
         drops_attention=attention.has_dropout,
         uncounted=meter.count.foreign or _unseen_weights(tensors_in(outputs), meter.count),
@@ -113,8 +115,8 @@ class _Meter:
         # The backward pass goes through a dense layer with an adapter, although the layer's own weight is frozen.
         adapted = {id(one.weight) for one in model.modules() if isinstance(one, nn.Linear) and trainable(one)}
         self.count = Count(watched=self._sizes, trained=adapted)
-        self.blocks: list[Block] = []
-        self._begun: list[tuple[Moment, dict[int, int]]] = []
+        self.blocks: list[ProfiledBlock] = []
+        self._begun: list[tuple[ForwardProgress, dict[int, int]]] = []
         self._inputs: list[Tensor] = []  # they stay in memory, so that no other storage gets their number
 
     def watching_blocks(self) -> ExitStack:
@@ -132,18 +134,18 @@ class _Meter:
             inputs = [tensor for tensor in tensors_in([arguments, options]) if tensor.layout == torch.strided]
             self._inputs += inputs
             sizes = {storage_of(tensor): tensor.untyped_storage().nbytes() for tensor in inputs}
-        self._begun.append((self.moment(arguments), sizes))
+        self._begun.append((self.progress(arguments), sizes))
 
     def _end(self, name: str, _: nn.Module, __: Any, outputs: Any) -> None:
         start, inputs = self._begun.pop()
-        self.blocks.append(Block(name, start, self.moment(outputs), inputs))
+        self.blocks.append(ProfiledBlock(name, start, self.progress(outputs), inputs))
 
-    def moment(self, passed: Any) -> Moment:
+    def progress(self, passed: Any) -> ForwardProgress:
         count, size = self.count, next((tensor.numel() for tensor in tensors_in(passed)), 0)
         used = sum(map(self._sizes.__getitem__, count.before))
-        return Moment(next(self._numbers), count.total, count.work, used, len(self._saved), size)
+        return ForwardProgress(next(self._numbers), count.total, count.work, used, len(self._saved), size)
 
-    def cost(self, now: Moment, samples: int) -> Cost:
+    def cost(self, now: ForwardProgress, samples: int) -> Cost:
         count, ready, done = self.count, [], 0
         for parameter, size in reversed(self._sizes.items()):
             done = max(done, count.backward - count.before.get(parameter, count.backward))

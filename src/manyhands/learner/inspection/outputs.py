@@ -13,13 +13,13 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.evaluation_step import EvaluationStep, has_loss
-from manyhands.learner.inspection.adoption import taking
+from manyhands.learner.inspection.model_factory import taking
 from manyhands.learner.inspection.models import device_of
-from manyhands.learner.inspection.testing import Tested, try_evaluation
+from manyhands.learner.inspection.testing import StepFindings, try_evaluation
 from manyhands.learner.known_layers import is_ordinary
 from manyhands.learner.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
+from manyhands.learner.metric_state import MetricState, is_listed
 from manyhands.learner.step import TaskStep, is_of_torch, logits_of
-from manyhands.learner.tally import Tally, is_listed
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.profile import Traits
@@ -63,7 +63,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
             f"the model of {task.name} returns {outcome.outputs.shape[-1]} numbers for an observation, but it must "
             f"return {needed}: one for each action, then the value of the state"
         )
-    trained, tested = outcome, Tested(outcome, samples)
+    trained, tested = outcome, StepFindings(outcome, samples)
     are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
     is_pointwise = outcome.each is not None or task.loss is None or is_of_torch(task.loss)
     if not (are_alike and is_pointwise and is_ordinary(module)) or task.step or task.test_step or task.update:
@@ -160,7 +160,7 @@ def _check_targets(task: Task, targets: Tensor, classes: int) -> None:
         )
 
 
-def _classes(task: Task, tested: Tested) -> tuple[tuple[str, ...], bool]:
+def _classes(task: Task, tested: StepFindings) -> tuple[tuple[str, ...], bool]:
     """The names of the classes, and whether the outputs show which one the model predicts."""
     outcome, samples = tested.outcome, tested.samples
     logits, chosen = logits_of(outcome.outputs), not isinstance(task.classes, Guess)
@@ -176,7 +176,7 @@ def _classes(task: Task, tested: Tested) -> tuple[tuple[str, ...], bool]:
     return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
 
 
-def _metrics(task: Task, tested: Tested, classifies: bool) -> tuple[Measure, ...]:
+def _metrics(task: Task, tested: StepFindings, classifies: bool) -> tuple[Measure, ...]:
     """The metrics of a task, each checked, and with `Metric.whole` as it turns out."""
     outcome = tested.outcome
     over_classes = task.loss is None or isinstance(task.loss, nn.CrossEntropyLoss | nn.NLLLoss)
@@ -236,7 +236,7 @@ class _DenseAccuracy:
         return self.right / max(1, self.counted)
 
 
-def _checked_metric(task: Task, metric: Metric, tested: Tested) -> Metric:
+def _checked_metric(task: Task, metric: Metric, tested: StepFindings) -> Metric:
     outcome, step = tested.outcome, "test_step" if task.test_step else "step"
     if outcome.outputs is None or outcome.targets is None:
         raise UserError(
@@ -249,11 +249,11 @@ def _checked_metric(task: Task, metric: Metric, tested: Tested) -> Metric:
         if tensors[0].is_meta:
             return metric
         if metric.whole or is_listed(task, outputs) or is_listed(task, outcome.targets):
-            tally = Tally(metric := replace(metric, whole=True), task, tensors[0].device)
+            state = MetricState(metric := replace(metric, whole=True), task, tensors[0].device)
             with _failing(task, what, outputs, outcome.targets), warnings.catch_warnings(action="ignore"):
-                tally.add(outputs, outcome.targets, tested.samples)
+                state.add(outputs, outcome.targets, tested.samples)
                 with suppress(ValueError, ZeroDivisionError):  # an AUC of two samples may have no value
-                    tally.value()
+                    state.value()
             return metric
         with suppress(Exception), warnings.catch_warnings(action="ignore"):  # `_values` says what is wrong
             if not torch.as_tensor(metric.of(outputs, outcome.targets)).dim():

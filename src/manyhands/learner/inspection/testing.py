@@ -18,7 +18,7 @@ from manyhands.utils.config.own_code import blaming
 from manyhands.utils.system.tensors import evaluation_mode
 
 
-class Tested(NamedTuple):
+class StepFindings(NamedTuple):
     """What the step has shown."""
 
     outcome: StepOutput
@@ -31,7 +31,7 @@ class Tested(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> Tested:
+def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> StepFindings:
     """With at most so many samples. Raises UserError if the step fails."""
     task = step.task
     samples = min(most, task.batch_size_of("test") or most)
@@ -68,7 +68,7 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> Tested
             "the test loss depends on which samples share a batch, so it differs between strategies: give the task "
             "test_batch_size="
         )
-    return Tested(outcome, samples, compares, sums, tuple(notes))
+    return StepFindings(outcome, samples, compares, sums, tuple(notes))
 
 
 def _repeated(step: EvaluationStep, module: nn.Module, samples: int, copies: int) -> StepOutput:

@@ -35,7 +35,7 @@ _LOOKED_AT, _DEPTH = 200, 3
 """the entries of a container that `variables` looks at, and how many containers deep"""
 
 
-class Watch(TorchFunctionMode):
+class StepWatch(TorchFunctionMode):
     """Notes what a step asks torch to do inside a ``with`` block."""
 
     def __init__(self, module: nn.Module) -> None:

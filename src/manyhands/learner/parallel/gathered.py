@@ -11,10 +11,10 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from manyhands.learner.inspection.activations import storage_of
-from manyhands.learner.parallel.hollow import absent
+from manyhands.learner.parallel.empty_weights import absent
 from manyhands.learner.parallel.route import Storages
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import bytes_of, shard
 
 ALIGNMENT = 64
@@ -91,7 +91,7 @@ class FrozenShares:
                 if first < end:
                     content = bytes_of(values[matrix])[first - start : end - start]
                     share[first - own.start : end - own.start].copy_(content)
-                    rest()
+                    release_pages()
 
     def bind(self, number: int, shares: Sequence[Tensor]) -> None:
         """Give the matrices of a chunk their values, from the shares of all workers."""

@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_map_only
 from manyhands.learner.inspection.flops import uncompiled
 from manyhands.learner.learner import Learner
 from manyhands.utils.system.device import CPU
-from manyhands.utils.system.spill import has_files, rest
+from manyhands.utils.system.spill import has_files, release_pages
 
 _WITHOUT_VALUES = {"shape", "size", "dim", "ndim", "numel", "dtype", "is_floating_point", "requires_grad", "__set__"}
 
@@ -58,7 +58,7 @@ class _Fetching(TorchFunctionMode):
         if id(tensor) not in self._own:
             return tensor
         if isinstance(tensor, nn.Parameter) and tensor.dim() > 1:
-            rest()
+            release_pages()
             return tensor.to(self._device)
         if id(tensor) not in self._kept:
             self._kept[id(tensor)] = tensor.to(self._device)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands.learner.inspection.activations import saved_activations
 from manyhands.learner.inspection.measurement import measure
-from manyhands.learner.parallel.recomputation import Snapshot
+from manyhands.learner.parallel.recomputation import BlockSnapshot
 from manyhands.learner.precision import FP32, Precision
 from manyhands.tasks.shapes import blocks_of
 from manyhands.utils import seeds
@@ -76,7 +76,7 @@ def flops_of(module: nn.Module, inputs: Tensor) -> int:
     """The operations of a module for the first of these inputs. It changes nothing, so it can be one that trains."""
 
     def of(samples: int) -> int:
-        with seeds.seeded(0), redirected(inputs.device), Snapshot(module, [], draws=False).again():
+        with seeds.seeded(0), redirected(inputs.device), BlockSnapshot(module, [], draws=False).again():
             return measure(module, partial(module, inputs[:samples].detach().clone()), samples).cost.forward_flops
 
     try:

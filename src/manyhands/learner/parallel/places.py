@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.utils.system.paging import WINDOW, windows
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 
 Spans = NDArray[np.int64]
 """[k, 2]: the start and the end of each range of consecutive positions, in the order in which a worker has them"""
@@ -113,7 +113,7 @@ class Places:
         for first in range(start, start + len(whole), WINDOW):
             for patch in self._windows.get(first // WINDOW, ()):
                 yield patch.of_worker(weights), patch.of_model(whole, start), patch.holders
-            rest()
+            release_pages()
 
     def take(self, whole: Tensor, device: torch.device | None = None) -> Tensor:
         """A new vector with the worker's weights."""

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.layers.protocols import may_recompute
-from manyhands.tasks.profile import ForwardPass, Moment
+from manyhands.tasks.profile import ForwardPass, ForwardProgress
 from manyhands.tasks.shapes import blocks_of
 from manyhands.utils.errors import RunError
 from manyhands.utils.system.tensors import count_parameters, statistics_of
@@ -59,7 +59,7 @@ class Recomputation:
         chosen = set(blocks_to_recompute(nn.Sequential(*blocks_of(model)) if flat else model))
         costs: dict[str, BlockCost] = {}
         outside: dict[int, int] = {}  # bytes by storage: what is saved outside the blocks, and their inputs
-        last, samples = Moment(), forward.samples
+        last, samples = ForwardProgress(), forward.samples
         for call in forward.calls({name for name, block in model.named_modules() if block in chosen}):
             outside |= forward.saved_between(last, call.start)
             saved, last = forward.saved_between(call.start, call.end), call.end
@@ -135,7 +135,7 @@ def _recomputing(kind: Any, draws: bool) -> type[nn.Module]:
         from torch.utils.checkpoint import checkpoint
 
         given = [_without_cache(one) for one in (*arguments, *options.values())]
-        snapshot = Snapshot(block, tensors_in(given), draws)
+        snapshot = BlockSnapshot(block, tensors_in(given), draws)
 
         def run(*values: Any) -> Any:
             with snapshot.again() if snapshot.has_passed else nullcontext():
@@ -158,7 +158,7 @@ def _without_graph(value: Any) -> Any:
     return value.detach().requires_grad_() if isinstance(value, Tensor) and value.grad_fn else value
 
 
-class Snapshot:
+class BlockSnapshot:
     """All that a pass through a block depends on besides its weights and the random numbers of torch, before it."""
 
     def __init__(self, block: nn.Module, inputs: Sequence[Tensor], draws: bool) -> None:

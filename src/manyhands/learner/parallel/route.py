@@ -16,7 +16,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 from manyhands.learner.inspection.activations import saved_activations, storage_of
 from manyhands.learner.inspection.blocks import BlockCall, Gates, backward, mark
 from manyhands.learner.inspection.flops import uncompiled
-from manyhands.utils.system.tensors import floating
+from manyhands.utils.system.tensors import statistics_buffers
 
 Loss = Callable[[nn.Module], Tensor]
 """computes the loss of a model on a batch"""
@@ -102,7 +102,7 @@ class _Watch(TorchDispatchMode):
         self._names = defaultdict[int, list[str]](list)
         for name, tensor in self._tensors.items():
             self._names[self._storages.of(tensor)].append(name)
-        self._weights = set(map(self._storages.of, chain(model.parameters(), floating(model))))
+        self._weights = set(map(self._storages.of, chain(model.parameters(), statistics_buffers(model))))
         self.trained = {name: self._storages.of(one) for name, one in self._tensors.items() if one.requires_grad}
         self.written = set[int]()
         self._born: dict[int, int] = {}

@@ -18,7 +18,7 @@ from manyhands.learner.known_layers import hooks_of, is_known
 from manyhands.tasks.layers.protocols import ResidualBlock, ResidualStack, Shareable
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
-from manyhands.utils.system.tensors import floating, trainable
+from manyhands.utils.system.tensors import statistics_buffers, trainable
 
 M = TypeVar("M", bound=nn.Module)
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
@@ -142,7 +142,7 @@ class Splitting:
                 split[0] = split[0]._replace(whole=nn.Sequential(*before))
             before = []
             # A second pass would change statistics again.
-            again = self.recompute and split[0].kind == "hidden" and not floating(modules_of([split]))
+            again = self.recompute and split[0].kind == "hidden" and not statistics_buffers(modules_of([split]))
             yield from (layer._replace(by_position=self.positions, recomputed=again) for layer in split)
         if before:
             yield Layer(nn.Sequential(*before))

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from manyhands.learner.inspection.activations import saved_activations, total_bytes
-from manyhands.learner.parallel.division import DROPOUTS, weighted
+from manyhands.learner.parallel.empty_weights import absent, is_frozen_matrix
 from manyhands.learner.parallel.gathered import FrozenShares, Gathered, rounding_again
-from manyhands.learner.parallel.hollow import absent, is_frozen_matrix
 from manyhands.learner.parallel.passes import flops_of
+from manyhands.learner.parallel.plan import DROPOUTS, weighted
 from manyhands.learner.parallel.recomputation import recomputed_flops
 from manyhands.learner.parallel.splitting import Chunk, modules_in, modules_of, parameters_of
 from manyhands.learner.precision import Precision
@@ -28,7 +28,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds
 from manyhands.utils.system.device import seed_torch
 from manyhands.utils.system.redirection import redirected
-from manyhands.utils.system.tensors import cut, floating, shard, statistics_of, trainable, without_gradient
+from manyhands.utils.system.tensors import cut, shard, statistics_buffers, statistics_of, trainable, without_gradient
 
 Of = Literal["all", "inputs", "weights"]
 """what a backward pass computes the gradients of"""
@@ -221,7 +221,7 @@ class Stage:
 
     def bind_buffers(self, buffers: Tensor) -> None:
         """Let the statistics of all chunks have the values of a vector, and keep their changes in it."""
-        parts = dict(cut(buffers, floating(self.modules)))
+        parts = dict(cut(buffers, statistics_buffers(self.modules)))
         for layer in self.modules:
             own = [(owner, name, tensor, parts[tensor]) for owner, name, tensor in self._statistics_of(layer)]
             if own and not self.traits.known:
@@ -445,7 +445,7 @@ class Stage:
 
 
 def _frozen_matrices(module: nn.Module) -> list[nn.Parameter]:
-    statistics = set(floating(module))
+    statistics = set(statistics_buffers(module))
     return [one for one in module.parameters() if is_frozen_matrix(one) and one not in statistics]
 
 

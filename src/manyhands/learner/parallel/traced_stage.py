@@ -27,7 +27,7 @@ from manyhands.learner.parallel.pausing import Pausing
 from manyhands.learner.parallel.recomputation import recomputed_flops
 from manyhands.learner.parallel.route import Storages
 from manyhands.learner.parallel.stage import LayerCost, Stage
-from manyhands.learner.parallel.traced_division import Cut, Piece, TracedDivision
+from manyhands.learner.parallel.traced_plan import Cut, Piece, TracedParallelPlan
 from manyhands.learner.precision import FP32
 from manyhands.learner.state import Constants, ModelState
 from manyhands.learner.step import StepOutput, TaskStep
@@ -39,14 +39,14 @@ from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.paging import windows
-from manyhands.utils.system.tensors import cut, floating, statistics_of, trainable
+from manyhands.utils.system.tensors import cut, statistics_buffers, statistics_of, trainable
 
 TOLERANCE = 1e-3
 """relative error that the trial of a pipeline allows; sums in another order give 1e-6, or 4e-3 in bfloat16"""
 
 
 def cut_of(layer: nn.Module) -> Cut:
-    """Which part of the forward pass a layer of a `TracedDivision` is."""
+    """Which part of the forward pass a layer of a `TracedParallelPlan` is."""
     return cast(Piece, layer).cut
 
 
@@ -102,7 +102,7 @@ class TracedStage(Stage):
         return sum(recomputed_flops(self._model.get_submodule(name)) for name in cut_of(layer).blocks)
 
     def _statistics_of(self, layer: nn.Module) -> Iterator[tuple[nn.Module, str, Tensor]]:
-        own = set(floating(layer))
+        own = set(statistics_buffers(layer))
         return (found for found in statistics_of(self._model) if found[2] in own)
 
     def _begin(self, part: Batch, seed: Callable[[str], int]) -> Callable[[], StepOutput]:
@@ -210,19 +210,19 @@ def _given(call: BlockCall, hidden: Tensor) -> BlockCall:
     return call
 
 
-def try_pipeline(division: TracedDivision, traits: Traits) -> None:
+def try_pipeline(parallel_plan: TracedParallelPlan, traits: Traits) -> None:
     """Raise UserError unless the stages of a pipeline give the loss, gradient and statistics of the whole model."""
-    tracer, part = division.tracer, Batch(np.arange(FEW), 0)
+    tracer, part = parallel_plan.tracer, Batch(np.arange(FEW), 0)
     seed, task = partial(part.seed, 0, 0), tracer.step.task
     with seeds.seeded(0):
         state = ModelState(task.model())
     weights, stages, vectors = state.read(), [], []
-    for rank in range(division.mesh.holders):
-        chunks = division.part(state.module, rank)
+    for rank in range(parallel_plan.mesh.holders):
+        chunks = parallel_plan.part(state.module, rank)
         stage = PipelineStage(
             chunks, FP32, CPU, step=tracer.step, traits=traits, model=state.module, load=lambda _: task.example(FEW)
         )
-        own = division.places_of_part(rank).take(weights)
+        own = parallel_plan.places_of_part(rank).take(weights)
         *parts, statistics = torch.split(own, [*stage.sizes, len(own) - sum(stage.sizes)])
         gradient = torch.zeros(sum(stage.sizes))
         for number, (values, collected) in enumerate(zip(parts, torch.split(gradient, stage.sizes), strict=True)):
@@ -231,7 +231,7 @@ def try_pipeline(division: TracedDivision, traits: Traits) -> None:
         stage.bind_buffers(statistics)
         stages.append(stage)
         vectors.append((gradient, statistics))
-    order = [(stage, stage.modules[number]) for number in range(division.chunks) for stage in stages]
+    order = [(stage, stage.modules[number]) for number in range(parallel_plan.chunks) for stage in stages]
     problem = f"the model of {task.name} cannot form a pipeline"
     try:
         values = torch.empty(0)
@@ -246,10 +246,12 @@ def try_pipeline(division: TracedDivision, traits: Traits) -> None:
         raise UserError(f"{problem}, only zero can divide it: {in_one_line(error)}") from error
     found = torch.zeros(len(weights))
     for rank, vector in enumerate(vectors):
-        for own, total, _ in division.places_of_part(rank).pairs(torch.cat(vector), found):
+        for own, total, _ in parallel_plan.places_of_part(rank).pairs(torch.cat(vector), found):
             total += own
-    loss, wanted = _whole_step(state, weights, division, [cut_of(layer).sections.start for _, layer in order], seed)
-    tensors = [*trainable(state.module), *floating(state.module)]
+    loss, wanted = _whole_step(
+        state, weights, parallel_plan, [cut_of(layer).sections.start for _, layer in order], seed
+    )
+    tensors = [*trainable(state.module), *statistics_buffers(state.module)]
     names = {tensor: name for name, tensor in chain(state.module.named_parameters(), state.module.named_buffers())}
     tolerance = TOLERANCE if all(one.dtype == torch.float32 for one in trainable(state.module)) else 30 * TOLERANCE
     length = hypot(*(float(piece.nan_to_num().norm()) for (piece,) in windows(wanted[: state.trained])))
@@ -267,7 +269,11 @@ def try_pipeline(division: TracedDivision, traits: Traits) -> None:
 
 
 def _whole_step(
-    state: ModelState, weights: Tensor, division: TracedDivision, starts: Sequence[int], seed: Callable[[str], int]
+    state: ModelState,
+    weights: Tensor,
+    parallel_plan: TracedParallelPlan,
+    starts: Sequence[int],
+    seed: Callable[[str], int],
 ) -> tuple[Tensor, Tensor]:
     """The loss of the model that is not cut, with the random numbers of the stages; its gradient and statistics [P]."""
 
@@ -276,12 +282,12 @@ def _whole_step(
             stack.enter_context(seeds.seeded(seed(f"block {call.section}")))
         return call.run()
 
-    model, step, gradient = state.module, division.tracer.step, torch.zeros(state.trained)
+    model, step, gradient = state.module, parallel_plan.tracer.step, torch.zeros(state.trained)
     state.bind(weights)
     state.collect(gradient)
     for place, dropout in enumerate(layer for layer in model.modules() if isinstance(layer, Dropout)):
         dropout.seed = seed(f"dropout {place}")
-    gates = Gates(model, division.tracer.blocks)
+    gates = Gates(model, parallel_plan.tracer.blocks)
     with ExitStack() as stack:
         stack.enter_context(seeds.seeded(seed("dropout")))
         gates.handle = handle

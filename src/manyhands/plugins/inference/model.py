@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands._compat.stored_tables import stored_schema, stored_table
 from manyhands.learner.evaluation import Evaluation, evaluate
-from manyhands.learner.inspection.adoption import build
+from manyhands.learner.inspection.model_factory import build
 from manyhands.learner.precision import FP32
 from manyhands.learner.step import logits_of
 from manyhands.plugins.inference.predictions import Predictions
@@ -22,7 +22,7 @@ from manyhands.plugins.zoo import models
 from manyhands.plugins.zoo.datasets.hub_images import fitted
 from manyhands.plugins.zoo.models import pretrained
 from manyhands.runs.folder import RunFolder
-from manyhands.runs.model_description import Description, describe, read_description, read_schema
+from manyhands.runs.model_description import ModelDescription, describe, read_description, read_schema
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.registry import outline_task
@@ -82,7 +82,7 @@ def _with_model(folder: Path) -> Path:
     return inside[0]
 
 
-def _described(folder: Path, description: Description, schema: Schema | None) -> Task | None:
+def _described(folder: Path, description: ModelDescription, schema: Schema | None) -> Task | None:
     """The task without data; None if the files beside the model do not suffice."""
     name, classes = description["task"], tuple(description["classes"])
     if not description["named"]:
@@ -105,12 +105,12 @@ def _described(folder: Path, description: Description, schema: Schema | None) ->
     return Task(name=name, model=make, classes=classes, mean=mean, std=std)
 
 
-def _model_of(description: Description) -> tuple[str, dict[str, str]]:
+def _model_of(description: ModelDescription) -> tuple[str, dict[str, str]]:
     """The model and the options in the name of a task whose files may be gone."""
     return parse_name(HUB + description["task"].removeprefix(HUB))[1:] if description["named"] else ("", {})
 
 
-def _named(folder: Path, record: Json, description: Description | None, trust: bool) -> Task:
+def _named(folder: Path, record: Json, description: ModelDescription | None, trust: bool) -> Task:
     """The task whose name the folder has."""
     name = description["task"] if description else record.get("specification", {}).get("task", "")
     if not name or (name.startswith("custom/") and not file_of(name)):
@@ -129,7 +129,7 @@ class TrainedModel:
     """None unless it was trained on tables"""
     folder: Path
     _task: Task = field(repr=False)
-    _description: Description = field(repr=False)
+    _description: ModelDescription = field(repr=False)
 
     @property
     def classes(self) -> tuple[str, ...]:

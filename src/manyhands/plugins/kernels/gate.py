@@ -19,7 +19,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import floating
+from manyhands.utils.system.tensors import statistics_buffers
 
 Request = tuple[Tensor, Batch, int]
 """for a gradient: the weights, float32 [P], the batch, and the rank of the worker"""
@@ -119,7 +119,7 @@ def _named(learner: Learner, before: Tensor, after: Tensor, gradient: Tensor, lo
     found = {"the loss": loss.detach().float().cpu()}
     for what, tensors, vector in (
         ("gradient", learner.state.parameters, gradient),
-        ("change", floating(module), changes),
+        ("change", statistics_buffers(module), changes),
     ):
         parts = vector.detach().cpu().split_with_sizes([tensor.numel() for tensor in tensors])
         found |= {f"the {what} of '{names[tensor]}'": part for tensor, part in zip(tensors, parts, strict=True)}

@@ -26,7 +26,7 @@ from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Samples, Task
-from manyhands.utils.system.tensors import cut, floating, to_device, trainable
+from manyhands.utils.system.tensors import cut, statistics_buffers, to_device, trainable
 
 CHECKED = 3
 """clients that are compared with eager PyTorch: the first, the last and one in between"""
@@ -52,7 +52,7 @@ class ManyClients:
     def __init__(self, learner: Learner) -> None:
         assert isinstance(learner.loss, CrossEntropy)
         self._learner, module, self._smoothing = learner, learner.module, learner.loss.label_smoothing
-        self._parameters, self._statistics = trainable(module), floating(module)
+        self._parameters, self._statistics = trainable(module), statistics_buffers(module)
         self._counters = [one for name, one in module.named_buffers() if name.endswith("num_batches_tracked")]
         self._buffers = len(self._statistics) + len(self._counters)
         names = {tensor: name for name, tensor in (*module.named_parameters(), *module.named_buffers())}

@@ -15,7 +15,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import cut, floating, trainable
+from manyhands.utils.system.tensors import cut, statistics_buffers, trainable
 
 Results = tuple[Tensor, Tensor, Tensor]
 """the gradient, float32 [T], the loss, and the statistics after the step, float32 [P − T]"""
@@ -29,7 +29,7 @@ class PureStep:
 
     def __init__(self, learner: Learner) -> None:
         self._learner, stepping = learner, learner.stepping
-        self._parameters, self._statistics = trainable(stepping), floating(stepping)
+        self._parameters, self._statistics = trainable(stepping), statistics_buffers(stepping)
         names = {tensor: name for name, tensor in (*stepping.named_parameters(), *stepping.named_buffers())}
         changing = [*self._parameters, *self._statistics]
         self._names = [names.pop(tensor) for tensor in changing] + list(names.values())

@@ -58,7 +58,7 @@ class NativeNetwork(ctypes.Structure):
 
 
 @dataclass(frozen=True)
-class Columns:
+class InputColumns:
     """An input of a function: the outputs of an earlier one, from a column on."""
 
     function: int
@@ -70,7 +70,7 @@ class Function:
     """Something that the model computes. Its fields mean the same as those of an `Operation`."""
 
     kind: int
-    given: tuple[Columns, ...]
+    given: tuple[InputColumns, ...]
     inputs: int
     outputs: int
     weight: int = -1
@@ -101,7 +101,7 @@ def describe_transformer(module: nn.Module, task: Task, loss: object) -> tuple[N
 
 def _functions(module: nn.Module, tokens: Tensor) -> list[Function]:
     """What a model computes in one forward pass."""
-    trace = Trace(module, tokens := tokens.clone(memory_format=torch.contiguous_format))
+    trace = FunctionTrace(module, tokens := tokens.clone(memory_format=torch.contiguous_format))
     with torch.random.fork_rng(devices=[]), trace:
         outputs = module(tokens)
     if not isinstance(outputs, Tensor) or trace.whole(outputs).function != len(trace.functions) - 1:
@@ -109,7 +109,7 @@ def _functions(module: nn.Module, tokens: Tensor) -> list[Function]:
     return trace.functions
 
 
-class Trace(TorchFunctionMode):
+class FunctionTrace(TorchFunctionMode):
     """The functions that a model asks PyTorch to compute inside a ``with`` block, for tokens int64 [b, t].
 
     It does not matter how a model reshapes and splits its tensors: the strides of a view show which numbers it has.
@@ -225,31 +225,31 @@ class Trace(TorchFunctionMode):
             raise Unsupported("some weights are fixed or computed")
         return self._bases[tensor]
 
-    def _heads(self, tensor: Tensor) -> Columns:
+    def _heads(self, tensor: Tensor) -> InputColumns:
         """The neighbouring columns of a result that a tensor [b, heads, t, n] is a view of."""
         base, by_token = self._base(tensor), tensor.transpose(1, 2).flatten(2)
         first = int(tensor.storage_offset() - base.storage_offset())
         if base in self._results and _are_same(by_token, base[..., first : first + by_token.shape[2]]):
-            return Columns(self._results[base], first)
+            return InputColumns(self._results[base], first)
         raise Unsupported("the model mixes tokens in another way than by attention")
 
-    def whole(self, tensor: Tensor) -> Columns:
+    def whole(self, tensor: Tensor) -> InputColumns:
         """A whole result [b, t, n], or the rows [t, n] of a parameter, which belong to the positions in a text."""
         base = self._base(tensor)
         if base in self._weights and tensor.shape[-2:-1] == (self._context,) and tensor.is_contiguous():
             width, first = tensor.shape[-1], int(tensor.storage_offset() - base.storage_offset())
             if tensor.numel() == self._context * width:
                 self.functions.append(Function(POSITIONS, (), width, width, weight=self._weights[base] + first))
-                return Columns(len(self.functions) - 1)
+                return InputColumns(len(self.functions) - 1)
         if base not in self._results or not _are_same(tensor, base):
             raise Unsupported("there are kernels only for layers on all numbers of each token")
-        return Columns(self._results[base])
+        return InputColumns(self._results[base])
 
     def _add(
         self,
         result: Tensor,
         kind: int,
-        *given: Columns,
+        *given: InputColumns,
         inputs: int = 0,
         weight: Tensor | None = None,
         bias: Tensor | None = None,

@@ -33,7 +33,7 @@ _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,62}", re.ASCII)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Job:
+class SubmittedJob:
     """What the submitter decides. It names no file and no code."""
 
     name: str

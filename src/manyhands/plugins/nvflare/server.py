@@ -18,7 +18,7 @@ from nvflare.apis.shareable import Shareable
 from nvflare.apis.signal import Signal
 
 from manyhands.plugins.nvflare.background import TICK, run_unless
-from manyhands.plugins.nvflare.job import SERVER, TASK, Job, Settings
+from manyhands.plugins.nvflare.job import SERVER, TASK, Settings, SubmittedJob
 from manyhands.plugins.nvflare.pipe import PATIENCE, TOPIC, Pipe, ended
 from manyhands.plugins.sites.backend import SitesBackend
 from manyhands.plugins.sites.transport import Connection
@@ -92,7 +92,7 @@ class SitesController(Controller):  # type: ignore[misc]
 
     def _conduct(self, abort_signal: Signal, fl_ctx: FLContext) -> None:
         workspace, job_id = fl_ctx.get_workspace(), fl_ctx.get_job_id()
-        job = Job.read(Path(workspace.get_app_config_dir(job_id)))
+        job = SubmittedJob.read(Path(workspace.get_app_config_dir(job_id)))
         settings = Settings.load(Path(workspace.get_site_config_dir()), SERVER)
         folder = Path(workspace.get_root_dir()) / TASK / job.name
         pipes = Pipes(fl_ctx.get_engine(), job.sites, lambda site, ticket: self._invite(site, ticket, fl_ctx))

@@ -12,7 +12,7 @@ from nvflare.apis.shareable import Shareable, make_reply
 from nvflare.apis.signal import Signal
 
 from manyhands.plugins.nvflare.background import run_unless
-from manyhands.plugins.nvflare.job import SERVER, TASK, Job, Settings
+from manyhands.plugins.nvflare.job import SERVER, TASK, Settings, SubmittedJob
 from manyhands.plugins.nvflare.pipe import TOPIC, Pipe, ended
 from manyhands.plugins.nvflare.private_output import OUTPUT, run_privately
 from manyhands.plugins.sites.joining import take_part
@@ -51,7 +51,7 @@ class SiteExecutor(Executor):  # type: ignore[misc]
 
     def _take_part(self, ticket: str, fl_ctx: FLContext) -> None:
         workspace, name = fl_ctx.get_workspace(), fl_ctx.get_identity_name()
-        job = Job.read(Path(workspace.get_app_config_dir(fl_ctx.get_job_id())))
+        job = SubmittedJob.read(Path(workspace.get_app_config_dir(fl_ctx.get_job_id())))
         state = Path(workspace.get_root_dir()) / TASK / job.name
         self.log_info(fl_ctx, f"manyhands: the output of this site is in {state / OUTPUT}")
 

@@ -15,7 +15,7 @@ import torch
 from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
-from manyhands.clusters.shipment import check_sendable
+from manyhands.clusters.payload import check_sendable
 from manyhands.clusters.simulated.helpers import HelperPool, LearnerProxy, loss_weights, set_loss_weights
 from manyhands.learner.learner import ClientSteps
 from manyhands.optim.optimizers import Optimizer

@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import cache, partial
 
 from manyhands.plugins.sites.hub import Hub, Member
-from manyhands.plugins.tabular.summary import Summary, merge
+from manyhands.plugins.tabular.summary import TableSummary, merge
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.schema import Schema
 from manyhands.utils.config.json_files import check_type
@@ -20,7 +20,7 @@ def agree(hub: Hub, quorum: int, task: str) -> Schema:
     own = cache(partial(_own_schema, task))
     while True:
         hub.wait(lambda: len(hub.offers) >= quorum)
-        summaries: dict[Member, Summary] = {}
+        summaries: dict[Member, TableSummary] = {}
         for member, offer in hub.offers.items():
             if offer["summary"] is None and (schema := own()) and offer["schema"] in ("", schema.digest):
                 return schema  # it has the server's table, as with --part
@@ -45,21 +45,21 @@ def _own_schema(task: str) -> Schema | None:
     return None
 
 
-def _checked(content: object) -> Summary:
+def _checked(content: object) -> TableSummary:
     if content is None:
         raise UserError(
             "it sends no statistics, because it has a schema or a task of its own: give the server's task the same "
             "schema=FILE, or join with --task FILE.csv/MODEL"
         )
-    summary: Summary = check_type(Summary, content, "its summary")
+    summary: TableSummary = check_type(TableSummary, content, "its summary")
     return summary
 
 
-def _merged(summaries: Mapping[Member, Summary]) -> Schema:
+def _merged(summaries: Mapping[Member, TableSummary]) -> Schema:
     return merge({member.name: summary for member, summary in summaries.items()})
 
 
-def _odd_one(summaries: Mapping[Member, Summary]) -> Member | None:
+def _odd_one(summaries: Mapping[Member, TableSummary]) -> Member | None:
     """The only site without which at least two others agree."""
     found = []
     for member in summaries if len(summaries) > 2 else ():

@@ -36,7 +36,7 @@ _SETTINGS = ("lr", "momentum", "dampening", "nesterov", "betas", "alpha", "eps",
 """those of an optimizer that all versions of torch have"""
 
 
-class Description(TypedDict):
+class TaskDescription(TypedDict):
     """A task without its data."""
 
     parameters: dict[str, list[int]]
@@ -53,7 +53,7 @@ class Description(TypedDict):
     """of each `TaskPart`"""
 
 
-def describe(experiment: Experiment, module: nn.Module) -> Description:
+def describe(experiment: Experiment, module: nn.Module) -> TaskDescription:
     """``module``: a new model of the task, with the weights of the run's seed."""
     task, parameters = experiment.task, dict(module.named_parameters())
     layers = {name: type(layer) for name, layer in module.named_modules() if not any(layer.children())}
@@ -72,7 +72,7 @@ def has_names(task: Task) -> bool:
     return not all(map(str.isdigit, task.classes))
 
 
-def objection(own: Description, theirs: Description, module: nn.Module) -> str:
+def objection(own: TaskDescription, theirs: TaskDescription, module: nn.Module) -> str:
     """Why a site with this model cannot train that of the server; empty if it can."""
     for name in own["parameters"] | theirs["parameters"]:
         here, there = (one["parameters"].get(name, "missing") for one in (own, theirs))
@@ -92,7 +92,7 @@ def objection(own: Description, theirs: Description, module: nn.Module) -> str:
     return ""
 
 
-def differences(own: Description, theirs: Description, module: nn.Module) -> list[TaskPart]:
+def differences(own: TaskDescription, theirs: TaskDescription, module: nn.Module) -> list[TaskPart]:
     """What else differs. The server need not know how sites normalise their inputs."""
     here, there = own["digests"], theirs["digests"]
     differs = {part: here[part] != there.get(part) for part in get_args(TaskPart)}
@@ -116,7 +116,7 @@ def _summary(buffer: Tensor) -> list[float]:
     return [float(numbers.norm()), float(numbers @ torch.arange(len(numbers), dtype=torch.float64).cos())]
 
 
-def _other_constants(own: Description, theirs: Description, module: nn.Module) -> list[str]:
+def _other_constants(own: TaskDescription, theirs: TaskDescription, module: nn.Module) -> list[str]:
     """The buffers that differ, except for statistics, which are among the weights."""
     travelling = {id(tensor) for _, _, tensor in statistics_of(module)}
     return [

@@ -6,7 +6,7 @@ from functools import partial
 
 from torch import Tensor
 
-from manyhands.plugins.sites.hub import Hub, Member, Request
+from manyhands.plugins.sites.hub import Hub, Member, SiteRequest
 from manyhands.plugins.sites.messages import Begin, Finish, Finished, Packet
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import SiteRecord
@@ -37,7 +37,7 @@ def deliver(hub: Hub, folder: RunFolder, weights: Tensor, order: Callable[[int, 
 
     for member in hub.members:
         if member.record["state"] != "finished":
-            request = Request(
+            request = SiteRequest(
                 make=partial(make, member.rank), answer=Finished, take=partial(take, member), optional=True
             )
             hub.ask(member.rank, request)

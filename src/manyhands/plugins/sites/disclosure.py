@@ -8,7 +8,7 @@ from manyhands.plugins.sites.account import Account
 from manyhands.plugins.sites.consent import code_of
 from manyhands.plugins.sites.messages import Offer, Terms
 from manyhands.plugins.sites.options import Shared
-from manyhands.plugins.tabular.summary import Summary, summary_lines
+from manyhands.plugins.tabular.summary import TableSummary, summary_lines
 from manyhands.strategies.federated import Federated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
@@ -44,7 +44,7 @@ def what_is_offered(offer: Offer) -> Iterator[str]:
         yield "for the schema, this site sends no statistics" + ", only a checksum of its own" * bool(offer["schema"])
     else:
         yield "for the schema, this site sends:"
-        yield from (f"  {line}" for line in summary_lines(cast(Summary, offer["summary"])))
+        yield from (f"  {line}" for line in summary_lines(cast(TableSummary, offer["summary"])))
 
 
 def what_leaves_later(specification: Specification, shared: Shared) -> str:

@@ -46,7 +46,7 @@ ANSWERS = (messages.Done, messages.Tested, messages.Finished)
 
 
 @dataclass(eq=False, kw_only=True)
-class Request:
+class SiteRequest:
     """An order for a site, from when it is given until it is answered or missed."""
 
     make: Callable[[int], Packet]
@@ -122,7 +122,7 @@ class Member:
     link: _Link | None = None
     start: str = ""
     """see `Ready`"""
-    requests: deque[Request] = field(default_factory=deque)
+    requests: deque[SiteRequest] = field(default_factory=deque)
     due: float | None = None
     """when the answer to the first request must be here, on the monotonic clock; None if that was not sent"""
     awaited_until: float = -inf
@@ -237,7 +237,7 @@ class Hub:
         if not quietly:
             self.note(member.name, f"{member.name} was refused: {why}", always=True)
 
-    def ask(self, rank: int, request: Request) -> None:
+    def ask(self, rank: int, request: SiteRequest) -> None:
         """Give a site an order. It leaves at once if the site is there and has no other."""
         request.answers_before = self._answers
         self.members[rank].requests.append(request)

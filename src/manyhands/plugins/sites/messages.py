@@ -20,7 +20,7 @@ from torch import Tensor
 
 from manyhands import __version__
 from manyhands.nodes.message import Tensors
-from manyhands.plugins.sites.comparison import Description
+from manyhands.plugins.sites.comparison import TaskDescription
 from manyhands.plugins.sites.transport import PART, Connection
 from manyhands.runs.format import SitesModelRecord, TaskPart
 from manyhands.runs.tensor_file import TYPES, content_of
@@ -89,7 +89,7 @@ class Declined(TypedDict):
 
 
 class Job(Terms):
-    task: Description
+    task: TaskDescription
     schema: dict[str, Any] | None
     before_schemas: bool
     """whether a release without schemas has begun this run on a table"""

@@ -79,7 +79,7 @@ def enforcing(specification: Specification, folder: RunFolder) -> Strategy:
     wanted = strategy.privacy
     assert isinstance(wanted, DifferentialPrivacy), "check_privacy refuses any other"
     rate = strategy.selected(specification.size) / specification.size
-    budget = Budget(folder, wanted, rate, specification.total)
+    budget = PrivacyBudget(folder, wanted, rate, specification.total)
     privacy = SecretPrivacy(wanted.clip, wanted.noise, wanted.delta, spend=budget.spend)
     return replace(strategy, privacy=privacy, cohort=SecretPoisson())
 
@@ -124,7 +124,7 @@ class _Releases(TypedDict):
     releases: int
 
 
-class Budget:
+class PrivacyBudget:
     """Keeps the ε in ``run.json`` true. Sites may have seen the model of a round that the server lost in a crash."""
 
     def __init__(self, folder: RunFolder, privacy: DifferentialPrivacy, rate: float, rounds: int) -> None:

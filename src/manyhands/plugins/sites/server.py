@@ -15,10 +15,10 @@ from manyhands.learner.learner import Learner
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.message import ABSENT, PRESENT, Message, Tensors
 from manyhands.nodes.node import Node
-from manyhands.nodes.trace import Kind, Trace, limit_for
+from manyhands.nodes.trace import Kind, NodeTrace, limit_for
 from manyhands.plugins.sites import checks, replies
 from manyhands.plugins.sites.delivery import deliver
-from manyhands.plugins.sites.hub import Hub, Member, Request
+from manyhands.plugins.sites.hub import Hub, Member, SiteRequest
 from manyhands.plugins.sites.messages import (
     START,
     BadMessageError,
@@ -141,7 +141,7 @@ class Server:
         self._start = digest_of(self._learner.initial_weights)
         self._writer = RunWriter(runtime, run, self._learner, trains=False)
         self._writer.evaluator = _SitesEvaluator(runtime, test=lambda weights: self._test(self._completed, weights)[0])
-        self._traces = [Trace(limit_for(self._specification.nodes)) for _ in range(self._specification.nodes)]
+        self._traces = [NodeTrace(limit_for(self._specification.nodes)) for _ in range(self._specification.nodes)]
         self._progress, self._final = 0.0, self._learner.initial_weights
         self.node: ServerNode | None = None
         hub.begin = self._begin
@@ -316,7 +316,9 @@ class Server:
             return Packet(Work, self._order(worker, number) | head, tensors)
 
         miss = partial(self._miss, worker, tag)
-        self._hub.ask(worker.rank, Request(make=make, answer=Done, take=take, miss=miss, is_needed=self._lacks_quorum))
+        self._hub.ask(
+            worker.rank, SiteRequest(make=make, answer=Done, take=take, miss=miss, is_needed=self._lacks_quorum)
+        )
 
     def _take(self, worker: _Worker, done: Packet, tag: int | None, save: bool) -> None:
         """Check an answer, and pass it on. ``tag``: that of the message which it answers, if any."""
@@ -456,7 +458,7 @@ class Server:
             answers[rank] = tested
 
         for worker in self._workers:
-            request = Request(make=partial(make, worker), answer=Tested, take=partial(take, worker.rank))
+            request = SiteRequest(make=partial(make, worker), answer=Tested, take=partial(take, worker.rank))
             self._hub.ask(worker.rank, request)
         self.wait(lambda: self._hub.is_idle)
 

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from manyhands._compat.stored_tables import stored_schema
-from manyhands.learner.inspection.adoption import adopt, build
+from manyhands.learner.inspection.model_factory import build, model_factory_of
 from manyhands.learner.torch_optimizer import base_lr, optimizer_for
 from manyhands.plugins.sites.checks import check_specification
 from manyhands.plugins.sites.experiments import SitesExperiment, without_data
@@ -16,7 +16,7 @@ from manyhands.tasks.profile import Traits
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.schema import SCHEMA, Column, Schema
 from manyhands.tasks.task import Task
-from manyhands.trainer import checks, fidelity
+from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.preparation import with_task_defaults, with_trained_model
@@ -69,9 +69,9 @@ def server_experiment(specification: Specification, task: Task | None) -> Experi
 def _prepare(specification: Specification, given: Task) -> Experiment:
     """The experiment of a server, which never looks at data. The checks that need samples are the sites'."""
     check_specification(specification)
-    fidelity.check_own_update(specification, given)
-    fidelity.check_loss_mean(specification)
-    task = with_trained_model(adopt(without_data(given)), specification)
+    equivalence_checks.check_own_update(specification, given)
+    equivalence_checks.check_loss_mean(specification)
+    task = with_trained_model(model_factory_of(without_data(given)), specification)
     lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
     task = replace(task, traits=Traits(lr=lr))
     specification = replace(with_task_defaults(specification, task), evaluate_untrained=True)

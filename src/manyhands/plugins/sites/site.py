@@ -36,9 +36,9 @@ from manyhands.plugins.sites.site_node import DivergedError
 from manyhands.plugins.sites.site_task import SiteTask
 from manyhands.plugins.sites.site_worker import SiteWorker
 from manyhands.plugins.sites.transport import Connect, Connection, LostError, RefusedError
-from manyhands.runs.briefing import Briefing
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import TaskPart
+from manyhands.runs.run_summary import RunSummary
 from manyhands.tasks.sources import digest_of
 from manyhands.trainer.checks import check_batches
 from manyhands.trainer.experiment import Experiment
@@ -199,7 +199,7 @@ class Site:
         learner = runtime.make_learner()
         differences = self._compare(job, experiment, learner)
         terminal.warn(experiment.task.notes)
-        Briefing().tell({"understood": understood(experiment, job["rank"]), **runtime.hardware.to_json()})
+        RunSummary().tell({"understood": understood(experiment, job["rank"]), **runtime.hardware.to_json()})
         _tell(
             disclosure.what_leaves(experiment, job["rank"], self._options.metrics, classifies=learner.traits.classifies)
         )

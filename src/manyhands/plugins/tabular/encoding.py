@@ -11,7 +11,7 @@ from manyhands.plugins.tabular.cells import Numbers, Places
 from manyhands.plugins.tabular.layout import UNNAMED
 from manyhands.plugins.tabular.rows import Rows
 from manyhands.plugins.tabular.summary import OTHER_UNIT
-from manyhands.plugins.tabular.table import Table, raise_all
+from manyhands.plugins.tabular.table import DataTable, raise_all
 from manyhands.plugins.tabular.words import GAP_CODES, places_among
 from manyhands.tasks.schema import Column, Encoding, Schema
 from manyhands.tasks.spelling import listed
@@ -27,7 +27,7 @@ _FAR = 10
 """standard deviations between the training rows and most new ones, from which the unit is probably another"""
 
 
-def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> Table:
+def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> DataTable:
     """The table of rows that a schema was not made from; ``options`` are those of `SPELLING`."""
     names = {schema.target.name, *(column.name for column in schema.inputs), *schema.skipped}
     numbered = [f"{UNNAMED}{place + 1}" for place in range(len(names))]
@@ -39,10 +39,10 @@ def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> Table:
             rows, columns=dict(zip(numbered, rows.columns.values(), strict=True)), unnamed=frozenset(numbered)
         )
     used = [rows.find([column.name]) for column in (schema.target, *schema.inputs) if column.type == "number"]
-    return Table(rows, options, list(filter(None, used)), schema.missing)
+    return DataTable(rows, options, list(filter(None, used)), schema.missing)
 
 
-def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) -> NDArray[Any]:
+def inputs_of(table: DataTable, schema: Schema, rows: Places, encoding: Encoding) -> NDArray[Any]:
     """The model's inputs for some rows, [rows, schema.width]. Warns of missing cells and unknown categories.
 
     Raises one UserError for all columns that the table lacks, or for all that have wrong cells.
@@ -78,7 +78,7 @@ def inputs_of(table: Table, schema: Schema, rows: Places, encoding: Encoding) ->
     return inputs
 
 
-def _warn_of_other_meaning(table: Table, name: str, column: Column, rows: Places) -> None:
+def _warn_of_other_meaning(table: DataTable, name: str, column: Column, rows: Places) -> None:
     """Numbers can mean something else than in the training."""
     values = table.values(name, column.type)
     for end in (np.fmin.reduce(values), np.fmax.reduce(values)):
@@ -105,7 +105,7 @@ def _encoded(column: Column, values: NDArray[Any], scaled: bool) -> NDArray[Any]
     return (values - column.mean) / column.std if scaled else values
 
 
-def targets_of(table: Table, schema: Schema, rows: Places) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+def targets_of(table: DataTable, schema: Schema, rows: Places) -> tuple[NDArray[Any], NDArray[np.bool_]]:
     """The classes of these rows, int64 [n], or their amounts, float64 [n, 1]; and which rows have one."""
     name = table.rows.column("targets", [schema.target.name])
     if schema.classes:
@@ -134,7 +134,9 @@ def _own_names(rows: Rows, schema: Schema) -> list[str]:
     raise UserError(problem)
 
 
-def _categories(table: Table, name: str, column: Column, rows: Places, result: str) -> tuple[Places, NDArray[np.bool_]]:
+def _categories(
+    table: DataTable, name: str, column: Column, rows: Places, result: str
+) -> tuple[Places, NDArray[np.bool_]]:
     """The place of each cell among the categories, or -1; and which cells are missing. Warns of the other ``rows``."""
     names = table.names(name)
     places = np.array(places_among(column.categories, names.texts))

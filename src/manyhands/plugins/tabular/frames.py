@@ -150,10 +150,10 @@ def _of_mixed(frame: Any, target: Column) -> Schema:
     """The schema that a file with these columns would have."""
     from manyhands.plugins.tabular.inference import Roles, kinds_of, summed_up
     from manyhands.plugins.tabular.readers import rows_of_frame
-    from manyhands.plugins.tabular.table import Table
+    from manyhands.plugins.tabular.table import DataTable
 
     rows = rows_of_frame(frame, "train=")
-    table, places = Table(rows, {}, rows.columns), np.arange(len(rows))
+    table, places = DataTable(rows, {}, rows.columns), np.arange(len(rows))
     categories = [str(name) for name, kind in frame.dtypes.items() if kind == "category"]
     kinds = kinds_of(table, Roles(inputs=list(rows.columns), categories=categories), _ADVICE)
     columns = [summed_up(table, column, kind, places, least=1) for column, kind in kinds.items()]

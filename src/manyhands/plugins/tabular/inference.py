@@ -14,7 +14,7 @@ from manyhands.plugins.tabular.cells import Numbers, Places
 from manyhands.plugins.tabular.layout import SNIFFED
 from manyhands.plugins.tabular.rows import Ambiguous
 from manyhands.plugins.tabular.summary import ColumnSummary, Kind, Sums
-from manyhands.plugins.tabular.table import Table, raise_all
+from manyhands.plugins.tabular.table import DataTable, raise_all
 from manyhands.plugins.tabular.words import GAP_CODES, MISSING, TRUTHS, doubts, is_number, loose
 from manyhands.tasks.spelling import listed
 from manyhands.utils.errors import UserError
@@ -59,7 +59,7 @@ class Roles:
     regression: bool | None = None
 
 
-def kinds_of(table: Table, roles: Roles, advice: str) -> dict[str, Kind]:
+def kinds_of(table: DataTable, roles: Roles, advice: str) -> dict[str, Kind]:
     """What the target and each input is. Raises one UserError, with the ``advice``, for all that need a decision."""
     kinds: dict[str, Kind] = {}
     problems = {}
@@ -79,7 +79,7 @@ def kinds_of(table: Table, roles: Roles, advice: str) -> dict[str, Kind]:
     return kinds
 
 
-def _of_target(table: Table, column: str, roles: Roles) -> Kind:
+def _of_target(table: DataTable, column: str, roles: Roles) -> Kind:
     """Words and a few whole numbers are classes. Other numbers are amounts."""
     if roles.regression:
         _warn_of_gap_codes(table, column, (values := table.values(column, "number"))[np.isfinite(values)])
@@ -114,7 +114,7 @@ def _of_target(table: Table, column: str, roles: Roles) -> Kind:
     return "number"
 
 
-def _of_input(table: Table, column: str, roles: Roles) -> Kind:
+def _of_input(table: DataTable, column: str, roles: Roles) -> Kind:
     if column in roles.numbers or column in roles.categories:
         return "number" if column in roles.numbers else "category"
     if column in table.rows.categorical and not _PERSON.search(_words_of(column)):
@@ -162,7 +162,7 @@ def _are_varied(different: int, rows: int) -> bool:
     return different > max(10, rows / 2) or different == rows > 4
 
 
-def _are_amounts(table: Table, column: str, is_chosen: bool) -> bool:
+def _are_amounts(table: DataTable, column: str, is_chosen: bool) -> bool:
     """Whether a column with mostly numbers measures something, and has neither codes nor identifiers."""
     name, values = _words_of(column), table.values(column, "number")
     known, wrong = values[np.isfinite(values)], np.isinf(values)
@@ -202,7 +202,7 @@ def _are_like_identifiers(values: Numbers) -> bool:
     return bool(are_counted or (least >= 1000 and len(values) ** 2 > 10 * span) or least >= 1e5)
 
 
-def _warn_of_gap_codes(table: Table, column: str, values: Numbers) -> None:
+def _warn_of_gap_codes(table: DataTable, column: str, values: Numbers) -> None:
     """Such as -9 as the only negative number, or -999 and 999 far from all others."""
     least, most = values.min(initial=np.inf), values.max(initial=-np.inf)
     if least in GAP_CODES and least < 0 and (values[values < (least / 2 if least < -9 else 0)] == least).all():
@@ -211,7 +211,7 @@ def _warn_of_gap_codes(table: Table, column: str, values: Numbers) -> None:
         table.warn_of_code(column, most)
 
 
-def _warn_of_dates(table: Table, column: str, sample: Sequence[str]) -> None:
+def _warn_of_dates(table: DataTable, column: str, sample: Sequence[str]) -> None:
     if re.match(r"\d\d?\W\w+\W\d\d\b", sample[0]):
         warn([f"{table.rows.file}: the years in '{column}' have two digits, so they count as 1969 to 2068"])
     days = table.values(column, "date")
@@ -226,7 +226,7 @@ def _are_few_and_far(values: Numbers) -> bool:
     return bool(is_few and different[0] >= 100 and np.ptp(different) > 0.1 * different[0] and (different % 5).any())
 
 
-def _sample(table: Table, column: str) -> list[str]:
+def _sample(table: DataTable, column: str) -> list[str]:
     """Cells from all over a column, without missing ones."""
     own = table.cells(column)
     spread = [own.slice(start, 10) for start in range(0, len(own), max(10, 10 * len(own) // SNIFFED))]
@@ -235,7 +235,7 @@ def _sample(table: Table, column: str) -> list[str]:
     return found or [cell for cell in table.names(column).counts() if cell.lower() not in MISSING][:SNIFFED]
 
 
-def _are_mostly_numbers(table: Table, column: str) -> bool:
+def _are_mostly_numbers(table: DataTable, column: str) -> bool:
     """Counted by rows, or by different cells: most rows of a measurement can be "not done"."""
     sample = _sample(table, column)
     numbers = [cell for cell in sample if is_number(re.sub(r"[%$€£¥₹]", "", cell))]
@@ -256,13 +256,13 @@ def _words_of(column: str) -> str:
     return loose(re.sub(r"(?<=[a-z])(?=[A-Z])|\.", " ", column))
 
 
-def _warn_of_names(table: Table, column: str, classes: bool) -> None:
+def _warn_of_names(table: DataTable, column: str, classes: bool) -> None:
     names = table.names(column)
     for name, doubt in islice(doubts(names.counts(), classes=classes), 3 if classes else 1):
         warn([f"{table.cell(column, (names.places == names.texts.index(name)).argmax())} {doubt}"])
 
 
-def summed_up(table: Table, column: str, kind: Kind, rows: Places, least: int) -> ColumnSummary:
+def summed_up(table: DataTable, column: str, kind: Kind, rows: Places, least: int) -> ColumnSummary:
     """The summary of some rows of a column, without the values that fewer than ``least`` of them share."""
     summary = ColumnSummary(name=column, kind=kind)
     if kind in ("category", "boolean"):

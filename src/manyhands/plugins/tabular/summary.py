@@ -48,7 +48,7 @@ class ColumnSummary(TypedDict):
     """the rows of each category or class; 0 for a class that an option has stated"""
 
 
-class Summary(TypedDict):
+class TableSummary(TypedDict):
     """All that a schema needs to know of a table, as plain JSON."""
 
     rows: Count
@@ -59,7 +59,7 @@ class Summary(TypedDict):
     normalise: bool
 
 
-def summary_lines(summary: Summary) -> list[str]:
+def summary_lines(summary: TableSummary) -> list[str]:
     """The whole content of a summary, in words."""
     lines = [f"{summary['rows']:,} training rows, {'to be' if summary['normalise'] else 'not'} scaled"]
     for column in (summary["target"], *summary["columns"]):
@@ -75,12 +75,12 @@ def summary_lines(summary: Summary) -> list[str]:
     return lines
 
 
-def merge(summaries: Mapping[str, Summary]) -> Schema:
+def merge(summaries: Mapping[str, TableSummary]) -> Schema:
     """The schema for the tables of all sites, by their names. The first in the alphabet gives the order of the columns.
 
     Raises one UserError for all columns in which they differ. It has the names of sites and columns, but no cell.
     """
-    sites = {site: check_type(Summary, summaries[site], f"the summary of {site}") for site in sorted(summaries)}
+    sites = {site: check_type(TableSummary, summaries[site], f"the summary of {site}") for site in sorted(summaries)}
     rows = {site: summary["rows"] for site, summary in sites.items()}
     if problems := list(_other_options(sites)):
         raise UserError(f"the options of the tables differ: {'; '.join(problems)}")
@@ -115,7 +115,7 @@ def merged_inputs(
     return tuple(inputs), skipped
 
 
-def _other_options(sites: Mapping[str, Summary]) -> Iterator[str]:
+def _other_options(sites: Mapping[str, TableSummary]) -> Iterator[str]:
     (first, usual), *others = sites.items()
     for site, summary in others:
         if loose(own := summary["target"]["name"]) != loose(usual["target"]["name"]):

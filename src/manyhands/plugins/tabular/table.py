@@ -64,7 +64,7 @@ class Names:
         return counts
 
 
-class Table:
+class DataTable:
     """Rows with the options of `SPELLING`. Each column is converted once.
 
     The ``used`` columns show the decimal mark.
@@ -79,9 +79,9 @@ class Table:
         self._names: dict[str, Names] = {}
         self._codes: set[tuple[str, float]] = set()
 
-    def with_missing(self, words: Sequence[str]) -> "Table":
+    def with_missing(self, words: Sequence[str]) -> "DataTable":
         """A table in which cells with these words count as missing too."""
-        return self if set(words) <= set(self.missing) else Table(self.rows, self._options, self._used, words)
+        return self if set(words) <= set(self.missing) else DataTable(self.rows, self._options, self._used, words)
 
     @cached_property
     def decimal(self) -> str:

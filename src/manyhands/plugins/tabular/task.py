@@ -17,8 +17,8 @@ from manyhands.plugins.tabular.layout import UNNAMED
 from manyhands.plugins.tabular.model import TableModel
 from manyhands.plugins.tabular.parts import TARGETS, check_options, one_in_ten, part_named
 from manyhands.plugins.tabular.rows import Rows, names_in, where
-from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, Summary, merge
-from manyhands.plugins.tabular.table import SPELLING, Table, read_as, several
+from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, TableSummary, merge
+from manyhands.plugins.tabular.table import SPELLING, DataTable, read_as, several
 from manyhands.plugins.tabular.totals import without_totals
 from manyhands.plugins.tabular.words import is_number, loose, places_among
 from manyhands.tasks.names import HUB, NO_TABLE, parse_name, whole_option
@@ -157,7 +157,7 @@ class TableFiles:
         self._missing = named.missing
         self._splits: dict[str, tuple[Places, Places, int]] = {}
 
-    def summary(self, least: int | None = None) -> Summary:
+    def summary(self, least: int | None = None) -> TableSummary:
         """What a schema needs to know, without values that fewer than ``least`` rows share; default: the option."""
         least = least or whole_option("least", self._options.get("least", LEAST), 10**9)
         roles, kinds, table = self._roles, self._kinds, self._table
@@ -175,7 +175,7 @@ class TableFiles:
         columns = [summed_up(table, column, kinds[column], train, least) for column in roles.inputs]
         columns += [ColumnSummary(name=name, kind="groups" if name == roles.group else "left out") for name in others]
         missing, normalise = list(self._named.missing), self._options.get("normalise") != "false"
-        return Summary(rows=len(train), target=target, columns=columns, missing=missing, normalise=normalise)
+        return TableSummary(rows=len(train), target=target, columns=columns, missing=missing, normalise=normalise)
 
     def _check_target(self) -> None:
         """A server must not get the statistics of a column that this site skips by naming it as the target."""
@@ -189,7 +189,7 @@ class TableFiles:
         classes = summary["target"].get("values")
         if classes and "classes" not in self._options and self._split(self._roles.target, ())[2]:
             test = self._files[1]
-            names = Table(test, self._options, ()).names(test.column("targets", [self._roles.target])).counts()
+            names = DataTable(test, self._options, ()).names(test.column("targets", [self._roles.target])).counts()
             new = [name for name, place in zip(names, places_among(list(classes), names), strict=True) if place < 0]
             if new:
                 warn([f"{test.file}: no model can learn the classes that are only in the test: {listed(new)}"])
@@ -236,9 +236,9 @@ class TableFiles:
         return roles_of(self._files[0], self._options)
 
     @cached_property
-    def _table(self) -> Table:
+    def _table(self) -> DataTable:
         used = [column for column in (self._roles.target, *self._roles.inputs) if column not in self._roles.categories]
-        return Table(self._files[0], self._options, used, self._named.missing)
+        return DataTable(self._files[0], self._options, used, self._named.missing)
 
     @cached_property
     def _kinds(self) -> dict[str, Kind]:
@@ -273,7 +273,7 @@ class TableFiles:
 
     def _labelled(self, rows: Rows, target: str, classes: Sequence[str]) -> Places:
         """The rows that have a target; warns of the others. NA is one only if it is among the ``classes``."""
-        table = Table(rows, self._options, (), self._missing)
+        table = DataTable(rows, self._options, (), self._missing)
         missing = table.gaps(target, classes)
         for row in np.flatnonzero(missing)[:1]:
             is_among_words = rows.text(target, row).isalpha() and not is_number(rows.text(target, missing.argmin()))
@@ -334,7 +334,7 @@ def groups_of(files: Sequence[Rows], options: Mapping[str, str], parts: Sequence
     return [np.array([names[row] for row in part.tolist()]) for part in parts]
 
 
-def _samples(table: Table, schema: Schema, parts: Sequence[Places]) -> list[tuple[Samples, Places]]:
+def _samples(table: DataTable, schema: Schema, parts: Sequence[Places]) -> list[tuple[Samples, Places]]:
     """For each part, the samples and their rows: those whose class the schema has."""
     rows = np.concatenate(parts)
     targets, known = targets_of(table, schema, rows)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import Chart, Figure, Line, Point, Segment, bars, layer, lines
-from manyhands.report.charts.heat_map import Names, heat_map
+from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.series import Series, short
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
@@ -34,8 +34,8 @@ def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) ->
     chart = heat_map(
         [[None if error is None else error / most for error in row] for row in errors],
         [["" if error is None else f"{100 - 100 * error:.0f}" for error in row] for row in errors],
-        Names("", [one.label for one in known]),
-        Names("class", [classes[place] for place in drawn]),
+        HeatMapAxis("", [one.label for one in known]),
+        HeatMapAxis("class", [classes[place] for place in drawn]),
         wide=True,
     )
     values = [
@@ -102,7 +102,9 @@ def confused_figures(series: Sequence[Series]) -> list[Figure]:
     heat = [[counts[one][pair] / most for pair in pairs] for one in known]
     texts = [[numbers.general(counts[one][pair]) for pair in pairs] for one in known]
     labels = [one.label for one in known]
-    chart = heat_map(heat, texts, Names("", labels), Names("true class → predicted class", names), wide=True)
+    chart = heat_map(
+        heat, texts, HeatMapAxis("", labels), HeatMapAxis("true class → predicted class", names), wide=True
+    )
     tiles = [
         {"across": name, "y": TILE * (place + 0.5 - len(images[pair])) - 6, "url": f"data:image/png;base64,{image}"}
         for name, pair in zip(names, pairs, strict=True)
@@ -160,7 +162,7 @@ def confusion_matrix(classes: Sequence[str], counts: Sequence[Sequence[int]]) ->
     power = 0.5 if len(classes) > MOST_CLASSES else 1  # small cells need stronger colours
     heat = [[(count / sum(row)) ** power if count else None for count in row] for row in counts]
     texts = [[f"{count:,}" for count in row] for row in counts]
-    chart = heat_map(heat, texts, Names("true", classes), Names("predicted", classes))
+    chart = heat_map(heat, texts, HeatMapAxis("true", classes), HeatMapAxis("predicted", classes))
     if len(classes) > MOST_CLASSES:  # their names have no room
         chart.spec["height"] = chart.spec["width"]
         for side in chart.spec["encoding"].values():

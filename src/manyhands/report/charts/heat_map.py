@@ -11,7 +11,7 @@ MOST_WRITTEN = 12  # columns whose cells have room for their texts
 CELL = 24  # pixels: height of a cell with room for its text
 
 
-class Names(NamedTuple):
+class HeatMapAxis(NamedTuple):
     """An axis of a heat map."""
 
     title: str
@@ -21,8 +21,8 @@ class Names(NamedTuple):
 def heat_map(
     heat: Sequence[Sequence[float | None]],
     texts: Sequence[Sequence[str]],
-    down: Names,
-    across: Names,
+    down: HeatMapAxis,
+    across: HeatMapAxis,
     *,
     wide: bool = False,
 ) -> Chart:

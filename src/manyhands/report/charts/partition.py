@@ -7,7 +7,7 @@ from dataclasses import replace
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import WIDTH, Bin, Chart, Figure, Line, Point, histogram, layer, lines
-from manyhands.report.charts.heat_map import Names, heat_map
+from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.series import Series, prefixes, short
 from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json
@@ -46,8 +46,10 @@ def _classes(run: RunView, labels: str, name: str) -> list[Figure]:
     most = max(max(row) for row in rows) or 1
     texts = [[f"{count:,}" for count in row] for row in rows]
     ranks = range(0, len(rows) * together, together)
-    workers = Names("worker", [str(rank) if together == 1 else f"{rank}–{rank + together - 1}" for rank in ranks])
-    chart = heat_map([[count / most or None for count in row] for row in rows], texts, workers, Names("class", classes))
+    workers = HeatMapAxis("worker", [str(rank) if together == 1 else f"{rank}–{rank + together - 1}" for rank in ranks])
+    chart = heat_map(
+        [[count / most or None for count in row] for row in rows], texts, workers, HeatMapAxis("class", classes)
+    )
     caption = f"Number of samples of each worker (rows) and class (columns); seed {run.seed}. Used by {labels}."
     if together > 1:
         caption += " Workers that hold a copy of the model together see the same samples."

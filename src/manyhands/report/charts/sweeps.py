@@ -14,7 +14,7 @@ from manyhands.report.charts.figure import Figure, Line, lines
 from manyhands.report.charts.learning import curves, over_seeds, spread_words, tested, timing_words, training
 from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
 from manyhands.report.series import Series, prefixes, styles
-from manyhands.report.tables import Column, Row, Table, on_one_clock, sweep_columns
+from manyhands.report.tables import Row, Table, TableColumn, on_one_clock, sweep_columns
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.format import without_memory
@@ -151,25 +151,25 @@ class Sweep:
 
 # ---- the one table of runs that differ in their workers
 
-_EPOCH = Column(
+_EPOCH = TableColumn(
     EPOCH_TIME.title,
     "",
     on_one_clock(lambda row: numbers.duration(row.series.estimate(_epoch_time))),
     EPOCH_TIME.about,
 )
-_COMPUTE = Column(
+_COMPUTE = TableColumn(
     "Compute",
     "",
     on_one_clock(lambda row: _per_epoch(row, "compute", "acting", "compression")),
     "Time per epoch in which a worker computes, as a mean over the workers.",
 )
-_NOT_COMPUTING = Column(
+_NOT_COMPUTING = TableColumn(
     "Communicating or waiting",
     "",
     on_one_clock(lambda row: _per_epoch(row, "exposed_communication", "waiting")),
     "The same for waiting for others, and for communication that computation does not hide.",
 )
-_TRAINING_LOSS = Column(
+_TRAINING_LOSS = TableColumn(
     "Training loss",
     "",
     lambda row: numbers.plain(row.series.estimate(partial(reading.final, quantity="train_loss"))),
@@ -177,7 +177,7 @@ _TRAINING_LOSS = Column(
 )
 
 
-def wide_columns(target: float | None, headline: Measure) -> tuple[Column, ...]:
+def wide_columns(target: float | None, headline: Measure) -> tuple[TableColumn, ...]:
     """The `sweep_columns` for a page, which has room for the times per epoch and the training loss."""
     strategy, workers, _, speedup, efficiency, _, *results = sweep_columns(target, headline)
     return (strategy, workers, _EPOCH, speedup, efficiency, _COMPUTE, _NOT_COMPUTING, _TRAINING_LOSS, *results)

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from manyhands.report import numbers
 from manyhands.report.charts.figure import BLUE, Chart, Figure, as_is, layer
-from manyhands.report.charts.heat_map import Names, heat_map
+from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.series import Series, prefixes
 from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json
@@ -196,5 +196,8 @@ def _map(nodes: Sequence[tuple[int, str]], sent: Edges) -> Chart:
     most = max(map(max, cells))
     heat = [[count / most or None for count in row] for row in cells]
     return heat_map(
-        heat, [[numbers.size(count) for count in row] for row in cells], Names("from", names), Names("to", names)
+        heat,
+        [[numbers.size(count) for count in row] for row in cells],
+        HeatMapAxis("from", names),
+        HeatMapAxis("to", names),
     )

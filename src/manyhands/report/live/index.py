@@ -22,7 +22,7 @@ from manyhands.trainer.specification import DEFAULT_EPOCHS, read_strategy
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
-from manyhands.utils.measures import headline_of
+from manyhands.utils.measures import primary_metric_of
 
 MOST_FOLDERS = 20_000  # folders that are searched; the page says if there are more
 PATIENCE, LONGEST_PATIENCE = 120.0, 7200.0
@@ -274,7 +274,7 @@ def _described(record: Json) -> Json:
 
 def _progress(path: Path, record: Json, touched: float) -> Json:
     """How far a run is, from its last evaluation. Quantities are pairs of a number and its text."""
-    row, headline = last_row(path) or {}, headline_of(record)
+    row, headline = last_row(path) or {}, primary_metric_of(record)
     completed = finite(row.get("completed", row.get("round") if row.get("round") is not None else row.get("epoch")))
     lasted = touched - timestamp(record.get("created"), touched)
     return {

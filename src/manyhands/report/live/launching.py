@@ -23,7 +23,7 @@ State = Literal["starting", "running", "ended"]
 
 
 @dataclass(eq=False)
-class Job:
+class LaunchedJob:
     """A command that this server started. ``id`` is that of the run or study which it creates or resumes."""
 
     id: str
@@ -80,9 +80,9 @@ class Launcher:
     """Starts jobs with results in ``root``, and remembers the last one for each run or study."""
 
     root: Path
-    jobs: dict[str, Job] = field(default_factory=dict)
+    jobs: dict[str, LaunchedJob] = field(default_factory=dict)
 
-    def start(self, reading: Reading) -> Job:
+    def start(self, reading: Reading) -> LaunchedJob:
         """Run the command of a form that has no errors, with a new folder for its results."""
         assert reading.value is not None
         strategy = getattr(reading.value, "strategy", None)
@@ -93,7 +93,7 @@ class Launcher:
             raise UserError(f"cannot write to {self.root} ({error.strerror})") from None
         return self._run(folder, [*reading.words, "--out", str(folder)], new=True)
 
-    def resume(self, folder: Path) -> Job:
+    def resume(self, folder: Path) -> LaunchedJob:
         """Continue a stopped run, or run the command of a study again.
 
         Raises UserError if it is already running, or if it is a study that this server did not start.
@@ -119,13 +119,13 @@ class Launcher:
             raise UserError(f"{id_} was not started here: stop it in the terminal that started it")
         job.interrupt()
 
-    def under_way(self, id_: str) -> Job | None:
+    def under_way(self, id_: str) -> LaunchedJob | None:
         """The running job of a run or study, or of the study that a run belongs to."""
         names = [id_, *(parent.as_posix() for parent in Path(id_).parents)]
         jobs = [self.jobs[name] for name in names if name in self.jobs]
         return next((job for job in jobs if job.state != "ended"), None)
 
-    def stop_all(self) -> list[Job]:
+    def stop_all(self) -> list[LaunchedJob]:
         """Interrupt all running jobs, wait for them, and kill those that do not end."""
         left = [job for job in self.jobs.values() if job.state != "ended"]
         for job in left:
@@ -145,8 +145,8 @@ class Launcher:
     def _id(self, folder: Path) -> str:
         return folder.relative_to(self.root).as_posix()
 
-    def _run(self, folder: Path, words: Sequence[str], *, new: bool) -> Job:
+    def _run(self, folder: Path, words: Sequence[str], *, new: bool) -> LaunchedJob:
         process = Background([sys.executable, "-m", "manyhands", *words])
         id_ = self._id(folder)
-        self.jobs[id_] = Job(id=id_, words=tuple(words), folder=folder, process=process, new=new)
+        self.jobs[id_] = LaunchedJob(id=id_, words=tuple(words), folder=folder, process=process, new=new)
         return self.jobs[id_]

@@ -29,7 +29,7 @@ from starlette.routing import Route
 from manyhands.report.charts.figure import THEME
 from manyhands.report.live.form import Form
 from manyhands.report.live.index import Index, OutsideError
-from manyhands.report.live.launching import Job, Launcher
+from manyhands.report.live.launching import LaunchedJob, Launcher
 from manyhands.report.live.safety import Guard
 from manyhands.report.live.views import SCALES, Views
 from manyhands.report.live.watch import Watch
@@ -276,7 +276,7 @@ def _vega() -> str:
 # ---- the server
 
 
-class Server(uvicorn.Server):
+class LiveServer(uvicorn.Server):
     """Serves an application on a socket that is already bound."""
 
     def __init__(self, application: Application, token: str, port: int, once: str = "") -> None:
@@ -315,7 +315,7 @@ def serve(
     token: str | None = None,
     tell: Callable[[str], None],
     open_browser: bool = False,
-) -> list[Job]:
+) -> list[LaunchedJob]:
     """Serve until interrupted; returns the jobs that were interrupted too. ``tell`` receives the address."""
     token, once = token or secrets.token_urlsafe(24), secrets.token_urlsafe(24)
     with bind(port) as listener:
@@ -323,7 +323,7 @@ def serve(
         if port not in (0, taken):
             tell(f"port {port} is in use: using {taken}")
         address = f"http://{LOOPBACK}:{taken}/?token={token}"
-        server = Server(application, token, taken, once)
+        server = LiveServer(application, token, taken, once)
         tell(address)
         if open_browser:
             threading.Thread(target=_open, args=(server, address.replace(token, once)), daemon=True).start()
@@ -332,7 +332,7 @@ def serve(
     return [job for job in application.launcher.jobs.values() if job.interrupted]
 
 
-def _open(server: Server, address: str) -> None:
+def _open(server: LiveServer, address: str) -> None:
     while not server.started and not server.should_exit:
         time.sleep(0.05)
     webbrowser.open(address)

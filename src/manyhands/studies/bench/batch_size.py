@@ -10,7 +10,7 @@ from statistics import median
 import torch
 
 from manyhands import lab
-from manyhands.learner.inspection.examination import profile_of
+from manyhands.learner.inspection.profiling import profile_of
 from manyhands.strategies import Single
 from manyhands.studies.bench.results import (
     BenchFolder,
@@ -22,7 +22,7 @@ from manyhands.studies.bench.results import (
     number,
     percent,
 )
-from manyhands.studies.bench.step_time import Steps
+from manyhands.studies.bench.step_time import TimedSteps
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
@@ -130,7 +130,7 @@ class _Timer:
         self.seconds: list[float] = []
         # The batch size of the specification also limits its micro-batches.
         specification = replace(runtime.experiment.specification, batch_size=batch)
-        self._steps = Steps(Runtime(replace(runtime.experiment, specification=specification), runtime.hardware))
+        self._steps = TimedSteps(Runtime(replace(runtime.experiment, specification=specification), runtime.hardware))
         seconds = [self._take(1) for _ in range(WARM_UP)][-1]
         self._steps_per_repeat = max(1, math.ceil(REPEAT_SECONDS / max(seconds, 1e-6)))
 

@@ -119,7 +119,7 @@ def sizes(smallest: int, largest: int, factor: int, processes: int) -> list[int]
 
 
 @dataclass(frozen=True)
-class Limit:
+class TcpLimit:
     """The speed of one TCP connection over a link."""
 
     rate: float
@@ -145,7 +145,7 @@ def measure_communication(
     with ProcessPool(processes, options) as pool:
         progress("the link's limit")
         rate, latency = pool.call(link_limit, pool.hosts.address(0) if pool.hosts else "127.0.0.1", nodes=2)[0]
-        limit = Limit(rate, latency, bytes_per_second(options.network) if pool.hosts else None)
+        limit = TcpLimit(rate, latency, bytes_per_second(options.network) if pool.hosts else None)
         bench.result.conditions = {**bench.result.conditions, **_conditions(limit, options, processes, repeats)}
         seconds: dict[tuple[str, int], Spread] = {}
         for operation in operations:
@@ -175,7 +175,7 @@ def measure_communication(
         bench.result.notes.insert(0, BURST)
 
 
-def tables(seconds: Mapping[tuple[str, int], Spread], processes: int, limit: Limit) -> list[ResultTable]:
+def tables(seconds: Mapping[tuple[str, int], Spread], processes: int, limit: TcpLimit) -> list[ResultTable]:
     """The summary and the full table, from the times by operation and size in bytes."""
     rows: list[dict[str, Value]] = []
     for (operation, size), time_ in seconds.items():
@@ -206,7 +206,7 @@ def tables(seconds: Mapping[tuple[str, int], Spread], processes: int, limit: Lim
     ]
 
 
-def _conditions(limit: Limit, options: Processes, processes: int, repeats: int) -> dict[str, str]:
+def _conditions(limit: TcpLimit, options: Processes, processes: int, repeats: int) -> dict[str, str]:
     nominal = {} if limit.nominal is None else {"link, nominal": f"{limit.nominal * 8 / 1e9:.3g} Gbit/s"}
     return {
         "processes": str(processes),

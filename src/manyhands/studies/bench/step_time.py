@@ -28,7 +28,7 @@ SMALL = 1e-3
 """factor on the learning rate: weights hardly change, so that the first and the last step compute on similar numbers"""
 
 
-class Steps:
+class TimedSteps:
     """Training steps of one worker (forward, backward, update) on its own samples, as its strategy would take them."""
 
     def __init__(self, runtime: Runtime, rank: int = 0) -> None:
@@ -88,7 +88,7 @@ def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> di
     """Time steps of all-reduce in DistributedDataParallel, as `Overlap` needs them. Runs in each process of a pool."""
     runtime = _on_device(place, experiment)
     group = nccl_group(runtime.device, range(place.world), None)
-    steps, hook = Steps(runtime, place.rank), _Hook(place.world, group)
+    steps, hook = TimedSteps(runtime, place.rank), _Hook(place.world, group)
     steps.take()  # binds the parameters before they are wrapped
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", FutureWarning)
@@ -107,7 +107,7 @@ def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> di
 def time_alone(place: ProcessRank, experiment: Experiment, repeats: int) -> list[float]:
     """Seconds per step while every worker computes on its own. Runs in each process of a pool."""
     runtime = _on_device(place, experiment)
-    steps = Steps(runtime, place.rank)
+    steps = TimedSteps(runtime, place.rank)
     return time_in_turns({"step": steps.take}, repeats, REPEAT_SECONDS, runtime.device)["step"]
 
 

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from manyhands.utils.system.files import is_on_local_disk
 from manyhands.utils.system.machine_memory import drop_mapped_pages, freeing_at_once
-from manyhands.utils.system.spill import LEAST, Spill, rest
+from manyhands.utils.system.spill import LEAST, Spill, release_pages
 
 ROOM = 2**24
 """bytes that a `Scratch` keeps in memory, so that small models need no files"""
@@ -57,7 +57,7 @@ def windows(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     vectors = [tensor.detach().reshape(-1) for tensor in tensors]
     for start in range(0, len(vectors[0]), WINDOW):
         yield tuple(vector[start : start + WINDOW] for vector in vectors)
-        rest()
+        release_pages()
 
 
 def _fill(target: Tensor, source: Tensor) -> Tensor:
@@ -95,7 +95,7 @@ def resident_copy(tensor: Tensor, device: torch.device) -> Tensor:
         return tensor.to(device, copy=True)
     finally:
         _paging.reset(before)
-        rest()
+        release_pages()
 
 
 class _Paging(TorchDispatchMode):
@@ -121,7 +121,7 @@ class _Paging(TorchDispatchMode):
         if function in _COPYING:  # the source may be a checkpoint that a library has mapped
             for tensor in filter(_is_large, arguments):
                 drop_mapped_pages(tensor.data_ptr(), tensor.nbytes * tensor.is_contiguous())
-        rest()
+        release_pages()
         return outputs
 
     def _hold(self, tensor: Tensor, given: set[int]) -> Tensor:

@@ -194,10 +194,10 @@ class _File:
 _Slot = tuple[_File, int]
 """with its start"""
 _files: "list[weakref.ref[_File]]" = []
-"""those that are open; `rest` looks at it after every event of a simulation, and a WeakSet is slower"""
-_at_rest = 0
-"""the bytes of mapped files that were in memory after the last `rest`"""
-_resting = RLock()
+"""those that are open; `release_pages` looks at it after every event of a simulation, and a WeakSet is slower"""
+_after_release = 0
+"""the bytes of mapped files that were in memory after the last `release_pages`"""
+_releasing = RLock()
 
 
 def has_files() -> bool:
@@ -205,20 +205,20 @@ def has_files() -> bool:
     return bool(_files)
 
 
-def rest() -> None:
+def release_pages() -> None:
     """Say that the tensors in files are idle. This loses nothing, even if another thread is using them.
 
     Linux moves their pages from the process to its cache of files. Other systems do so when they need the memory.
     """
-    global _at_rest
+    global _after_release
     if not _files or sys.platform != "linux":
         return
-    with _resting:
-        _at_rest = min(_at_rest, now := _mapped_bytes())  # other files may have been closed
-        if now > _at_rest + BUSY:
+    with _releasing:
+        _after_release = min(_after_release, now := _mapped_bytes())  # other files may have been closed
+        if now > _after_release + BUSY:
             for file in filter(None, [reference() for reference in _files.copy()]):
                 file.mapping.madvise(mmap.MADV_DONTNEED)
-            _at_rest = _mapped_bytes()
+            _after_release = _mapped_bytes()
 
 
 def _mapped_bytes() -> int:

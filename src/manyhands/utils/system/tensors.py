@@ -65,7 +65,7 @@ def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor
                 yield layer, name, tensor
 
 
-def floating(module: "nn.Module") -> "list[Tensor]":
+def statistics_buffers(module: "nn.Module") -> "list[Tensor]":
     """The buffers that `statistics_of` finds. They belong to the weights, in this order, after the parameters."""
     return [tensor for _, _, tensor in statistics_of(module)]
 

@@ -139,7 +139,7 @@ def _presence(card: Card, folder: Path) -> Presence:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Verdict:
+class FileVerdict:
     """One file compared with the published one."""
 
     path: Path
@@ -147,21 +147,21 @@ class Verdict:
     """e.g. "is missing"; None if the file is correct"""
 
 
-def check(name: str, data_dir: Path | None = None) -> list[Verdict]:
+def check(name: str, data_dir: Path | None = None) -> list[FileVerdict]:
     """Compare the size and checksum of each file with the published ones, then load the dataset.
 
     Raises UserError if the name is unknown, or if files of the right size have the wrong content.
     """
     card = find_card(name)
     folder = home(card, data_dir)
-    verdicts = [Verdict(path=folder / file.path, fault=fault(folder / file.path, file)) for file in card.files]
+    verdicts = [FileVerdict(path=folder / file.path, fault=fault(folder / file.path, file)) for file in card.files]
     if not any(verdict.fault for verdict in verdicts):
         load(name, data_dir)
     return verdicts
 
 
 @dataclass(frozen=True, kw_only=True)
-class Summary:
+class DatasetSummary:
     """A dataset at a glance."""
 
     card: Card
@@ -172,7 +172,7 @@ class Summary:
     """a few training images, drawn with characters"""
 
 
-def show(name: str, data_dir: Path | None = None, columns: int = 80) -> Summary:
+def show(name: str, data_dir: Path | None = None, columns: int = 80) -> DatasetSummary:
     """Card, class counts and a few images for a terminal with this many `columns`; raises UserError as `load` does."""
     card = find_card(name)
     train, test = load(name, data_dir)
@@ -180,9 +180,11 @@ def show(name: str, data_dir: Path | None = None, columns: int = 80) -> Summary:
     train_counts, test_counts = (tuple(np.bincount(one, minlength=len(card.classes)).tolist()) for one in counted)
     if name in TEXTS:
         beginning = texts.example(card, home(card, data_dir))
-        return Summary(card=card, train_counts=train_counts, test_counts=test_counts, picture=beginning)
+        return DatasetSummary(card=card, train_counts=train_counts, test_counts=test_counts, picture=beginning)
     across = max(1, columns // (card.input_shape[2] + 1))
-    return Summary(card=card, train_counts=train_counts, test_counts=test_counts, picture=sketch(train.inputs[:across]))
+    return DatasetSummary(
+        card=card, train_counts=train_counts, test_counts=test_counts, picture=sketch(train.inputs[:across])
+    )
 
 
 _SHADES = np.array(list(" ░▒▓█"))

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from manyhands.learner.inspection.blocks import lists_of
 from manyhands.learner.inspection.measurement import measure_step
 from manyhands.learner.inspection.models import device_of, skeleton
-from manyhands.learner.parallel.division import Division, Tie, weighted
-from manyhands.learner.parallel.hollow import Hollow, is_frozen_matrix
+from manyhands.learner.parallel.empty_weights import EmptyWeights, is_frozen_matrix
+from manyhands.learner.parallel.plan import ParallelPlan, Tie, weighted
 from manyhands.learner.parallel.route import Route, follow
 from manyhands.learner.parallel.splitting import Chunk, Layer
 from manyhands.learner.parallel.stage import LayerCost
@@ -25,14 +25,14 @@ from manyhands.learner.precision import Precision
 from manyhands.learner.step import TaskStep
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import on_device
-from manyhands.tasks.profile import FEW, ForwardPass, Moment
+from manyhands.tasks.profile import FEW, ForwardPass, ForwardProgress
 from manyhands.tasks.shapes import copy_of, without_weights
 from manyhands.updates.compression import Compression, Uncompressed
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.machine_memory import check_memory
-from manyhands.utils.system.tensors import MARKS, floating
+from manyhands.utils.system.tensors import MARKS, statistics_buffers
 
 if TYPE_CHECKING:
     from manyhands.learner.mesh import Mesh
@@ -98,13 +98,13 @@ class Tracer:
             return forward.saved_until(end) - forward.saved_until(start)
         return sum(forward.saved_between(start, end).values())
 
-    def _moments(self, sections: range, forward: ForwardPass) -> tuple[Moment, Moment]:
+    def _moments(self, sections: range, forward: ForwardPass) -> tuple[ForwardProgress, ForwardProgress]:
         """When these sections begin and end."""
         called = {block.name: block.start for block in forward.blocks}
 
-        def start_of(section: int) -> Moment:
+        def start_of(section: int) -> ForwardProgress:
             later = (called[name] for name in self.blocks[section - 1 :] if name in called)
-            return next(later, forward.end) if section else Moment()
+            return next(later, forward.end) if section else ForwardProgress()
 
         return start_of(sections.start), start_of(sections.stop)
 
@@ -163,7 +163,7 @@ class Piece(nn.Module):
 
     def __init__(self, cut: Cut, names: Sequence[str]) -> None:
         super().__init__()
-        self.cut, statistics = cut, set(floating(cut.model))
+        self.cut, statistics = cut, set(statistics_buffers(cut.model))
         tensors = _tensors(cut.model)
         own = {name.replace(".", "/"): tensors[name] for name in names}
         for name, tensor in own.items():
@@ -174,7 +174,7 @@ class Piece(nn.Module):
         setattr(self, MARKS, {name: tensor in statistics for name, tensor in own.items()})
 
 
-class TracedDivision(Division):
+class TracedParallelPlan(ParallelPlan):
     """A division into ranges of sections, without a tensor axis.
 
     Along a pipeline, a chunk has the weights that its sections use. With ZeRO alone, each block that has weights for
@@ -195,7 +195,7 @@ class TracedDivision(Division):
     @cached_property
     def _sharded(self) -> set[str]:
         """With ZeRO: the tensors of which each worker owns a share."""
-        constant = set(self._named.values()) - set(floating(self.skeleton))
+        constant = set(self._named.values()) - set(statistics_buffers(self.skeleton))
         frozen = set(filter(is_frozen_matrix, constant)) if self.one_at_a_time else set()
         return {name for name, tensor in self._named.items() if tensor.requires_grad or tensor in frozen}
 
@@ -231,7 +231,7 @@ class TracedDivision(Division):
     @cached_property
     def _names(self) -> list[list[list[str]]]:
         """The names of the weights of each stage, for each of its chunks. A stage has each only once."""
-        statistics = set(floating(self.skeleton))
+        statistics = set(statistics_buffers(self.skeleton))
         found: list[list[list[str]]] = [[[] for _ in cuts] for cuts in self._cuts]
         for name in _in_order(self.skeleton):
             needed = {self._home(name)} if self.pauses else self._needed(name)
@@ -243,10 +243,13 @@ class TracedDivision(Division):
                     own[number].append(name)
         return found
 
-    def part(self, model: nn.Module, rank: int, hollow: Hollow | None = None) -> list[Chunk]:
+    def part(self, model: nn.Module, rank: int, empty_weights: EmptyWeights | None = None) -> list[Chunk]:
         stage, tensors = rank % self.mesh.holders, _tensors(model)
-        own = {tensors[name] for names in self._names[stage] for name in names} | {*floating(model), *model.buffers()}
-        copy = hollow or Hollow(model, device_of(model), borrows_frozen=True)
+        own = {tensors[name] for names in self._names[stage] for name in names} | {
+            *statistics_buffers(model),
+            *model.buffers(),
+        }
+        copy = empty_weights or EmptyWeights(model, device_of(model), borrows_frozen=True)
         model = copy_of(model, lambda tensor: copy(tensor) if tensor in own else copy.absent(tensor))
         outer = self.pauses and 0 in map(self._home, self._sharded)
         return [
@@ -289,7 +292,7 @@ class TracedDivision(Division):
 
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         self._check_options(optimizer, compression)
-        statistics, cuts = set(floating(self.skeleton)), list(chain(*self._cuts))
+        statistics, cuts = set(statistics_buffers(self.skeleton)), list(chain(*self._cuts))
         for name, tensor in self._named.items():
             if (
                 tensor in statistics
@@ -312,5 +315,8 @@ def _tensors(model: nn.Module) -> dict[str, Tensor]:
 
 def _in_order(model: nn.Module) -> list[str]:
     """The names of the weights: the parameters that the model does not change itself, then its statistics."""
-    names, statistics = {tensor: name for name, tensor in _tensors(model).items()}, dict.fromkeys(floating(model))
+    names, statistics = (
+        {tensor: name for name, tensor in _tensors(model).items()},
+        dict.fromkeys(statistics_buffers(model)),
+    )
     return [names[tensor] for tensor in (*(one for one in model.parameters() if one not in statistics), *statistics)]

@@ -29,7 +29,7 @@ NAP = 0.05
 """seconds between two looks"""
 
 
-class Member(NamedTuple):
+class RendezvousMember(NamedTuple):
     """What a process tells the others."""
 
     token: str
@@ -40,13 +40,13 @@ class Member(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Meeting:
+class Rendezvous:
     """What a process has when all have reached each other."""
 
     place: ProcessRank
     store: Store
     """empty: each meeting has its own part of the launcher's store"""
-    members: Sequence[Member]
+    members: Sequence[RendezvousMember]
     """by rank"""
     listener: socket.socket
     """to which the others have connected"""
@@ -55,7 +55,7 @@ class Meeting:
 
 
 @contextmanager
-def meet(place: ProcessRank, timeout: float, store: Store | None = None) -> Iterator[Meeting]:
+def meet(place: ProcessRank, timeout: float, store: Store | None = None) -> Iterator[Rendezvous]:
     """Wait for all processes, and say who is missing. Raises RunError if one stays away, or cannot reach another.
 
     ``store``: one that they share already.
@@ -63,7 +63,7 @@ def meet(place: ProcessRank, timeout: float, store: Store | None = None) -> Iter
     where = "the meeting of all ranks" if store is not None else ":".join(map(str, _master()))
     with ExitStack() as sockets:
         listener = sockets.enter_context(_listen(place.world))
-        own = Member(secrets.token_hex(8), socket.gethostname(), *listener.getsockname()[:2])
+        own = RendezvousMember(secrets.token_hex(8), socket.gethostname(), *listener.getsockname()[:2])
         try:
             whole = _reach_store(place.rank, timeout) if store is None else store
             store, members = _gather(whole, place, own, where, timeout)
@@ -72,7 +72,7 @@ def meet(place: ProcessRank, timeout: float, store: Store | None = None) -> Iter
             cause = str(error).partition("\n")[0]
             raise RunError(f"rank {place.rank} has lost its connection to {where} ({cause})") from None
         place = _among_neighbours(place, members)
-        yield Meeting(place=place, store=store, members=members, listener=listener, connections=connections)
+        yield Rendezvous(place=place, store=store, members=members, listener=listener, connections=connections)
 
 
 def _wait_until(missing: Callable[[], str], timeout: float) -> None:
@@ -138,8 +138,8 @@ def _store(master: str, port: int, hosts_store: bool) -> Store:
 
 
 def _gather(
-    whole: Store, place: ProcessRank, own: Member, where: str, timeout: float
-) -> tuple[Store, Sequence[Member]]:
+    whole: Store, place: ProcessRank, own: RendezvousMember, where: str, timeout: float
+) -> tuple[Store, Sequence[RendezvousMember]]:
     """A part of the store that only these processes use, and what each has told.
 
     torchrun keeps its store when it restarts the processes, and its hosts count restarts differently. So rank 0 names
@@ -148,7 +148,7 @@ def _gather(
     if place.rank == 0:
         whole.set("manyhands/meeting", own.token)
     keys = [f"member/{rank}" for rank in range(place.world)]
-    store, members = whole, list[Member]()
+    store, members = whole, list[RendezvousMember]()
 
     def missing() -> str:
         nonlocal store, members
@@ -159,7 +159,7 @@ def _gather(
         if place.rank == 0 and store.check(keys):
             store.set("members", json.dumps([json.loads(one) for one in store.multi_get(keys)]))
         if store.check(["members"]):
-            members = [Member(*one) for one in json.loads(store.get("members"))]
+            members = [RendezvousMember(*one) for one in json.loads(store.get("members"))]
         if own in members:
             return ""
         absent = next((rank for rank, key in enumerate(keys) if not store.check([key])), 0)
@@ -169,7 +169,7 @@ def _gather(
     return store, members
 
 
-def _among_neighbours(place: ProcessRank, members: Sequence[Member]) -> ProcessRank:
+def _among_neighbours(place: ProcessRank, members: Sequence[RendezvousMember]) -> ProcessRank:
     """Count the processes on this host, unless the launcher has."""
     here = [rank for rank, member in enumerate(members) if member.host == members[place.rank].host]
     local_rank = launcher.number("LOCAL_RANK", range(place.world), default=here.index(place.rank))
@@ -195,7 +195,7 @@ def _listen(world: int) -> socket.socket:
 
 
 def _connect_all(
-    store: Store, rank: int, members: Sequence[Member], sockets: ExitStack, timeout: float
+    store: Store, rank: int, members: Sequence[RendezvousMember], sockets: ExitStack, timeout: float
 ) -> dict[int, socket.socket]:
     """Connect to all others. If any process cannot, all raise RunError."""
     connections = {}

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 from torch.distributed import Store, TCPStore
 
-from manyhands.clusters.processes import meeting
+from manyhands.clusters.processes import rendezvous
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import network
@@ -21,7 +21,7 @@ from waiting import PATIENCE, until
 def environment() -> Iterator[None]:
     with mock.patch.dict(os.environ, MASTER_ADDR="127.0.0.1", GLOO_SOCKET_IFNAME=network.loopback_interface()):
         yield
-    meeting._store.cache_clear()
+    rendezvous._store.cache_clear()
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def port() -> Iterator[int]:
 
 def take_part(rank: int, timeout: float = PATIENCE) -> tuple[ProcessRank, int]:
     """Its place, and how many have counted in its store when both have."""
-    with meeting.meet(ProcessRank(rank, 2, 0, 1), timeout) as met:
+    with rendezvous.meet(ProcessRank(rank, 2, 0, 1), timeout) as met:
         met.store.add("count", 1)
         assert until(lambda: met.store.add("count", 0) >= 2)
         return met.place, met.store.add("count", 0)
@@ -63,9 +63,9 @@ def test_a_rank_says_that_it_cannot_reach_the_first_host_long_before_it_gives_up
     def interrupt(warning: str) -> None:
         raise KeyboardInterrupt(warning)
 
-    assert meeting.NOTICE <= 30
-    monkeypatch.setattr(meeting, "NOTICE", 0)
-    monkeypatch.setattr(meeting, "notify", interrupt)
+    assert rendezvous.NOTICE <= 30
+    monkeypatch.setattr(rendezvous, "NOTICE", 0)
+    monkeypatch.setattr(rendezvous, "notify", interrupt)
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         os.environ["MASTER_PORT"] = port = str(deaf.getsockname()[1])
@@ -76,18 +76,18 @@ def test_a_rank_says_that_it_cannot_reach_the_first_host_long_before_it_gives_up
 @pytest.mark.usefixtures("port")
 def test_all_learn_which_rank_cannot_reach_which_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """The port of rank 0 is closed, as by a firewall. It tries to connect only when rank 1 has left for that reason."""
-    connect_all = meeting._connect_all
+    connect_all = rendezvous._connect_all
 
     def late(store: Store, rank: int, *others: Any) -> dict[int, socket.socket]:
         assert rank == 1 or until(first.done)
         return connect_all(store, rank, *others)
 
-    monkeypatch.setattr(meeting, "_connect_all", late)
-    monkeypatch.setattr(meeting, "NAP", 0.005)
+    monkeypatch.setattr(rendezvous, "_connect_all", late)
+    monkeypatch.setattr(rendezvous, "NAP", 0.005)
     deaf = socket.socket()
     deaf.bind(("127.0.0.1", 0))
     listeners, address = [deaf, network.listen(0)], f"127.0.0.1:{deaf.getsockname()[1]}"
-    monkeypatch.setattr(meeting, "_listen", lambda world: listeners.pop())
+    monkeypatch.setattr(rendezvous, "_listen", lambda world: listeners.pop())
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(take_part, 1)
         assert until(lambda: len(listeners) == 1)

@@ -16,7 +16,7 @@ from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.inspection.flops import Count, counting_flops, uncompiled
 from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.testing import is_sum
-from manyhands.learner.inspection.watch import Watch, global_generators, variables
+from manyhands.learner.inspection.watch import StepWatch, global_generators, variables
 from manyhands.learner.known_layers import hooks_of, is_known, is_ordinary
 from manyhands.learner.loss import loss_of
 from manyhands.learner.loss_calls import LossCalls
@@ -44,7 +44,7 @@ _WATCHED = {Feature.OWN_STEP, Feature.UNUSED, Feature.COUNTS_BATCHES, Feature.OW
 """with these, a run also has to watch a model of known layers"""
 
 
-class Behaviour:
+class ModelProbe:
     """A probe that finds out what a model does in a training step.
 
     Make it with a new model, before that computes anything. A model without weights takes one forward pass.
@@ -93,7 +93,7 @@ class Behaviour:
 
     def _step(self, step: TaskStep, batch: Any, number: int) -> None:
         """The first ones are watched closely."""
-        module, watch = self._module, Watch(self._module)
+        module, watch = self._module, StepWatch(self._module)
         batch, closely = on_device(batch, device_of(module)), number < FEW_STEPS
         storages = {path: storage_of(getattr(*place)) for path, place in untrained(module).items()}
         trained = set(map(storage_of, trainable(module)))

@@ -2,7 +2,7 @@
 
 An examination is shared only if it must give the same result again: the task has the same code and the same numbers,
 and no test has patched the package in between. Tasks with code of a test are always examined. A test of the examination
-itself asks for the fixture ``own_examinations``.
+itself asks for the fixture ``own_profiling``.
 """
 
 import hashlib
@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 import torch
 
-from manyhands.learner.inspection.adoption import Adopted
-from manyhands.learner.inspection.examination import examine
+from manyhands.learner.inspection.model_factory import ModelFactory
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.utils.system.paging import is_paging
@@ -62,14 +62,14 @@ def _digest_of_memory(tensor: torch.Tensor) -> bytes:
     return hashlib.sha1(memory.numpy()).digest()
 
 
-def fingerprint(task: Task, adopted: Adopted) -> bytes | None:
+def fingerprint(task: Task, factory: ModelFactory) -> bytes | None:
     """Bytes that are equal only for equal tasks; None if the task's examination cannot be shared."""
     is_in_memory = all(isinstance(part, Samples | None) for part in (task.train, task.validation, task.test))
-    if not is_in_memory or task.acting or adopted.loads or is_paging():
+    if not is_in_memory or task.acting or factory.loads or is_paging():
         return None
     written = io.BytesIO()
     try:
-        Fingerprinter(written).dump((task, adopted.task))
+        Fingerprinter(written).dump((task, factory.task))
     except (NotShared, pickle.PicklingError, TypeError):
         return None
     return written.getvalue()
@@ -111,38 +111,38 @@ def _is_definition(name: str, value: object) -> bool:
 
 
 @dataclass(frozen=True)
-class Examination:
-    """What `examine` was given, the definitions that it ran with, and what it returned."""
+class Profiling:
+    """What `profile_task` was given, the definitions that it ran with, and what it returned."""
 
     task: Task
-    adopted: Adopted
+    factory: ModelFactory
     definitions: Definitions
-    examined: Task
+    profiled: Task
 
 
-class SharedExaminations:
-    """Stands in for `examine`, and remembers its latest results."""
+class SharedProfiling:
+    """Stands in for `profile_task`, and remembers its latest results."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[object, ...], Examination] = {}
+        self._known: dict[tuple[object, ...], Profiling] = {}
         self._definitions: Definitions | None = None
 
-    def __call__(self, task: Task, adopted: Adopted, **options: Any) -> Task:
-        content = fingerprint(task, adopted)
+    def __call__(self, task: Task, factory: ModelFactory, **options: Any) -> Task:
+        content = fingerprint(task, factory)
         if content is None:
-            return examine(task, adopted, **options)
+            return profile_task(task, factory, **options)
         variables = frozenset(item for item in os.environ.items() if item[0] != "PYTEST_CURRENT_TEST")
         key = content, frozenset(options.items()), variables, torch.get_default_dtype(), torch.get_default_device()
 
         known = self._known.pop(key, None)
         # The result holds the samples of the first task, which its test may have changed since.
-        if not (known and known.definitions.are_unchanged() and fingerprint(known.task, known.adopted) == content):
-            examined = examine(task, adopted, **options)
-            known = Examination(task, adopted, self._current_definitions(), examined)
+        if not (known and known.definitions.are_unchanged() and fingerprint(known.task, known.factory) == content):
+            profiled = profile_task(task, factory, **options)
+            known = Profiling(task, factory, self._current_definitions(), profiled)
         self._known[key] = known
         if len(self._known) > MOST_TASKS:
             del self._known[next(iter(self._known))]
-        return known.examined
+        return known.profiled
 
     def _current_definitions(self) -> Definitions:
         """To list them takes as long as a small examination, so the last list serves while it is right."""
@@ -152,13 +152,13 @@ class SharedExaminations:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def examinations_are_shared() -> Iterator[None]:
+def profiling_is_shared() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("manyhands.trainer.preparation.examine", SharedExaminations())
+        patch.setattr("manyhands.trainer.preparation.profile_task", SharedProfiling())
         yield
 
 
 @pytest.fixture
-def own_examinations(monkeypatch: pytest.MonkeyPatch) -> None:
+def own_profiling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each run of the test examines its task, as it does for a user."""
-    monkeypatch.setattr("manyhands.trainer.preparation.examine", examine)
+    monkeypatch.setattr("manyhands.trainer.preparation.profile_task", profile_task)

@@ -9,7 +9,7 @@ from statistics import fmean
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.settings import Setting
 from manyhands.advice.shortlist import Shortlist
-from manyhands.advice.trials import Outcome, Trial
+from manyhands.advice.trials import Trial, TrialOutcome
 from manyhands.report.numbers import count, duration
 
 RATES = 5
@@ -27,28 +27,28 @@ FEWEST_SEEDS, ENOUGH_SEEDS, MOST_SEEDS = 2, 5, 10
 SEARCH, CHECK, TUNING = 0.55, 0.4, 0.75
 """shares of the time: until which a new setting may enter, until which the check may begin, and by which both end"""
 
-Train = Callable[[Trial, float], Outcome]
+Train = Callable[[Trial, float], TrialOutcome]
 """see `Trials.run`"""
 
 
 @dataclass(eq=False)
-class Entrant:
+class Candidate:
     """A setting in the race."""
 
     setting: Setting
     lr: float
     """the best so far"""
-    trials: dict[tuple[float, int], Outcome] = field(default_factory=dict)
+    trials: dict[tuple[float, int], TrialOutcome] = field(default_factory=dict)
     """by learning rate and seed"""
     tuned: float = inf
     """seconds to the target with the best rate; an estimate if it was stopped before"""
-    finals: list[Outcome] = field(default_factory=list)
+    finals: list[TrialOutcome] = field(default_factory=list)
     """with fresh seeds, the same for all"""
     allowed: float = inf
     """seconds for each of these"""
 
     @property
-    def best_trials(self) -> list[Outcome]:
+    def best_trials(self) -> list[TrialOutcome]:
         return [outcome for (lr, _), outcome in self.trials.items() if lr == self.lr]
 
     @property
@@ -60,26 +60,26 @@ class Entrant:
         """The seconds of the final runs, for the ranking. A miss counts as twice the time that it was allowed."""
         return [outcome.seconds if outcome.reached else 2 * self.allowed for outcome in self.finals]
 
-    def behind(self, other: "Entrant") -> float:
+    def behind(self, other: "Candidate") -> float:
         """How many times as long as another finalist it took, with the seeds that both have."""
         seeds = min(len(self.finals), len(other.finals))
         return sum(self.final_times[:seeds]) / sum(other.final_times[:seeds])
 
 
 @dataclass(kw_only=True, eq=False)
-class Race:
+class Search:
     train: Train
     budget: Budget
     paces: Mapping[Setting, float]
     first: Trial
     """of one worker, with the target, a rate with which it learns, the seed for tuning, and its most samples"""
-    reference: Outcome
+    reference: TrialOutcome
     """of one worker, until the target if it has reached it"""
     seed: int
     """the first fresh one"""
     tell: Callable[[str], None] = lambda line: None
     """gets lines about the progress"""
-    entrants: list[Entrant] = field(default_factory=list)
+    candidates: list[Candidate] = field(default_factory=list)
     hurried: bool = False
     """whether a larger budget would train more"""
     _deadline: float = inf
@@ -91,7 +91,7 @@ class Race:
     def tune_alone(self, end: float) -> None:
         """The first stage, which `run` includes. The `reference` is then that of the best rate."""
         with self._until(end):
-            if not self.entrants and (single := self._enter(self.first.setting)).has_reached:
+            if not self.candidates and (single := self._enter(self.first.setting)).has_reached:
                 self.reference = single.best_trials[0]
 
     @property
@@ -101,7 +101,7 @@ class Race:
 
     def run(self, end: float) -> None:
         """Go through the stages, until ``end`` seconds of the budget are spent at the latest."""
-        search, check, tuning = (self._start + share * (end - self._start) for share in (SEARCH, CHECK, TUNING))
+        search_end, check, tuning = (self._start + share * (end - self._start) for share in (SEARCH, CHECK, TUNING))
         self.tune_alone(end)
         if self.hurried:
             return
@@ -111,7 +111,7 @@ class Race:
             return
         with self._until(tuning):
             while setting := self.shortlist.challenger(self.times):
-                self.budget.check(search)
+                self.budget.check(search_end)
                 self._enter(setting, LOST * min(self.times.values()))
             self.budget.check(check)
             self._check()
@@ -132,12 +132,12 @@ class Race:
 
     @property
     def times(self) -> dict[Setting, float]:
-        return {entrant.setting: entrant.tuned for entrant in self.entrants}
+        return {candidate.setting: candidate.tuned for candidate in self.candidates}
 
     @property
-    def single(self) -> Entrant | None:
+    def single(self) -> Candidate | None:
         """The fastest entrant with one worker."""
-        return _fastest(one for one in self.entrants if one.setting.is_single)
+        return _fastest(one for one in self.candidates if one.setting.is_single)
 
     # ---- the stages
 
@@ -151,74 +151,74 @@ class Race:
         """Tune the best with a second seed, because one seed often prefers a rate by luck. All get it, or none."""
         seeds = [self.first.seed, self.first.seed + 1]
         chosen = self._leaders()
-        for entrant, (lr, seconds) in [(one, self._tune(one, seeds, PATIENCE * one.tuned)) for one in chosen]:
-            entrant.lr, entrant.tuned = lr, seconds
+        for candidate, (lr, seconds) in [(one, self._tune(one, seeds, PATIENCE * one.tuned)) for one in chosen]:
+            candidate.lr, candidate.tuned = lr, seconds
 
     def _final(self) -> None:
         """A seed counts only if all finalists have had it."""
-        ddp = _fastest(one for one in self.entrants if one.setting.is_ddp and one.has_reached)
+        ddp = _fastest(one for one in self.candidates if one.setting.is_ddp and one.has_reached)
         running = self._leaders()
         running += [ddp] if ddp and ddp not in running else []
         if not running:
             return
         self.tell(f"Training {count(len(running), 'finalist')} with fresh seeds.")
-        for entrant in running:
-            entrant.allowed = self._allowed(entrant)
+        for candidate in running:
+            candidate.allowed = self._allowed(candidate)
         for done in range(1, MOST_SEEDS + 1):
             trials = [self._trial(one.setting, one.lr, self.seed + done - 1, one.allowed) for one in running]
             outcomes = [self.train(replace(one, final=True, most_samples=inf), self._deadline) for one in trials]
-            for entrant, outcome in zip(running, outcomes, strict=True):
-                entrant.finals.append(outcome)
+            for candidate, outcome in zip(running, outcomes, strict=True):
+                candidate.finals.append(outcome)
             leader = min(running, key=lambda one: sum(one.final_times))
             close = [one for one in running if one.behind(leader) <= (LOST if done >= FEWEST_SEEDS else LOST**3)]
             running = [one for one in running if one in close or one is self.single]
             if done >= ENOUGH_SEEDS and len(close) == 1:
                 return
 
-    def _allowed(self, entrant: Entrant) -> float:
+    def _allowed(self, candidate: Candidate) -> float:
         """The time that a finalist gets to reach the target.
 
         It gets more than in its tuning, which may have been lucky. One worker gets its whole training, and the others
         train until they have lost.
         """
-        if entrant.setting.is_single:
-            least = self.paces[entrant.setting] * self.first.most_samples
+        if candidate.setting.is_single:
+            least = self.paces[candidate.setting] * self.first.most_samples
         else:
             least = LOST * self.single.tuned if self.single else inf
-        return max(PATIENCE * entrant.tuned, least if isfinite(least) else 0.0)
+        return max(PATIENCE * candidate.tuned, least if isfinite(least) else 0.0)
 
-    def _leaders(self) -> list[Entrant]:
+    def _leaders(self) -> list[Candidate]:
         """One worker, the fastest with several, and those that are close to it."""
-        arrived = sorted((one for one in self.entrants if one.has_reached), key=lambda one: one.tuned)
+        arrived = sorted((one for one in self.candidates if one.has_reached), key=lambda one: one.tuned)
         several = [one for one in arrived if not one.setting.is_single][:FINALISTS]
         close = [one for one in several if one.tuned <= LOST * several[0].tuned]
         return [one for one in arrived if one is self.single] + close
 
     # ---- tuning
 
-    def _enter(self, setting: Setting, most_seconds: float = inf) -> Entrant:
+    def _enter(self, setting: Setting, most_seconds: float = inf) -> Candidate:
         """Tune a setting, from the rate of the most similar one. It enters only when it has had all its trials."""
-        arrived = [one for one in self.entrants if one.has_reached]
+        arrived = [one for one in self.candidates if one.has_reached]
         similar = min(arrived, key=lambda one: setting.distance(one.setting), default=self.first)
-        entrant = Entrant(setting, similar.lr)
-        entrant.lr, entrant.tuned = self._tune(entrant, [self.first.seed], most_seconds)
-        self.entrants.append(entrant)
-        result = f"{duration(entrant.tuned)}, learning rate {entrant.lr:g}" if entrant.has_reached else "dropped"
+        candidate = Candidate(setting, similar.lr)
+        candidate.lr, candidate.tuned = self._tune(candidate, [self.first.seed], most_seconds)
+        self.candidates.append(candidate)
+        result = f"{duration(candidate.tuned)}, learning rate {candidate.lr:g}" if candidate.has_reached else "dropped"
         self.tell(f"  {setting}: {result}")
-        return entrant
+        return candidate
 
-    def _tune(self, entrant: Entrant, seeds: Sequence[int], most_seconds: float) -> tuple[float, float]:
+    def _tune(self, candidate: Candidate, seeds: Sequence[int], most_seconds: float) -> tuple[float, float]:
         """The best rate and its seconds. It is doubled or halved until both its neighbours are slower."""
         costs: dict[float, tuple[float, float, float]] = {}
-        best = lr = entrant.lr
+        best = lr = candidate.lr
         for _ in range(RATES):
             for seed in seeds:
-                if (lr, seed) not in entrant.trials:
-                    rival = entrant.trials.get((best, seed))
+                if (lr, seed) not in candidate.trials:
+                    rival = candidate.trials.get((best, seed))
                     limit = min(most_seconds, rival.seconds) if rival and rival.reached else most_seconds
-                    trial = self._trial(entrant.setting, lr, seed, limit)
-                    entrant.trials[lr, seed] = self.train(trial, self._deadline)
-            outcomes = [entrant.trials[lr, seed] for seed in seeds]
+                    trial = self._trial(candidate.setting, lr, seed, limit)
+                    candidate.trials[lr, seed] = self.train(trial, self._deadline)
+            outcomes = [candidate.trials[lr, seed] for seed in seeds]
             costs[lr] = fmean(map(self._seconds, outcomes)), -fmean(one.best for one in outcomes), lr
             best = min(costs, key=costs.__getitem__)
             if not (untried := [rate for rate in (2 * best, best / 2) if rate not in costs]):
@@ -239,7 +239,7 @@ class Race:
             most_samples=2 * max(1, larger) * samples if self.reference.reached else self.first.most_samples,
         )
 
-    def _seconds(self, outcome: Outcome) -> float:
+    def _seconds(self, outcome: TrialOutcome) -> float:
         """The seconds that a trial takes to reach the target.
 
         A run that was stopped counts as being as far on its way as one worker was with the same score.
@@ -253,5 +253,5 @@ class Race:
         return outcome.seconds / min(max(part / whole, 0.1), 0.8)
 
 
-def _fastest(entrants: Iterable[Entrant]) -> Entrant | None:
-    return min(entrants, key=lambda one: one.tuned, default=None)
+def _fastest(candidates: Iterable[Candidate]) -> Candidate | None:
+    return min(candidates, key=lambda one: one.tuned, default=None)

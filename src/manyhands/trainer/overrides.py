@@ -12,7 +12,7 @@ from manyhands.utils.system.tensors import CALLED, MARKS
 
 
 @dataclass(frozen=True, kw_only=True)
-class Beginning:
+class ResumeOverrides:
     """Overrides that a run keeps to its end, because its weights and checkpoints depend on them.
 
     A new run has none, unless it begins again with more ``statistics``. `manyhands._compat.legacy` sets the others.

@@ -27,7 +27,7 @@ from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.paging import paged
 from manyhands.utils.system.redirection import redirected
-from manyhands.utils.system.spill import rest
+from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import evaluation_mode, training_mode
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
@@ -35,7 +35,7 @@ WAS_EVALUATING = "_manyhands_was_evaluating"
 _TRAINED = (torch.float32, torch.bfloat16, torch.float16)
 
 
-class Adopted(NamedTuple):
+class ModelFactory(NamedTuple):
     """A task with a model factory: its models share no tensor, have their shapes, and are in training mode."""
 
     task: Task
@@ -45,7 +45,7 @@ class Adopted(NamedTuple):
     """whether its function needs real weights, which it loads, for example"""
 
 
-def adopt(task: Task) -> Adopted:
+def model_factory_of(task: Task) -> ModelFactory:
     """Raises UserError if the task makes no model that can be trained."""
     module = on_meta(task.model)
     loads = not isinstance(module, nn.Module)
@@ -63,7 +63,7 @@ def adopt(task: Task) -> Adopted:
                 f"the parameter '{name}' of {task.name} is {kind}, but workers train in float32: use model.float()"
             )
     is_empty = all(tensor.is_meta for tensor in _tensors(module))
-    return Adopted(task.with_model(_training), module if is_empty else copy_of(module, emptied), loads)
+    return ModelFactory(task.with_model(_training), module if is_empty else copy_of(module, emptied), loads)
 
 
 def made_once(task: Task, seed: int) -> Task:
@@ -83,7 +83,7 @@ class _Prototype:
 
     def __call__(self) -> nn.Module:
         copy = copy_of(self._module, emptied if torch.get_default_device().type == "meta" else None)
-        rest()
+        release_pages()
         return copy
 
     def __reduce__(self) -> tuple[Any, ...]:

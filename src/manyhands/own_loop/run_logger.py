@@ -64,7 +64,7 @@ def describe(node: ScriptNode, model: nn.Module, optimizer: Optimizer, batch_siz
     }
 
 
-class Journal:
+class RunLogger:
     """Locks the folder at once, but changes it only when it is clear whether the script resumes."""
 
     def __init__(self, path: Path, node: ScriptNode, record: Json) -> None:

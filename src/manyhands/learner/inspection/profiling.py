@@ -17,10 +17,10 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection import models
-from manyhands.learner.inspection.adoption import WAS_EVALUATING, Adopted, adopt, build, quietly
-from manyhands.learner.inspection.behaviour import Behaviour
 from manyhands.learner.inspection.measurement import measure_passes
+from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
+from manyhands.learner.inspection.probe import ModelProbe
 from manyhands.learner.inspection.saving import SavingCheck
 from manyhands.learner.inspection.scaling import with_scaling
 from manyhands.learner.loss import loss_of
@@ -29,7 +29,7 @@ from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.state import mark
 from manyhands.learner.step import TaskStep
 from manyhands.learner.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
-from manyhands.tasks.profile import FEW, Feature, Passes, Profile
+from manyhands.tasks.profile import FEW, Feature, ForwardPasses, Profile
 from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
@@ -43,35 +43,37 @@ from manyhands.utils.system.tensors import count_parameters, trainable
 T = TypeVar("T")
 
 
-def examine(task: Task, adopted: Adopted | None = None, *, batch_size: int = FEW, predicts: bool = False) -> Task:
+def profile_task(
+    task: Task, factory: ModelFactory | None = None, *, batch_size: int = FEW, predicts: bool = False
+) -> Task:
     """Profile a task: return it with its `Profile`, and with models in which the changing buffers are marked.
 
-    ``adopted``: what the task was made from, for example by adding adapters; its models load what a run saves.
+    ``factory``: what the task was made from, for example by adding adapters; its models load what a run saves.
     ``predicts``: whether the model will not be trained. Raises UserError if a run could not train the task.
     """
-    if adopted is None:
-        task = (adopted := adopt(task)).task
-    task, outline = replace(task, profile=None, traits=None) if task.traits else task, adopted.outline
+    if factory is None:
+        task = (factory := model_factory_of(task)).task
+    task, outline = replace(task, profile=None, traits=None) if task.traits else task, factory.outline
     if (predicts or (is_paging() and models.hides_nothing(task, outline))) and models.needs_no_weights(outline):
         with suppress(Exception):  # not every model works without weights, so only a failure with them counts
-            return _examine(task, adopted, without_weights(task.model), batch_size)
+            return _profile(task, factory, without_weights(task.model), batch_size)
     size = sum(one.nbytes * (3 + one.requires_grad) for one in outline.parameters() if not is_lazy(one))  # in 3 copies
     if not is_paging():
         check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Training needs at least", "model")
-    return _examine(task, adopted, build(task), batch_size)
+    return _profile(task, factory, build(task), batch_size)
 
 
-def _examine(task: Task, adopted: Adopted, model: nn.Module, batch_size: int) -> Task:
+def _profile(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int) -> Task:
     with redirected(models.device_of(model)) as redirection:
-        return _observe(task, adopted, model, batch_size, redirection.named if redirection else set())
+        return _observe(task, factory, model, batch_size, redirection.named if redirection else set())
 
 
-def _observe(task: Task, adopted: Adopted, model: nn.Module, batch_size: int, named: set[torch.device]) -> Task:
+def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int, named: set[torch.device]) -> Task:
     """``named`` collects the GPUs that the task's code names meanwhile."""
     has_weights = models.device_of(model).type != "meta"
     is_kept = has_weights and count_parameters(model) <= models.SMALL
     initial = [parameter.detach().clone() for parameter in trainable(model)] if is_kept else []
-    saving, behaviour = SavingCheck(task, model), Behaviour(model)
+    saving, probe = SavingCheck(task, model), ModelProbe(model)
 
     with seeds.seeded(0):
         task = check_outputs(with_scaling(task, model), model, FEW)
@@ -82,13 +84,13 @@ def _observe(task: Task, adopted: Adopted, model: nn.Module, batch_size: int, na
     lr = base_lr(optimizer_for(task, model)) if callable(task.optimizer) else None
     passes = measure_passes(task, model)
     try:
-        state = behaviour.train(task, batch_size)
+        state = probe.train(task, batch_size)
     except UserError:
         if callable(task.optimizer):  # the true obstacle may be that it takes part in the backward pass, as in Opacus
             FlatOptimizer(replace(task, scheduler=None), build(task), 1, 1)
         raise
     marked = partial(mark, marks=state.changes, called=state.dense_order)
-    traits = replace(behaviour.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
+    traits = replace(probe.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
     if named:
         traits = replace(traits, devices=frozenset(named), features=traits.features | {Feature.NAMES_DEVICE})
 
@@ -101,9 +103,9 @@ def _observe(task: Task, adopted: Adopted, model: nn.Module, batch_size: int, na
             "workers share it, and checkpoints lack it: keep a counter, for example, in a buffer of the model"
         )
     if has_weights:
-        notes += _unfrozen_parts(task, model, set(trainable(model)) if task.update else behaviour.learning)
+        notes += _unfrozen_parts(task, model, set(trainable(model)) if task.update else probe.learning)
         with seeds.seeded(1), quietly():
-            second = adopted.task.model()
+            second = factory.task.model()
         notes += saving.finish(TaskStep(task, loss_of(task)), second)
         if _trained(second) == _trained(model):  # it has no adapters that the second one lacks
             used.append(marked(second))
@@ -145,10 +147,10 @@ def _item_seconds(task: Task) -> float:
 
 def profile_of(task: Task) -> Profile:
     """The profile of a task; it is examined first if it has none."""
-    return task.profile or profile_of(examine(task, predicts=True))
+    return task.profile or profile_of(profile_task(task, predicts=True))
 
 
-def passes_of(task: Task, precision: Precision = FP32, *, as_on_gpu: bool = False) -> Passes:
+def passes_of(task: Task, precision: Precision = FP32, *, as_on_gpu: bool = False) -> ForwardPasses:
     """The passes of an examined task, measured again under other conditions: see `measure_passes`."""
     return _with_skeleton(task, partial(measure_passes, task, precision=precision, as_on_gpu=as_on_gpu))
 
@@ -161,7 +163,7 @@ def try_model(task: Task, samples: int) -> None:
 
 def _with_skeleton(task: Task, use: Callable[[nn.Module], T]) -> T:
     if models.device_of(model := models.skeleton(task)).type == "meta":
-        with suppress(Exception), redirected(models.device_of(model)):  # as in `examine`
+        with suppress(Exception), redirected(models.device_of(model)):  # as in `profile_task`
             return use(model)
         model = build(task)
     with redirected(models.device_of(model)):

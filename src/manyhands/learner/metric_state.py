@@ -29,24 +29,24 @@ _WITH_NEGATIVES = ("PrecisionRecallCurve", "Specificity", "MatthewsCorrCoef", "C
 """how the names of classes in torchmetrics end that need no sample of a class, and that need samples of others"""
 
 
-class Tallies:
+class MetricStates:
     """All such metrics of a task, for one set of samples. Different models may give the outputs for its parts.
 
     ``of_site``: whether the values will be averaged with those of other sites, so that undefined ones must be NaN.
     """
 
     def __init__(self, task: Task, device: torch.device, *, of_site: bool = False) -> None:
-        kind = SiteTally if of_site else Tally
-        self._task, self._tallies = task, {one.name: kind(one, task, device) for one in whole_metrics(task)}
+        kind = SiteMetricState if of_site else MetricState
+        self._task, self._metric_states = task, {one.name: kind(one, task, device) for one in whole_metrics(task)}
 
     def add(self, outputs: Any, targets: Any, samples: int) -> None:
-        for tally in self._tallies.values():
-            tally.add(outputs, targets, samples)
+        for state in self._metric_states.values():
+            state.add(outputs, targets, samples)
 
     def values(self) -> dict[str, float]:
         """By name. Raises RunError if a metric fails."""
         with blaming(f"a metric of {self._task.name} fails", RunError):
-            return {name: tally.value() for name, tally in self._tallies.items()}
+            return {name: state.value() for name, state in self._metric_states.items()}
 
 
 def whole_metrics(task: Task) -> list[Metric]:
@@ -62,7 +62,7 @@ def is_listed(task: Task, value: Any) -> bool:
     return is_stated or all(isinstance(entry, Mapping | str) for entry in value)
 
 
-class Tally:
+class MetricState:
     """The state of one metric, which collects batch after batch."""
 
     def __init__(self, metric: Metric, task: Task, device: torch.device) -> None:
@@ -193,7 +193,7 @@ def _concatenated(parts: Sequence[Tensor], padding: int) -> Tensor:
     return torch.cat(list(map(padded, parts)))
 
 
-class SiteTally(Tally):
+class SiteMetricState(MetricState):
     """Leaves out what the samples do not define. torchmetrics gives 0 for it, such as the AUC of a missing class."""
 
     def __init__(self, metric: Metric, task: Task, device: torch.device) -> None:

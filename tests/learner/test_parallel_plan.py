@@ -4,7 +4,7 @@ from torch import nn
 
 from manyhands.learner.inspection.measurement import measure
 from manyhands.learner.mesh import Mesh
-from manyhands.learner.parallel.division import Division, divide
+from manyhands.learner.parallel.plan import ParallelPlan, divide
 from manyhands.plugins.zoo.models.text import gpt
 from manyhands.utils.errors import UserError
 
@@ -15,9 +15,9 @@ def dense() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(4, 6), nn.ReLU(), nn.Linear(6, 6), nn.BatchNorm1d(6), nn.Linear(6, 3))
 
 
-def division(mesh: Mesh, **options: int) -> Division:
+def parallel_plan(mesh: Mesh, **options: int) -> ParallelPlan:
     model = dense()
-    return Division(model, measure(model, lambda: model(torch.zeros(2, 4)), 2), mesh, **options)
+    return ParallelPlan(model, measure(model, lambda: model(torch.zeros(2, 4)), 2), mesh, **options)
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ def test_the_most_expensive_part_is_as_cheap_as_possible(costs: list[float], par
 @pytest.mark.parametrize("mesh", [Mesh(data=1, pipeline=3), Mesh(data=2, tensor=2), Mesh(data=1, pipeline=2, tensor=1)])
 def test_the_parts_of_all_workers_are_the_model(mesh: Mesh) -> None:
     """Also their mean, although some weights are at several workers."""
-    parts, weights = division(mesh), torch.randn(PARAMETERS + STATISTICS)
+    parts, weights = parallel_plan(mesh), torch.randn(PARAMETERS + STATISTICS)
     ranks = range(mesh.copies * mesh.holders)
     assert parts.size == len(weights)
     whole = torch.stack([parts.contribution(rank, parts.places(rank).take(weights)) for rank in ranks]).sum(0)
@@ -41,14 +41,14 @@ def test_the_parts_of_all_workers_are_the_model(mesh: Mesh) -> None:
 
 def test_workers_that_share_the_weights_have_equal_shares_of_each_block() -> None:
     positions = torch.arange(PARAMETERS + STATISTICS)
-    shares = [division(Mesh(data=3), shared_by=3).places(rank).take(positions)[:-STATISTICS] for rank in range(3)]
+    shares = [parallel_plan(Mesh(data=3), shared_by=3).places(rank).take(positions)[:-STATISTICS] for rank in range(3)]
     assert sorted(torch.cat(shares).tolist()) == list(range(PARAMETERS))
     assert [len(share) for share in shares] == [PARAMETERS // 3] * 3
 
 
 def test_shares_of_two_dense_layers_add_up_to_both() -> None:
     model, inputs = dense().eval(), torch.randn(5, 4)
-    parts = division(Mesh(data=1, tensor=3))
+    parts = parallel_plan(Mesh(data=1, tensor=3))
     outputs = []
     for rank in range(3):
         (first, last) = parts.part(model, rank)[0]
@@ -62,10 +62,10 @@ def test_what_cannot_be_divided_is_refused() -> None:
     with pytest.raises(
         UserError, match="5 workers cannot form a pipeline, because the model has 4 blocks with weights"
     ):
-        division(Mesh(data=1, pipeline=5))
+        parallel_plan(Mesh(data=1, pipeline=5))
     text = gpt(4, 5, layers=1, width=8)
     forward = measure(text, lambda: text(torch.zeros(1, 4).long()), 1)
     with pytest.raises(UserError, match="4 attention heads cannot be divided equally among 3 workers"):
-        Division(text, forward, Mesh(data=1, tensor=3)).part(text, 0)
+        ParallelPlan(text, forward, Mesh(data=1, tensor=3)).part(text, 0)
     with pytest.raises(UserError, match="a dense layer with 6 outputs cannot be shared by 7 workers"):
-        division(Mesh(data=1, tensor=7)).part(dense(), 0)
+        parallel_plan(Mesh(data=1, tensor=7)).part(dense(), 0)

@@ -20,7 +20,7 @@ FAR, NEAR = (1e4, 1.0, 1e-4), (1e4, 16.0, 4.0, 1.0, 1 / 4, 1 / 16, 1e-4)
 that send while they compute have a bend where the network becomes the limit, so they need more."""
 
 
-class Paces:
+class ThroughputModel:
     """A throughput model: predicts how fast each setting trains.
 
     Raises UserError if the user asks for several workers, and no setting with them is possible.

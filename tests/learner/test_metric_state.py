@@ -9,7 +9,7 @@ from sklearn.metrics import roc_auc_score
 from torchmetrics import classification
 
 from manyhands import Task
-from manyhands.learner.tally import Tallies
+from manyhands.learner.metric_state import MetricStates
 
 pytestmark = pytest.mark.slow
 
@@ -41,6 +41,8 @@ class OwnAUROC(classification.BinaryAUROC):
 def test_a_perfect_model_is_perfect_or_has_no_value(metric, targets, value):
     targets = torch.tensor(targets)
     right = F.one_hot(targets, 4) if hasattr(metric, "num_classes") else targets
-    tallies = Tallies(Task(model=torch.nn.Identity, metrics={"own": metric}), torch.device("cpu"), of_site=True)
-    tallies.add(4.0 * right - 2, targets, len(targets))
-    assert tallies.values() == {"own": pytest.approx(value, nan_ok=True)}
+    metric_states = MetricStates(
+        Task(model=torch.nn.Identity, metrics={"own": metric}), torch.device("cpu"), of_site=True
+    )
+    metric_states.add(4.0 * right - 2, targets, len(targets))
+    assert metric_states.values() == {"own": pytest.approx(value, nan_ok=True)}

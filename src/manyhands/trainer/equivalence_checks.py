@@ -65,21 +65,21 @@ def check_own_update(spec: Specification, task: Task) -> None:
             )
 
 
-def check_drawing(experiment: Experiment) -> None:
+def check_sampling(experiment: Experiment) -> None:
     """Raise UserError if workers would have nothing to draw."""
-    spec, drawings = experiment.specification, experiment.drawings
+    spec, sampler_configs = experiment.specification, experiment.sampler_configs
     if spec.drop_last and experiment.task.acting:
         raise UserError(f"--drop-last needs a dataset, but the workers of {experiment.task.name} make their own data")
-    if not any(one.kept for one in drawings):
+    if not any(one.kept for one in sampler_configs):
         raise UserError(
-            f"drop_last leaves no batch of {drawings[0].batch_size} samples, because no worker has more than "
-            f"{max(one.length for one in drawings)}: lower --batch-size"
+            f"drop_last leaves no batch of {sampler_configs[0].batch_size} samples, because no worker has more than "
+            f"{max(one.length for one in sampler_configs)}: lower --batch-size"
         )
     loaders = experiment.task.loader.each if experiment.task.loader else ()
     if (privacy := record_privacy(spec)) and any(one.weighted or one.draws != 1 for one in loaders):
         raise UserError(f"--strategy.privacy {privacy} draws all records alike: remove the sampler of the DataLoader")
-    for rank, drawing in enumerate(drawings):
-        if drawing.chances is not None and not drawing.chances.any():
+    for rank, config in enumerate(sampler_configs):
+        if config.chances is not None and not config.chances.any():
             raise UserError(f"the sampler gives all samples of worker {rank} the weight 0: remove them from the data")
 
 
@@ -92,7 +92,7 @@ def check_synced_norms(experiment: Experiment) -> None:
     instead = "or replace it by nn.GroupNorm, or by batch norm for each worker, such as nn.BatchNorm2d"
     if not isinstance(spec.strategy, AllReduce):
         raise UserError(f"{layer}, which {spec.strategy.name} cannot synchronise: use all-reduce, {instead}")
-    uneven = (traits and traits.weighs) or min(one.kept for one in experiment.drawings) < spec.samples_per_step
+    uneven = (traits and traits.weighs) or min(one.kept for one in experiment.sampler_configs) < spec.samples_per_step
     obstacles = {
         "--mesh": experiment.placement.divided,
         "--accumulate": spec.accumulate > 1 and uneven,
@@ -136,11 +136,13 @@ def _untracked(experiment: Experiment) -> Iterator[str]:
 
 
 def _dropped(experiment: Experiment) -> Iterator[str]:
-    spec, drawings = experiment.specification, experiment.drawings
-    strategy, small = spec.strategy, sum(one.length > 0 == one.kept for one in drawings)
+    spec, sampler_configs = experiment.specification, experiment.sampler_configs
+    strategy, small = spec.strategy, sum(one.length > 0 == one.kept for one in sampler_configs)
     if (loader := experiment.task.loader) and strategy.steps_locally:
-        held = [places for places, one in zip(experiment.split.train, drawings, strict=True) if not one.drops_last]
-        if spared := sum(loader.drawing(places).drops_last for places in held if len(places)):
+        held = [
+            places for places, one in zip(experiment.split.train, sampler_configs, strict=True) if not one.drops_last
+        ]
+        if spared := sum(loader.sampler_config(places).drops_last for places in held if len(places)):
             yield f"{spared} of the {spec.size} workers have less than a batch, and train on it despite drop_last"
     if small and strategy.steps_locally:
         passes = strategy.unit == "round" and not getattr(strategy, "local_steps", 0)

@@ -26,7 +26,7 @@ STATE = "state/"
 
 
 @dataclass(eq=False)
-class Members:
+class Membership:
     """The workers of a run that are there, and those that are away."""
 
     specification: Specification
@@ -48,7 +48,7 @@ class Members:
     @classmethod
     def of(
         cls, specification: Specification, steps: int, samples: Sequence[int], mesh: Mesh, state: Mapping[str, Any]
-    ) -> "Members":
+    ) -> "Membership":
         """Those of a run whose workers are arranged like this; ``state``: who has crashed so far."""
         everybody = range(specification.size)
         needed = everybody if mesh.holders > 1 else specification.strategy.needed(everybody)

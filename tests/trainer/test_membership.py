@@ -5,17 +5,17 @@ import pytest
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import FAULTS
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.members import Members, as_happened
+from manyhands.trainer.membership import Membership, as_happened
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 
 STEPS = 10
 
 
-def members(strategy: str, *crashes: str, workers: int = 4) -> Members:
+def members(strategy: str, *crashes: str, workers: int = 4) -> Membership:
     faults = tuple(map(FAULTS.parse, crashes))
     specification = Specification(strategy=parse_strategy(strategy), workers=workers, faults=faults)
-    return Members.of(specification, STEPS, [100] * workers, Mesh().of(workers), {})
+    return Membership.of(specification, STEPS, [100] * workers, Mesh().of(workers), {})
 
 
 def test_moments_become_steps() -> None:

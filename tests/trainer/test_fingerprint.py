@@ -10,7 +10,7 @@ import pytest
 from manyhands import lab
 from manyhands.runs.format import identity
 from manyhands.strategies import STRATEGIES, Gossip, Strategy
-from manyhands.trainer.source import own_changes, source_of
+from manyhands.trainer.fingerprint import make_fingerprint, own_changes
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.own_code import run_file
 
@@ -69,7 +69,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
 
 def of(specification: Specification) -> dict[str, Any]:
     experiment = lab.prepare(specification)
-    return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
+    return make_fingerprint(experiment.specification, experiment.task, experiment.architecture.meta_module)
 
 
 def test_the_source_has_each_file_that_the_run_uses(source: Source, tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ if __name__ == "guarded_of_mine":
         script.__file__ = str(file)
         exec(compile(file.read_text(), file, "exec"), script.__dict__)
         task = replace(load_task("mnist-mini/logistic"), optimizer=script.optimizer)
-        return identity({}, source_of(Specification(), task, task.model()))
+        return identity({}, make_fingerprint(Specification(), task, task.model()))
 
     assert run("0.1", 1) == run("0.1", 2) != run("0.2", 2)
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.utils.system.paging import resident_copy
-from manyhands.utils.system.tensors import floating
+from manyhands.utils.system.tensors import statistics_buffers
 
 
 def absent(tensor: Tensor, device: torch.device | None = None) -> Tensor:
@@ -29,7 +29,7 @@ def _is_dense_parameter(tensor: Tensor) -> bool:
 
 
 @dataclass(eq=False)
-class Hollow:
+class EmptyWeights:
     """Makes the tensors of a copy of a ``model`` with empty weights, for `copy_of`: trainable ones become `absent`."""
 
     model: nn.Module
@@ -43,7 +43,7 @@ class Hollow:
 
     @cached_property
     def _statistics(self) -> set[Tensor]:
-        return set(floating(self.model))
+        return set(statistics_buffers(self.model))
 
     def __call__(self, tensor: Tensor) -> Tensor:
         data = tensor.detach()

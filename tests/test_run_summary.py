@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau, StepLR
 
-from briefed import briefing, without_briefing
+from briefed import summary, without_summary
 from manyhands import Processes, Specification, Task, compare, lab
 from manyhands.cli.main import main
 from manyhands.learner.mesh import Mesh
@@ -18,8 +18,8 @@ from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.optim.schedule import Cosine
 from manyhands.plugins.rl.environments import CartPole
 from manyhands.plugins.rl.task import acting_task
-from manyhands.runs.briefing import Briefing, lines_of
 from manyhands.runs.folder import RunFolder
+from manyhands.runs.run_summary import RunSummary, lines_of
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import Dirichlet
 from manyhands.trainer.hardware import PLAIN_CPU
@@ -80,7 +80,7 @@ def said(task, **options):
 
 
 def topics(capsys):
-    return [topic for topic, _ in briefing(capsys.readouterr().err)]
+    return [topic for topic, _ in summary(capsys.readouterr().err)]
 
 
 # ---- what is said
@@ -228,11 +228,11 @@ def test_workers_that_act_have_no_samples():
 def test_long_lines_are_wrapped_and_names_stay_text(capsys):
     record = record_of(make_task())
     record["kernels"]["why"] = "auto: " + "a long reason \x1b[2J\n" * 8
-    Briefing().tell(record)
+    RunSummary().tell(record)
     told = capsys.readouterr().err
     assert max(map(len, told.splitlines())) <= 80
-    assert dict(briefing(told))["device"].startswith("cpu, fp32, PyTorch's kernels (a long reason ?[2J a long")
-    assert not without_briefing(told)
+    assert dict(summary(told))["device"].startswith("cpu, fp32, PyTorch's kernels (a long reason ?[2J a long")
+    assert not without_summary(told)
 
 
 # ---- who says it
@@ -246,7 +246,7 @@ def test_quiet_hides_it_but_no_warning(capsys):
     assert line.startswith("manyhands: warning: the run uses --optimizer sgd")
     assert "understood" in RunFolder(run).read_run()
     lab.train(specify(optimizer=SGD()), task=task)
-    assert without_briefing(capsys.readouterr().err) == f"{line}\n"
+    assert without_summary(capsys.readouterr().err) == f"{line}\n"
 
 
 @pytest.mark.slow
@@ -282,7 +282,7 @@ def test_a_run_of_an_earlier_version_gets_the_entry_and_names_the_kernels_that_g
     entry = record.pop("understood")
     run.write_json("run.json", record | {"kernels": {"chosen": "native"}})
     lab.resume(run.path, task=make_task())
-    assert dict(briefing(capsys.readouterr().err))["device"] == "cpu, fp32, PyTorch's kernels (asked for)"
+    assert dict(summary(capsys.readouterr().err))["device"] == "cpu, fp32, PyTorch's kernels (asked for)"
     assert run.read_run()["understood"] == entry
 
 
@@ -291,7 +291,7 @@ def test_the_command_says_it_on_standard_error(capsys):
     assert main(["train", *TINY]) == 0
     out, err = capsys.readouterr()
     assert [line.split()[0] for line in err.splitlines()] == TOPICS
-    assert not briefing(out)
+    assert not summary(out)
     for flag in ("--quiet", "--json"):
         assert main(["train", *TINY, flag]) == 0
         out, err = capsys.readouterr()
@@ -303,7 +303,7 @@ def test_the_command_says_it_on_standard_error(capsys):
 def test_processes_name_what_node_0_has_chosen_and_a_replay_says_it_too(capsys):
     options = {"samples": 200, "test_samples": 50, "epochs": 1, "precision": "bf16", "cluster": Processes()}
     run = lab.train(specify("fedasync", task="mnist-mini/logistic", **options))
-    lines = briefing(capsys.readouterr().err)
+    lines = summary(capsys.readouterr().err)
     assert [topic for topic, _ in lines] == TOPICS
     assert lines[-1][1] == "cpu, bf16, PyTorch's kernels (the run computes in bf16)"
     lab.replay(run)
@@ -320,19 +320,19 @@ def test_processes_name_what_node_0_has_chosen_and_a_replay_says_it_too(capsys):
 def test_a_study_says_it_once(jobs, capsys):
     runs = [specify(workers=workers, epochs=1, lr=0.1) for workers in (1, 3)]
     compare(runs, seeds=(0, 1), task=make_task(train=[DATA] * 3), jobs=jobs)
-    lines = briefing(capsys.readouterr().err)
+    lines = summary(capsys.readouterr().err)
     assert [topic for topic, _ in lines] == ["data", "inputs", "metric", "optimizer", "device"]
     assert dict(lines)["optimizer"] == "sgd, lr 0.1; no scheduler"
 
 
 @pytest.mark.slow
 def test_a_line_that_differs_is_said_once_more_with_a_label(capsys):
-    task, told = make_task(), Briefing(workers=False, rates=False)
+    task, told = make_task(), RunSummary(workers=False, rates=False)
     for label, options in {"a": {}, "b": {"optimizer": AdamW()}, "c": {"optimizer": AdamW(), "lr": 1}, "d": {}}.items():
         record = record_of(task, **options)
         record["kernels"]["why"] = f"the reason of {label}"
         told.tell(record, label)
-    assert briefing(capsys.readouterr().err)[3:] == [
+    assert summary(capsys.readouterr().err)[3:] == [
         ("optimizer", "sgd; no scheduler"),
         ("device", "cpu, fp32, PyTorch's kernels (the reason of a)"),
         ("optimizer", "for b: adamw; no scheduler"),
@@ -342,6 +342,6 @@ def test_a_line_that_differs_is_said_once_more_with_a_label(capsys):
 @pytest.mark.slow
 def test_tuning_does_not_repeat_it(capsys):
     compare([specify(epochs=1)], task=make_task(), tune={"lr": [0.01, 0.1]}, jobs=1)
-    lines = briefing(capsys.readouterr().err)
+    lines = summary(capsys.readouterr().err)
     assert len(lines) == 5
     assert dict(lines)["optimizer"] == "sgd; no scheduler"

@@ -22,7 +22,7 @@ _KERNELS = {
 }
 
 
-class Line(NamedTuple):
+class SummaryLine(NamedTuple):
     topic: str
     text: str
     reason: str = ""
@@ -34,7 +34,7 @@ class Line(NamedTuple):
         return terminal.wrapped(terminal.one_line(text), self.topic.ljust(INDENT), " " * INDENT)
 
 
-class Briefing:
+class RunSummary:
     """Prints the lines of one run, or of all runs of a study, each only once. Any thread may use it.
 
     ``workers``, ``rates``: whether to name the workers and the learning rates, in which the runs of a study may differ.
@@ -54,26 +54,28 @@ class Briefing:
                 terminal.tell("\n".join(line.shown(label) for line in new))
 
 
-def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Iterator[Line]:
+def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Iterator[SummaryLine]:
     """The lines of a run. A site's ``record`` has only ``understood``, ``device``, ``precision`` and ``kernels``."""
     understood: UnderstoodRecord = record["understood"]
     is_server = not (understood["samples"] or understood["environment"])
-    yield Line("data", _at_sites(record) if is_server else _data(understood))
+    yield SummaryLine("data", _at_sites(record) if is_server else _data(understood))
     if workers and understood["division"]:
-        yield Line("workers", _workers(understood, record["specification"]["workers"]))
+        yield SummaryLine("workers", _workers(understood, record["specification"]["workers"]))
     if stored := understood.get("schema"):
         schema = Schema.from_json(stored)
-        yield from (Line(topic, text) for topic, text in schema.topics().items())
+        yield from (SummaryLine(topic, text) for topic, text in schema.topics().items())
     if stored and schema.normalise:
-        yield Line("inputs", f"{_count(schema.width, 'number')} for each row, scaled as the schema says")
+        yield SummaryLine("inputs", f"{_count(schema.width, 'number')} for each row, scaled as the schema says")
     elif scaling := understood["scaling"]:
-        yield Line("inputs", _inputs(scaling))
-    yield Line("metric", _metric(understood))
-    yield Line("optimizer", f"{_optimizer(understood['optimizer'], rates)}; {_scheduler(understood['scheduler'])}")
+        yield SummaryLine("inputs", _inputs(scaling))
+    yield SummaryLine("metric", _metric(understood))
+    yield SummaryLine(
+        "optimizer", f"{_optimizer(understood['optimizer'], rates)}; {_scheduler(understood['scheduler'])}"
+    )
     if recipe_of(record.get("specification", {}).get("task", "")):
-        yield Line("recipe", _recipe(record["specification"]))
+        yield SummaryLine("recipe", _recipe(record["specification"]))
     yield _device(record, is_server)
-    yield from (Line("hint", hint) for hint in record.get("hints", ()))
+    yield from (SummaryLine("hint", hint) for hint in record.get("hints", ()))
 
 
 def _count(number: int, thing: str, ending: str = "s") -> str:
@@ -157,10 +159,10 @@ def _recipe(options: Json) -> str:
     )
 
 
-def _device(record: Json, is_server: bool) -> Line:
+def _device(record: Json, is_server: bool) -> SummaryLine:
     precision = record.get("precision", {}).get("chosen", "fp32")  # an old run may lack this, and its kernels
     if is_server:
-        return Line("device", f"{precision}; each site chooses its device and kernels")
+        return SummaryLine("device", f"{precision}; each site chooses its device and kernels")
     kernels = record.get("kernels", {"chosen": "torch"})
     reason = kernels.get("why", "").removeprefix("auto: ") if kernels["chosen"] in ("torch", "channels-last") else ""
-    return Line("device", f"{record['device']['chosen']}, {precision}, {_KERNELS[kernels['chosen']]}", reason)
+    return SummaryLine("device", f"{record['device']['chosen']}, {precision}, {_KERNELS[kernels['chosen']]}", reason)

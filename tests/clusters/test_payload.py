@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.clusters.shipment import MOST_SHARED, Shipment
+from manyhands.clusters.payload import MOST_SHARED, Payload
 from manyhands.clusters.simulated import helpers
 from manyhands.utils.errors import UserError
 
 
 def sent(value: Any) -> Any:
-    return pickle.loads(ForkingPickler.dumps(Shipment.of(value))).open()
+    return pickle.loads(ForkingPickler.dumps(Payload.of(value))).open()
 
 
 @pytest.mark.slow
@@ -26,12 +26,12 @@ def test_large_tensors_are_shared_and_small_ones_copied() -> None:
     large += 1
     small += 1
     assert (float(rows[999][0]), float(closure()[0, 0]), float(copy[0])) == (1, 1, 0)
-    assert len(Shipment.of(list(large)).memory) == 1
+    assert len(Payload.of(list(large)).memory) == 1
 
 
 def test_there_are_not_more_shared_tensors_than_a_process_can_be_given() -> None:
     tensors = [torch.zeros(2**14 + size) for size in range(300)]
-    shared = [not isinstance(memory, bytes) for memory in Shipment.of(tensors).memory]
+    shared = [not isinstance(memory, bytes) for memory in Payload.of(tensors).memory]
     assert shared == [False] * (300 - MOST_SHARED) + [True] * MOST_SHARED
 
 
@@ -69,12 +69,12 @@ def test_what_cannot_be_sent_is_named() -> None:
     model.extras = {"locks": [lock]}  # type: ignore[assignment]
     for value, name in (
         (model, "Linear.extras, an object of type lock,"),
-        (lambda: lock, r"the variable lock of <lambda> \(.*test_shipment.py, line \d+\), an object of type lock,"),
+        (lambda: lock, r"the variable lock of <lambda> \(.*test_payload.py, line \d+\), an object of type lock,"),
         (SimpleNamespace(items=(one for one in "ab")), "SimpleNamespace.items, an object of type generator,"),
         ([lock], "an object of type lock"),
     ):
         with pytest.raises(UserError, match=f"^{name} cannot be sent to other processes") as refusal:
-            Shipment.of(value)
+            Payload.of(value)
         assert "\n" not in str(refusal.value)
 
 

@@ -6,7 +6,7 @@ from functools import cached_property
 from math import inf
 from statistics import fmean
 
-from manyhands.advice.race import Entrant, Race
+from manyhands.advice.search import Candidate, Search
 from manyhands.advice.settings import Setting
 
 TIE, UNSURE_TIE = 1.1, 1.2
@@ -15,47 +15,47 @@ BANDWIDTHS = (*(digit * 10.0**power / 8 for power in range(6, 11) for digit in (
 """bytes per second, from 1 Mbit/s to 100 Gbit/s"""
 
 
-def is_tie(entrant: Entrant, fastest: Entrant) -> bool:
-    has_won = any(own <= other for own, other in zip(entrant.final_times, fastest.final_times, strict=False))
-    return entrant.behind(fastest) <= (UNSURE_TIE if has_won else TIE)
+def is_tie(candidate: Candidate, fastest: Candidate) -> bool:
+    has_won = any(own <= other for own, other in zip(candidate.final_times, fastest.final_times, strict=False))
+    return candidate.behind(fastest) <= (UNSURE_TIE if has_won else TIE)
 
 
-def ranked(entrants: Sequence[Entrant]) -> list[Entrant]:
+def ranked(candidates: Sequence[Candidate]) -> list[Candidate]:
     """The finalists that have reached the target with most of their seeds, the fastest first."""
-    sure = [one for one in entrants if 2 * sum(outcome.reached for outcome in one.finals) > len(one.finals)]
+    sure = [one for one in candidates if 2 * sum(outcome.reached for outcome in one.finals) > len(one.finals)]
     longest = max(sure, key=lambda one: len(one.finals), default=None)
     return sorted(sure, key=lambda one: one.behind(longest)) if longest else []
 
 
-def mean_seconds(entrant: Entrant) -> float | None:
+def mean_seconds(candidate: Candidate) -> float | None:
     """The mean seconds to the target of the runs that have reached it: those with fresh seeds, if there are any."""
-    times = [outcome.seconds for outcome in entrant.finals or entrant.best_trials if outcome.reached]
+    times = [outcome.seconds for outcome in candidate.finals or candidate.best_trials if outcome.reached]
     return fmean(times) if times else None
 
 
 @dataclass(frozen=True, kw_only=True)
-class Verdict:
+class Recommendation:
     """The recommendation from a race in which a finalist has reached the target."""
 
-    race: Race
+    search: Search
     bandwidth: float
     """of the user's network"""
     slowdown: Callable[[Setting, float], float]
-    """see `Paces.slowdown`"""
+    """see `ThroughputModel.slowdown`"""
 
     @cached_property
-    def fastest(self) -> Entrant:
+    def fastest(self) -> Candidate:
         return self._to_the_end[0]
 
     @cached_property
-    def winner(self) -> Entrant:
+    def winner(self) -> Candidate:
         """The simplest of those that tie with the fastest."""
         tied = [one for one in self._to_the_end if is_tie(one, self.fastest)]
         return min(tied, key=lambda one: one.setting.complexity)
 
     @property
-    def _to_the_end(self) -> list[Entrant]:
-        finalists = ranked(self.race.entrants)
+    def _to_the_end(self) -> list[Candidate]:
+        finalists = ranked(self.search.candidates)
         return [one for one in finalists if len(one.finals) == max(len(other.finals) for other in finalists)]
 
     @cached_property
@@ -65,10 +65,12 @@ class Verdict:
         Those without fresh seeds have their expected time. They count as no faster than the winner, which has beaten
         them or their like. A finalist that has missed the target too often wins on no network.
         """
-        race, seconds = self.race, mean_seconds(self.winner) or 0.0
-        fresh = {one.setting: inf for one in race.entrants if one.finals}
-        fresh |= {one.setting: seconds * one.behind(self.winner) for one in ranked(race.entrants)}
-        times = {one: max(seconds, race.shortlist.expected(one, race.times | fresh)) for one in race.paces} | fresh
+        search, seconds = self.search, mean_seconds(self.winner) or 0.0
+        fresh = {one.setting: inf for one in search.candidates if one.finals}
+        fresh |= {one.setting: seconds * one.behind(self.winner) for one in ranked(search.candidates)}
+        times = {
+            one: max(seconds, search.shortlist.expected(one, search.times | fresh)) for one in search.paces
+        } | fresh
         return {one: time for one, time in times.items() if not one.strategy.order_matters}
 
     @property

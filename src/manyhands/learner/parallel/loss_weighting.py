@@ -9,7 +9,7 @@ from manyhands.tasks.sampler import Batch
 
 
 @dataclass
-class Weighing:
+class LossWeighting:
     """A loss normaliser: gives each micro-batch its fraction of the batch's loss, for example by its tokens."""
 
     samples: int

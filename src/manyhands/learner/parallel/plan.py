@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from manyhands.learner.inspection.blocks import lists_of
 from manyhands.learner.inspection.models import device_of
-from manyhands.learner.parallel.hollow import Hollow, absent
+from manyhands.learner.parallel.empty_weights import EmptyWeights, absent
 from manyhands.learner.parallel.passes import try_pass
 from manyhands.learner.parallel.places import Holders, Places, Spans, joined, sliced, span, spans_of
 from manyhands.learner.parallel.splitting import Chunk, Splitting, blocks_in, ends_of, modules_of, parameters_of
@@ -30,7 +30,7 @@ from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.device import CPU
-from manyhands.utils.system.tensors import floating, shard, trainable
+from manyhands.utils.system.tensors import shard, statistics_buffers, trainable
 
 if TYPE_CHECKING:
     from manyhands.learner.mesh import Mesh
@@ -77,7 +77,7 @@ def why_no_chain(task: Task, model: nn.Module) -> str:
     owners: dict[Tensor, int] = {}
     embedding = tied_embedding(blocks)
     for place, block in enumerate(blocks):
-        for tensor in (*block.parameters(), *floating(block)):
+        for tensor in (*block.parameters(), *statistics_buffers(block)):
             is_tied_head = tensor is embedding and block is blocks[-1]
             if (first := owners.setdefault(tensor, place)) != place and not is_tied_head:
                 return f"blocks {first} and {place} of the model share weights"
@@ -126,7 +126,7 @@ def divide(costs: Sequence[float], parts: int) -> list[range]:
     return [range(*pair) for pair in zip((0, *ends[:-1]), ends, strict=True)]
 
 
-class Division:
+class ParallelPlan:
     """A parallel plan: which layers each worker of a mesh computes, and where their weights are in the model's vector.
 
     Each worker has this number of ``chunks``. Consecutive chunks are at consecutive workers of the pipeline; after the
@@ -190,10 +190,10 @@ class Division:
             [range(groups[part[0]].start, groups[part[-1]].stop) for part in parts[s::stages]] for s in range(stages)
         ]
 
-    def part(self, model: nn.Module, rank: int, hollow: Hollow | None = None) -> list[Chunk]:
-        """What a worker computes of a model, with copies of its weights, or with what ``hollow`` makes of them."""
+    def part(self, model: nn.Module, rank: int, empty_weights: EmptyWeights | None = None) -> list[Chunk]:
+        """What a worker computes of a model, with copies of its weights, or with what ``empty_weights`` makes of them."""
         chunks = self._layers(model, rank)
-        copies = iter(copy_of(modules_of(chunks), hollow))
+        copies = iter(copy_of(modules_of(chunks), empty_weights))
         chunks = [
             [layer._replace(whole=layer.whole and next(copies), share=layer.share and next(copies)) for layer in chunk]
             for chunk in chunks
@@ -267,7 +267,7 @@ class Division:
     @cached_property
     def size(self) -> int:
         """P, the number of the model's weights."""
-        return sum(tensor.numel() for tensor in (*trainable(self.skeleton), *floating(self.skeleton)))
+        return sum(tensor.numel() for tensor in (*trainable(self.skeleton), *statistics_buffers(self.skeleton)))
 
     # ---- where the weights of each worker are
 
@@ -322,7 +322,7 @@ class Division:
     def _tensors_of(self, holder: int) -> list[Sequence[Tensor]]:
         """In the skeleton: the parameters of each chunk of a worker, and last its statistics."""
         chunks = self._layers(self.skeleton, holder)
-        return [*parameters_of(chunks), floating(modules_of(chunks))]
+        return [*parameters_of(chunks), statistics_buffers(modules_of(chunks))]
 
     @cached_property
     def _sizes(self) -> list[list[int]]:
@@ -337,7 +337,7 @@ class Division:
     @cached_property
     def _starts(self) -> dict[Tensor, int]:
         """Where each tensor of the skeleton is in the model's weights."""
-        tensors = [*trainable(self.skeleton), *floating(self.skeleton)]
+        tensors = [*trainable(self.skeleton), *statistics_buffers(self.skeleton)]
         return dict(zip(tensors, accumulate(map(Tensor.numel, tensors), initial=0), strict=False))
 
     @cached_property
@@ -375,7 +375,7 @@ class Division:
             for place, (parameters, statistics) in enumerate(found):
                 modules = modules_of([list(self.splitting.layers(copies, place, ways))])
                 parameters += map(spans_of, trainable(modules))
-                statistics += map(spans_of, floating(modules))
+                statistics += map(spans_of, statistics_buffers(modules))
         return [(joined(parameters), joined(statistics)) for parameters, statistics in found]
 
 

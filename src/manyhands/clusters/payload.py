@@ -28,7 +28,7 @@ _Cached = type(lru_cache(print))
 
 
 @dataclass(frozen=True)
-class Shipment:
+class Payload:
     """A value as multiprocessing can send it, to any number of processes. They share its large tensors."""
 
     pickled: bytes
@@ -36,7 +36,7 @@ class Shipment:
     """of its tensors"""
 
     @classmethod
-    def of(cls, value: Any, *, known: Collection[str] = ()) -> "Shipment":
+    def of(cls, value: Any, *, known: Collection[str] = ()) -> "Payload":
         """Raises UserError, which names the object, if a part of the value cannot be sent.
 
         ``known``: functions and classes of the program that the receivers have, too. If they cannot be sent with all
@@ -65,12 +65,12 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
         self.known = known
         self.storages: dict[int, tuple[int, UntypedStorage]] = {}
 
-    def pack(self, value: Any) -> Shipment:
+    def pack(self, value: Any) -> Payload:
         self.dump(value)
         storages = [storage.cpu() for _, storage in self.storages.values()]  # type: ignore[no-untyped-call]
         largest = sorted(storages, key=UntypedStorage.nbytes, reverse=True)[:MOST_SHARED]
         shared = {id(storage) for storage in largest if storage.nbytes() >= LARGE}
-        return Shipment(self.file.getvalue(), tuple(one if id(one) in shared else _bytes(one) for one in storages))
+        return Payload(self.file.getvalue(), tuple(one if id(one) in shared else _bytes(one) for one in storages))
 
     def persistent_id(self, value: Any) -> tuple[int, torch.dtype | None, str] | None:
         if not isinstance(value, TypedStorage | UntypedStorage):
@@ -120,9 +120,9 @@ def _cached(function: FunctionType, options: dict[str, Any]) -> Any:
 
 
 class _Opener(pickle.Unpickler):
-    def __init__(self, shipment: Shipment) -> None:
-        super().__init__(BytesIO(shipment.pickled))
-        self.memory = shipment.memory
+    def __init__(self, payload: Payload) -> None:
+        super().__init__(BytesIO(payload.pickled))
+        self.memory = payload.memory
         self.storages: dict[int, UntypedStorage] = {}
 
     def persistent_load(self, key: tuple[int, torch.dtype | None, str]) -> Any:

@@ -53,10 +53,10 @@ _OF_DATACLASSES = ("<string>", dataclasses.__file__, reprlib.__file__)
 
 def fingerprint_of(experiment: "Experiment") -> Json:
     """The entry ``source`` of ``run.json`` for an experiment."""
-    return source_of(experiment.specification, experiment.task, experiment.architecture.meta_module)
+    return make_fingerprint(experiment.specification, experiment.task, experiment.architecture.meta_module)
 
 
-def source_of(specification: Specification, task: "Task", model: "nn.Module") -> dict[str, Any]:
+def make_fingerprint(specification: Specification, task: "Task", model: "nn.Module") -> dict[str, Any]:
     """The entry ``source`` of ``run.json``; ``model`` is one that the task has made, on any device."""
     parts = list(dict.fromkeys(type(part) for part in parts_of(specification.resolved())))
     used = [*parts, *([type(task.augmentation)] if task.augmentation else [])]

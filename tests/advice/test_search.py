@@ -7,10 +7,10 @@ from math import log2
 import pytest
 
 from manyhands.advice.budget import Budget, OutOfTime
-from manyhands.advice.race import RATES, Race
+from manyhands.advice.recommendation import BANDWIDTHS, Recommendation, ranked
+from manyhands.advice.search import RATES, Search
 from manyhands.advice.settings import Setting, usual_strategies
-from manyhands.advice.trials import Outcome, Trial
-from manyhands.advice.verdict import BANDWIDTHS, Verdict, ranked
+from manyhands.advice.trials import Trial, TrialOutcome
 from manyhands.strategies import Single
 
 SINGLE = Setting(Single(), 1, 10)
@@ -39,21 +39,21 @@ class World:
     def seconds(self, setting: Setting, bandwidth: float) -> float:
         return self.need(setting, 0) * self.pace(setting, bandwidth)
 
-    def train(self, trial: Trial, deadline: float) -> Outcome:
+    def train(self, trial: Trial, deadline: float) -> TrialOutcome:
         if len(self.trials) >= deadline:
             raise OutOfTime
         self.trials.append(trial)
         off = log2(trial.lr / (4 if trial.setting.is_single else 8))
         if off > 0:
-            return Outcome(error="the training diverged")
+            return TrialOutcome(error="the training diverged")
         need, pace = self.need(trial.setting, trial.seed) * 1.4**-off, self.pace(trial.setting, self.bandwidth)
         samples = min(need, trial.most_samples, trial.most_seconds / pace)
         scores = [(samples * part / 10, samples * part / 10 / need) for part in range(11)]
-        return Outcome(scores=scores, reached=samples == need, seconds=samples * pace, samples=samples)
+        return TrialOutcome(scores=scores, reached=samples == need, seconds=samples * pace, samples=samples)
 
-    def race(self, seconds: float = 500) -> Race:
+    def search(self, seconds: float = 500) -> Search:
         first = Trial(setting=SINGLE, lr=1, seed=100, target=1.0, most_samples=50_000)
-        race = Race(
+        search = Search(
             train=self.train,
             budget=Budget(seconds, lambda: len(self.trials)),
             paces={one: self.pace(one, self.bandwidth) for one in SETTINGS},
@@ -61,38 +61,38 @@ class World:
             reference=self.train(first, seconds),
             seed=0,
         )
-        race.run(seconds)
-        return race
+        search.run(seconds)
+        return search
 
-    def verdict(self, seconds: float = 500) -> Verdict:
+    def recommendation(self, seconds: float = 500) -> Recommendation:
         def slowdown(setting: Setting, bandwidth: float) -> float:
             return self.pace(setting, bandwidth) / self.pace(setting, self.bandwidth)
 
-        return Verdict(race=self.race(seconds), bandwidth=self.bandwidth, slowdown=slowdown)
+        return Recommendation(search=self.search(seconds), bandwidth=self.bandwidth, slowdown=slowdown)
 
 
 @pytest.mark.parametrize("megabits", [1, 30, 100, 1000, 100_000])
 def test_it_finds_the_fastest_setting_and_its_rate_without_training_all(megabits: int) -> None:
     world = World(megabits * MBIT)
-    verdict = world.verdict()
-    winner, entrants = verdict.winner, verdict.race.entrants
+    recommendation = world.recommendation()
+    winner, candidates = recommendation.winner, recommendation.search.candidates
     least = min(world.seconds(one, world.bandwidth) for one in SETTINGS)
     assert world.seconds(winner.setting, world.bandwidth) <= 1.1 * least
     assert winner.lr == (4 if winner.setting.is_single else 8)
-    assert len(entrants) < len(SETTINGS) / 2
-    assert {"one worker", "DDP"} <= {one.setting.label for one in entrants if one.finals}
-    assert all(3 <= sum(seed == 100 for _, seed in one.trials) <= RATES for one in entrants)
+    assert len(candidates) < len(SETTINGS) / 2
+    assert {"one worker", "DDP"} <= {one.setting.label for one in candidates if one.finals}
+    assert all(3 <= sum(seed == 100 for _, seed in one.trials) <= RATES for one in candidates)
 
 
 @pytest.mark.parametrize("megabits", [1, 100, 1000])
 def test_the_winner_is_nearly_the_fastest_at_both_ends_of_its_bandwidths(megabits: int) -> None:
     world = World(megabits * MBIT)
-    verdict = world.verdict()
-    (low, _), (high, _) = verdict.edge(upwards=False), verdict.edge(upwards=True)
+    recommendation = world.recommendation()
+    (low, _), (high, _) = recommendation.edge(upwards=False), recommendation.edge(upwards=True)
     assert low <= world.bandwidth < high
     for bandwidth in (low, high):
         least = min(world.seconds(one, bandwidth) for one in SETTINGS)
-        assert world.seconds(verdict.winner.setting, bandwidth) <= 1.3 * least
+        assert world.seconds(recommendation.winner.setting, bandwidth) <= 1.3 * least
 
 
 @pytest.mark.slow
@@ -101,9 +101,9 @@ def test_a_tie_goes_to_the_simpler_setting(gain: float, workers: int) -> None:
     def need(setting: Setting, seed: int) -> float:
         return 10_000 * setting.workers / (gain if setting.workers == 2 else 1)
 
-    verdict = World(1e15, need).verdict()
-    assert verdict.fastest.setting.workers == 2
-    assert verdict.winner.setting.workers == workers
+    recommendation = World(1e15, need).recommendation()
+    assert recommendation.fastest.setting.workers == 2
+    assert recommendation.winner.setting.workers == workers
 
 
 @pytest.mark.slow
@@ -112,7 +112,7 @@ def test_luck_in_the_tuning_does_not_win() -> None:
         return 10_000 * setting.workers * (1 if setting.is_single else 0.7 if seed >= 100 else 1.3)
 
     world = World(1e15, need)
-    assert world.verdict().winner.setting.is_single
+    assert world.recommendation().winner.setting.is_single
     assert {one.seed for one in world.trials if one.final}.isdisjoint(one.seed for one in world.trials if not one.final)
 
 
@@ -122,10 +122,10 @@ def test_a_finalist_that_was_lucky_in_the_tuning_gets_the_time_to_finish(lucky: 
         usual = 10_000 * setting.workers * (0.7 if setting.workers == 2 else 1)
         return usual / 5 if seed >= 100 and setting.workers == lucky else usual
 
-    verdict = World(1e15, need).verdict()
-    assert verdict.race.single
-    assert all(outcome.reached for outcome in verdict.race.single.finals)
-    assert lucky == 1 or verdict.winner.setting.workers == 2
+    recommendation = World(1e15, need).recommendation()
+    assert recommendation.search.single
+    assert all(outcome.reached for outcome in recommendation.search.single.finals)
+    assert lucky == 1 or recommendation.winner.setting.workers == 2
 
 
 def test_an_unreliable_finalist_wins_on_no_network() -> None:
@@ -134,19 +134,19 @@ def test_an_unreliable_finalist_wins_on_no_network() -> None:
             return 1e9 if seed == 0 else 10_000
         return 10_000 if seed == 0 or seed >= 100 else 1e9
 
-    verdict = World(1e15, need).verdict()
-    unreliable = {one.setting for one in verdict.race.entrants if one.finals} - {SINGLE}
-    assert verdict.winner.setting == SINGLE
+    recommendation = World(1e15, need).recommendation()
+    unreliable = {one.setting for one in recommendation.search.candidates if one.finals} - {SINGLE}
+    assert recommendation.winner.setting == SINGLE
     assert unreliable
-    assert unreliable.isdisjoint(map(verdict.choice_at, BANDWIDTHS))
+    assert unreliable.isdisjoint(map(recommendation.choice_at, BANDWIDTHS))
 
 
 @pytest.mark.parametrize("seconds", range(2, 60, 3))
 def test_any_budget_is_kept_and_no_winner_is_named_before_all_strategies_had_their_turn(seconds: int) -> None:
     world = World(1000 * MBIT)
-    race = world.race(seconds)
+    search = world.search(seconds)
     assert len(world.trials) <= seconds
-    assert race.hurried
-    assert ranked(race.entrants) or seconds < 25
-    if ranked(race.entrants):
-        assert {one.setting.strategy.name for one in race.entrants} == {one.strategy.name for one in SETTINGS}
+    assert search.hurried
+    assert ranked(search.candidates) or seconds < 25
+    if ranked(search.candidates):
+        assert {one.setting.strategy.name for one in search.candidates} == {one.strategy.name for one in SETTINGS}
