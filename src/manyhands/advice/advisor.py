@@ -41,7 +41,7 @@ from manyhands.utils.system.jupyter import interruptible
 LEAST, AMPLE = 10, 35
 """how many trainings of one worker an advice costs: at least, and if it is not to hurry"""
 PREPARATIONS = 2
-"""what the starts of runs add to each of these, in preparations of a run with an examination of the task"""
+"""what the starts of runs add to each of these, in preparations of a run that profile the task"""
 FOR_THE_REPORT = 20
 """the same for the times at other bandwidths, and the page"""
 OTHER_RATES = (1 / 8, 8, 1 / 64)
@@ -148,7 +148,7 @@ def _answer(question: Question, device: Device | None, folder: AdviceFolder, bud
     search = _search(trials, throughput, first, outcome, curve)
     if question.target is None:
         search.tune_alone(end)
-        with suppress(OutOfTime):  # the race finds that out too
+        with suppress(OutOfTime):  # the search finds that out too
             if harder := _with_tuned_rate(search, trials, curve, end):
                 terminal.tell(f"That takes only {numbers.count(search.steps, 'step')}, so advise sets a harder target.")
                 search, curve = _search(trials, throughput, *harder), harder[-1]
@@ -159,7 +159,7 @@ def _answer(question: Question, device: Device | None, folder: AdviceFolder, bud
 
 
 def _search(trials: Trials, throughput: ThroughputModel, first: Trial, outcome: TrialOutcome, curve: Curve) -> Search:
-    """The race of the shortlist to the user's target, or else to the target that the curve suggests."""
+    """The search of the shortlist, for the user's target or else for the target that the curve suggests."""
     question = trials.question
     if (target := first.target) is None:
         target, outcome = signed(question.metric, curve.target()), outcome.until(curve.target())

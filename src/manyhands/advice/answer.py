@@ -97,10 +97,10 @@ class Answer:
             "how many more epochs they need."
         ]
 
-    # ---- after a race
+    # ---- after a search
 
     def after(self, search: Search, needed: float) -> Json:
-        """The answer after a race. ``needed``: the seconds of a budget that would do, if this one has not."""
+        """The answer after a search. ``needed``: the seconds of a budget that would do, if this one has not."""
         has_hope = search.reference.reached or any(candidate.has_reached for candidate in search.candidates)
         if ranked(search.candidates):
             content = self._recommend(

@@ -1,4 +1,4 @@
-"""Names the winner of a race, and finds the bandwidths at which it stays the winner."""
+"""Names the winner of a search, and finds the bandwidths at which it stays the winner."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -35,7 +35,7 @@ def mean_seconds(candidate: Candidate) -> float | None:
 
 @dataclass(frozen=True, kw_only=True)
 class Recommendation:
-    """The recommendation from a race in which a finalist has reached the target."""
+    """The recommendation from a search in which a finalist has reached the target."""
 
     search: Search
     bandwidth: float

@@ -33,7 +33,7 @@ Train = Callable[[Trial, float], TrialOutcome]
 
 @dataclass(eq=False)
 class Candidate:
-    """A setting in the race."""
+    """A setting in the search."""
 
     setting: Setting
     lr: float
@@ -136,7 +136,7 @@ class Search:
 
     @property
     def single(self) -> Candidate | None:
-        """The fastest entrant with one worker."""
+        """The fastest candidate with one worker."""
         return _fastest(one for one in self.candidates if one.setting.is_single)
 
     # ---- the stages

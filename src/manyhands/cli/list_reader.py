@@ -19,9 +19,9 @@ from manyhands.utils.errors import UserError
 class ListReader(Reader):
     """A reader for commands that make several runs: each option of a run takes a list of values.
 
-    The field whose metadata has ``lists`` names these options, and receives their `manyhands.utils.config.lists.Lists`. The
-    field of an option itself has the first value. Options of strategies, clusters and optimizers are always in the
-    lists, even with one value, because they are for all members that have them.
+    The field whose metadata has ``lists`` names these options, and receives their `Lists`. The field of an option
+    itself has the first value. Options of strategies, clusters and optimizers are always in the lists, even with one
+    value, because they are for all members that have them.
     """
 
     def __init__(self, parser: ArgumentParser, kind: type[Any], usual: Mapping[str, Any], argv: Sequence[str]) -> None:

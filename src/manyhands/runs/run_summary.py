@@ -1,4 +1,4 @@
-"""The lines in which a run says what it has understood, made from its ``run.json``."""
+"""The summary that a run prints at its start: its data, model and settings, from its ``run.json``."""
 
 import threading
 from collections.abc import Iterator

@@ -10,7 +10,7 @@ import torch
 from manyhands.tasks.cost import Cost, ForwardWork
 
 FEW, EXAMPLES = 2, 4
-"""samples in the batches of an examination. Batch norm needs two, and no more than four items of a Dataset are read."""
+"""samples in the batches for profiling. Batch norm needs two, and no more than four items of a Dataset are read."""
 
 
 class Feature(Enum):

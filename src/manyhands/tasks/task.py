@@ -70,7 +70,7 @@ class Augmentation:
 
 
 class Guess(tuple[Any, ...]):
-    """Classes or metrics that the user has not chosen. The examination replaces them when it has seen the model."""
+    """Classes or metrics that the user has not chosen. Profiling replaces them when it has seen the model."""
 
 
 def _changed(build: Callable[[], nn.Module], change: Callable[[nn.Module], nn.Module]) -> nn.Module:
@@ -172,9 +172,9 @@ class Task:
     notes: tuple[str, ...] = field(default=(), repr=False)
     """what a run does differently from the user's own loop, a line each"""
     profile: Profile | None = field(default=None, repr=False)
-    """what the examination, a trial of the model before the training, has observed"""
+    """what profiling, a trial of the model before the training, has observed"""
     traits: Traits | None = field(default=None, repr=False)
-    """the traits in ``profile``, or what is known without one: the server of sites has no samples to examine"""
+    """the traits in ``profile``, or what is known without one: the server of sites has no samples to profile"""
 
     def __post_init__(self) -> None:
         if self.profile:
@@ -304,7 +304,7 @@ class Task:
             classes = self._classes_in({"train": tensors["train"]} if self.test_step else tensors, classes)
         metrics = () if isinstance(self.metrics, Guess) else as_measures(self.metrics)
         has_default_loss = self.loss is None and self.step is None
-        may_classify = has_default_loss and not tensors  # only the examination will see the targets
+        may_classify = has_default_loss and not tensors  # only profiling will see the targets
         usual = ACCURACY if classes or may_classify else LOSS
         self._set(classes=classes, metrics=metrics or Guess([usual]))
 

@@ -1,4 +1,4 @@
-"""Where a run could not train as the user's own loop does: what is refused, and what gets a warning."""
+"""Checks that a run trains as the user's own loop does. If it cannot, the run is refused or gets a warning."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -116,7 +116,7 @@ def check_loss_mean(spec: Specification) -> None:
 
 
 def with_loss_weights(task: Task) -> Task:
-    """The task with a loss whose weight is observed in each step, also if the examination has seen no need."""
+    """The task with a loss whose weight is observed in each step, also if profiling has seen no need."""
     if (profile := task.profile) is None or profile.traits.per_sample or profile.traits.sums or task.acting:
         return task
     return replace(task, profile=replace(profile, traits=replace(profile.traits, weighs=True)))

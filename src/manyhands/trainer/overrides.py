@@ -1,4 +1,4 @@
-"""What a run keeps from its start, although a new run would find or do something else."""
+"""Resume overrides: what a run keeps from its start, although a new run would find or do something else."""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,7 +21,7 @@ class ResumeOverrides:
     scales_bytes: bool | None = None
     """whether inputs of type uint8 are divided by 255; None: as the profile says"""
     statistics: tuple[str, ...] = ()
-    """the names of buffers that are in the vector of weights, although the examination has seen no change in them"""
+    """the names of buffers that are in the vector of weights, although profiling has seen no change in them"""
     all_buffers: bool = False
     """whether that vector has all buffers of real numbers, and no others"""
     one_block: bool = False

@@ -84,12 +84,12 @@ def prepare_as(
 
 
 class Preparations:
-    """Prepares many simulated runs of a task. Its examination can take longer than a short run, so they share it."""
+    """Prepares many simulated runs of a task. They share its profile, which can take longer than a short run."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
         self._known: dict[tuple[object, ...], tuple[Task, int | None]] = {}
-        """each examined task, and its seed if it works only for one"""
+        """each profiled task, and its seed if it works only for one"""
 
     def prepare(self, specification: Specification) -> Experiment:
         """The experiment of one run. Raises UserError if the specification is impossible."""
@@ -124,7 +124,7 @@ def _profiled(factory: ModelFactory, specification: Specification, *, predicts: 
 
 
 def _checked(kind: type[AnyExperiment], specification: Specification, task: Task, trains: bool) -> AnyExperiment:
-    """The experiment of an examined task."""
+    """The experiment of a profiled task."""
     specification = with_task_defaults(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):

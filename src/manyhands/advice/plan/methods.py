@@ -129,7 +129,7 @@ def _simulate(job: TrainingJob, plan: PredictedPlan, strategy: Strategy) -> Pred
     size = 2 * steps * layout.data
     samples = Samples(torch.zeros(()).expand(size, 1), torch.zeros((), dtype=torch.int64).expand(size))
     task = Task(model=lambda: _Weights(parameters), train=samples, test=samples, classes=("0", "1"))
-    passes = measure_passes(task, without_weights(task.model))  # the rest of an examination would need a gradient
+    passes = measure_passes(task, without_weights(task.model))  # the rest of the profiling would need a gradient
     task = replace(
         task, profile=Profile(state=State(parameters=round(parameters), changes={}), traits=UNPROFILED, passes=passes)
     )

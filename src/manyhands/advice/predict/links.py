@@ -122,7 +122,7 @@ def measure_ring(rendezvous: Rendezvous, ranks: Sequence[int], tell: Callable[[s
 
 
 def fit_link(trips: Callable[[int, int], list[float]]) -> tuple[list[float], float]:
-    """The numbers of a `MeasuredLink`. ``trips(size, count)`` times messages of so many bytes, each until its answer."""
+    """The numbers of a `MeasuredLink`. ``trips(size, count)`` times messages of ``size`` bytes until their answer."""
     ping, size = min(trips(1, PINGS)), SMALLEST
     while size < LARGEST and min(trips(size, 2)) < max(SECONDS, ROUND_TRIPS * ping) / 2:
         size *= 2

@@ -147,7 +147,7 @@ class ProcessPool:
         options, nodes = options_of(experiment.specification), experiment.specification.nodes
         self._fit(options, nodes)
         self._measure(options, folder)
-        return_freed_memory()  # that of the examination
+        return_freed_memory()  # what profiling has used
         callback, shown = as_callback(observer), len(folder.read_history())
         progress: RunProgress | None = None
 

@@ -1,7 +1,7 @@
 """Whether new processes import the program that starts them.
 
 They do if it asks for that in the usual way, with ``if __name__ == "__main__":``. So what it sets up above that line
-holds for them, too. Any other program would start its training again, or has no file. They get its code in a shipment.
+holds for them, too. Any other program would start its training again, or has no file. They get its code in a payload.
 """
 
 import ast

@@ -33,7 +33,7 @@ class RendezvousMember(NamedTuple):
     """What a process tells the others."""
 
     token: str
-    """it has a new one for each meeting"""
+    """it has a new one for each rendezvous"""
     host: str
     address: str
     port: int
@@ -45,7 +45,7 @@ class Rendezvous:
 
     place: ProcessRank
     store: Store
-    """empty: each meeting has its own part of the launcher's store"""
+    """empty: each rendezvous has its own part of the launcher's store"""
     members: Sequence[RendezvousMember]
     """by rank"""
     listener: socket.socket
@@ -143,7 +143,7 @@ def _gather(
     """A part of the store that only these processes use, and what each has told.
 
     torchrun keeps its store when it restarts the processes, and its hosts count restarts differently. So rank 0 names
-    each meeting. The others may still see the name of the last one, but only the right one has a list with their token.
+    each rendezvous. The others may still see the last one's name, but only the right one has a list with their token.
     """
     if place.rank == 0:
         whole.set("manyhands/meeting", own.token)

@@ -1,1 +1,1 @@
-"""Examines a task once, and gives its `manyhands.tasks.profile.Profile`. `examination` has the steps."""
+"""Profiles a task once, and gives its `manyhands.tasks.profile.Profile`. `profiling` has the steps."""

@@ -1,4 +1,4 @@
-"""The models with which a run is prepared. To build one can take long, so small ones from the examination are kept."""
+"""The models with which a run is prepared. To build one can take long, so small ones from profiling are kept."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace

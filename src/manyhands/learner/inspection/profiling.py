@@ -1,4 +1,4 @@
-"""Examines a task before anything else happens, and gives it its classes, metrics and profile.
+"""Profiles a task before anything else happens, and gives it its classes, metrics and profile.
 
 All models go through the same stages; small ones with code of their own take more training steps. No stage reads a
 model's code. A large model stays without weights for a prediction, and a built-in one also if processes divide it.
@@ -146,17 +146,17 @@ def _item_seconds(task: Task) -> float:
 
 
 def profile_of(task: Task) -> Profile:
-    """The profile of a task; it is examined first if it has none."""
+    """The profile of a task; it is profiled first if it has none."""
     return task.profile or profile_of(profile_task(task, predicts=True))
 
 
 def passes_of(task: Task, precision: Precision = FP32, *, as_on_gpu: bool = False) -> ForwardPasses:
-    """The passes of an examined task, measured again under other conditions: see `measure_passes`."""
+    """The passes of a profiled task, measured again under other conditions: see `measure_passes`."""
     return _with_skeleton(task, partial(measure_passes, task, precision=precision, as_on_gpu=as_on_gpu))
 
 
 def try_model(task: Task, samples: int) -> None:
-    """Raise UserError unless the model of an examined task can be trained on a batch of so many samples."""
+    """Raise UserError unless the model of a profiled task can be trained on a batch of so many samples."""
     with seeds.seeded(0):
         _with_skeleton(task, partial(check_outputs, task, samples=samples))
 

@@ -10,7 +10,7 @@ from manyhands.tasks.sampler import Batch
 
 @dataclass
 class LossWeighting:
-    """A loss normaliser: gives each micro-batch its fraction of the batch's loss, for example by its tokens."""
+    """Gives each micro-batch its fraction of the batch's loss, for example by its tokens."""
 
     samples: int
     """in the batch"""

@@ -191,7 +191,7 @@ class ParallelPlan:
         ]
 
     def part(self, model: nn.Module, rank: int, empty_weights: EmptyWeights | None = None) -> list[Chunk]:
-        """What a worker computes of a model, with copies of its weights, or with what ``empty_weights`` makes of them."""
+        """What a worker computes of a model, with copies of its weights, or with ``empty_weights`` in their place."""
         chunks = self._layers(model, rank)
         copies = iter(copy_of(modules_of(chunks), empty_weights))
         chunks = [

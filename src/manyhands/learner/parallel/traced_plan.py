@@ -175,7 +175,7 @@ class Piece(nn.Module):
 
 
 class TracedParallelPlan(ParallelPlan):
-    """A division into ranges of sections, without a tensor axis.
+    """A parallel plan that divides a model into ranges of sections, without a tensor axis.
 
     Along a pipeline, a chunk has the weights that its sections use. With ZeRO alone, each block that has weights for
     itself is a chunk, and the first chunk has all other weights, as the root module does in torch's FSDP.

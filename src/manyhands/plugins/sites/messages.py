@@ -77,7 +77,7 @@ class Survey(Terms):
 
 class Offer(TypedDict):
     summary: dict[str, Any] | None
-    """a `Summary`; None if the site has a schema already, or no table"""
+    """a `TableSummary`; None if the site has a schema already, or no table"""
     schema: str
     """the digest of that schema, if any"""
 

@@ -168,5 +168,5 @@ def _takes(model: Callable[[], nn.Module] | None, inputs: Tensor) -> bool:
     try:
         with seeds.seeded(0), torch.no_grad():
             return all(bool(one.isfinite().all()) for one in tensors_in(model().cpu().eval()(inputs)))
-    except Exception as error:  # the examination of the task reports what is wrong with the model itself
+    except Exception as error:  # profiling reports what is wrong with the model itself
         return not (isinstance(error, RuntimeError) and "Long" in str(error))

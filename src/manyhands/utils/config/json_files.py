@@ -1,7 +1,8 @@
 """Reads JSON. A type says what must be there: ``read_json(file, dict[str, list[Positive]])``.
 
-The type may have bounds (`manyhands.utils.bounds`), and a ``TypedDict`` stands for an object with known entries. Whatever is
-wrong ends in a `UserError` of one line that names the place. Files can have comments, and a comma after a last entry.
+The type may have bounds (`manyhands.utils.bounds`), and a ``TypedDict`` stands for an object with known entries.
+Whatever is wrong ends in a `UserError` of one line that names the place. Files can have comments, and a comma after a
+last entry.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Lets code that names a GPU, as in ``x.to(device)``, compute wherever its model is.
 
-That is the processor in the examination, "meta" in a dry run, and another GPU for each worker of a machine.
+That is the processor during profiling, "meta" in a dry run, and another GPU for each worker of a machine.
 """
 
 from collections.abc import Callable, Collection, Iterable

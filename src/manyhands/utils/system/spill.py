@@ -206,7 +206,7 @@ def has_files() -> bool:
 
 
 def release_pages() -> None:
-    """Say that the tensors in files are idle. This loses nothing, even if another thread is using them.
+    """Release the memory of the tensors in files. This loses nothing, even if another thread is using them.
 
     Linux moves their pages from the process to its cache of files. Other systems do so when they need the memory.
     """

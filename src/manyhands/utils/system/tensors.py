@@ -53,7 +53,7 @@ def count_parameters(module: "nn.Module") -> int:
 def statistics_of(module: "nn.Module") -> "Iterator[tuple[nn.Module, str, Tensor]]":
     """The buffers that a model changes itself, such as batch statistics, each with its layer and its name in it.
 
-    The examination before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
+    The profiling before a run finds them, and leaves `MARKS`. Without a mark, they are the buffers of real numbers.
     """
     seen = set()
     for layer in module.modules():
