@@ -48,7 +48,8 @@ def assigned_buffers(model: nn.Module) -> list[str]:
         if name in layer._buffers and name not in layer._non_persistent_buffers_set:
             methods = [one for one in _own_functions(type(layer)) if not re.match(r"_*(init|reset|load)", one.__name__)]
             with suppress(OSError, TypeError):  # there is no source
-                found += [path] * any(change.search(inspect.getsource(method)) for method in methods)
+                if any(change.search(inspect.getsource(method)) for method in methods):
+                    found.append(path)
     return found
 
 

@@ -256,14 +256,17 @@ def _changed_layers(specification: Specification, task: "Task", model: "nn.Modul
 
 
 def _weighed_by_samples(specification: Specification, task: "Task", model: "nn.Module") -> bool:
-    """Of a summed loss, data-parallel took the mean step, and divided models reported the sum."""
+    """Whether it matters to a run that losses were weighed by their samples.
+
+    With a summed loss, data-parallel took the mean step, and divided models reported the sum.
+    """
     strategy = specification.strategy
     divides = strategy.pools_data or strategy.shares_weights or strategy.divided_axis or specification.mesh
     return bool(task.traits and (task.traits.weighs or (task.traits.sums and divides)))
 
 
 def _counted_own_steps(specification: Specification, task: "Task", model: "nn.Module") -> bool:
-    """That was right if all workers take every step."""
+    """Whether it matters to a run that each worker counted its own steps. It does not if all take every step."""
     from manyhands.learner.lightning import is_lightning
 
     strategy = specification.strategy

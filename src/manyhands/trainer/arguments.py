@@ -37,7 +37,7 @@ def of_function(function: object, *, keeps_no_log: bool = False) -> list[str]:
 
 
 def of_model(make: object, model: "nn.Module") -> list[str]:
-    """Those of the function that makes a model, and of its modules. Tensors are weights, which count elsewhere."""
+    """The values in a model's factory and in its modules, as texts. Tensors are weights, which count elsewhere."""
     reader = _Reader(tensors=False)
     modules = [text for name, one in model.named_modules() for text in reader.named(_attributes(one), f"{name}.")]
     return [*modules, *reader.texts(make, opens_modules=False)]

@@ -52,7 +52,7 @@ class Checkpoint:
 
     @cached_property
     def _keys(self) -> dict[str, dict[str, str]]:
-        """Those of `tensors`, by rank and name."""
+        """The keys of `tensors`, by rank and name."""
         keys: dict[str, dict[str, str]] = {}
         for key in self.tensors:
             rank, _, name = key.partition("/")

@@ -100,7 +100,7 @@ def check_strategy(experiment: Experiment) -> None:
 
 
 def check_server(experiment: Experiment) -> None:
-    """Those of these checks that need no samples, for the server of sites."""
+    """Run the checks that need no samples, for the server of sites."""
     spec, task = experiment.specification, experiment.task
     spec.strategy.check_task(task)
     check_record_privacy(experiment)

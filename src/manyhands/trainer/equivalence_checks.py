@@ -153,18 +153,25 @@ def _dropped(experiment: Experiment) -> Iterator[str]:
 def _vanishing_rate(experiment: Experiment) -> Iterator[str]:
     """Compares the rates in the first epoch, or the first half of a single one, with those that follow."""
     plan, optimizer, unit = experiment.plan, experiment.optimizer, experiment.specification.strategy.unit
-    own = optimizer.flat.scheduled if isinstance(optimizer, TorchOptimizer) and experiment.task.scheduler else None
-    steps = own.steps if own else min(100, plan.steps_per_epoch) if unit == "epoch" else 1
+    scheduled = None
+    if isinstance(optimizer, TorchOptimizer) and experiment.task.scheduler:
+        scheduled = optimizer.flat.scheduled
+    if scheduled:
+        steps = scheduled.steps
+    elif unit == "epoch":
+        steps = min(100, plan.steps_per_epoch)
+    else:
+        steps = 1
     first, rates = min(steps, plan.total * steps // 2, MOST_RATES // 2), []
     with suppress(RunError):  # the run reports this when it gets there
         for step in range(2 * first):
-            rates.append(plan.lr_at(step / steps / plan.total) * (rate_of(own.at(step)) if own else 1.0))
+            rates.append(plan.lr_at(step / steps / plan.total) * (rate_of(scheduled.at(step)) if scheduled else 1.0))
     if len(rates) <= first or not (peak := max(rates[:first])):
         return
     reaches_zero = (np.array(rates) < 1e-9 * np.maximum.accumulate(rates))[: first - 1].any()
     if reaches_zero or max(rates[first:]) < 0.01 * peak:
         advice = "check the schedule"
-        if own and not own.by_epoch:
+        if scheduled and not scheduled.by_epoch:
             advice = f"the scheduler steps {steps:,} times in it; if it counts epochs, add scheduler_interval='epoch'"
         yield f"the learning rate falls below 1 % of its peak within the first {unit}: {advice}"
 

@@ -59,7 +59,7 @@ class AtClient(NamedTuple):
 
     @classmethod
     def from_state(cls, state: Sequence[Any]) -> "AtClient":
-        """The inverse of ``state``."""
+        """Read a client's results from the plain values that `state` returns."""
         return cls(state[0], Evaluation.from_state(state[1]) if state[1] else None)
 
 
@@ -184,7 +184,7 @@ class Evaluator:
         return replace(Evaluation.merge(found).finished(metric_states), by_client=by_client)
 
     def of_model(self, model: RecordedModel, initial: Tensor, compute: Compute) -> Evaluation:
-        """Its evaluation on the test and validation data. ``initial``: the weights with which the run began."""
+        """Evaluate a model on the test and validation data. ``initial``: the weights with which the run began."""
         if self.personal is None:
             return Evaluation.merge(compute(self.on_test_set(model.weights)))
 

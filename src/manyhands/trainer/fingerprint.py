@@ -190,7 +190,7 @@ def _file(code: Code) -> Path | None:
 
 @cache
 def _resolved(file: Path) -> Path:
-    """Of an absolute path; what a relative one means changes with the current folder."""
+    """Resolve a path. It must be absolute: the result is cached, and the current folder can change."""
     return file.resolve()
 
 
@@ -242,7 +242,7 @@ def _digests(codes: Iterable[Code]) -> dict[str, str]:
 
 @cache
 def _whole_digest(file: Path, changed: int) -> str:
-    """Of a file, which last changed then."""
+    """The digest of a whole file. ``changed``, the time of its last change, keeps the cache up to date."""
     return _digest(file.read_text(encoding="utf-8", errors="replace"))
 
 

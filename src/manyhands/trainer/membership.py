@@ -49,7 +49,7 @@ class Membership:
     def of(
         cls, specification: Specification, steps: int, samples: Sequence[int], mesh: Mesh, state: Mapping[str, Any]
     ) -> "Membership":
-        """Those of a run whose workers are arranged like this; ``state``: who has crashed so far."""
+        """The membership of a run with this ``mesh`` of workers. ``state``: who has crashed so far."""
         everybody = range(specification.size)
         needed = everybody if mesh.holders > 1 else specification.strategy.needed(everybody)
         members = cls(specification, steps, samples, frozenset(needed))
@@ -246,7 +246,7 @@ class Membership:
         return {"away": list(self.away), "waited": self.waited, "changes": self.changes} if self.crashes else {}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """The inverse of `state`; also takes the whole entry."""
+        """Restore what `state` has returned, from that alone or from the whole ``cluster`` entry of a checkpoint."""
         self.away, self.waited = tuple(state.get("away", ())), list(state.get("waited", ()))
         self.changes = list(state.get("changes", ()))
 

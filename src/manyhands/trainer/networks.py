@@ -104,7 +104,7 @@ def parse_network(text: str) -> NetworkKind:
 
 
 def _measured(file: Path) -> NetworkKind:
-    """It is named by its numbers, so that commands and reports do not depend on the file."""
+    """The network measured in a file. It is named by its numbers, so commands and reports do not need the file."""
     content = read_json(file)
     format_of(content, file)
     try:

@@ -16,7 +16,7 @@ ACCOUNTED = ("fedavg", "fedprox", "fedopt", "fednova", "feddyn", "scaffold", "fe
 
 
 def record_privacy(specification: Specification) -> RecordPrivacy | None:
-    """That of a run with DP-SGD."""
+    """The privacy options of a run with DP-SGD; None for other runs."""
     strategy = specification.strategy
     return strategy.privacy if isinstance(strategy, Federated) and isinstance(strategy.privacy, RecordPrivacy) else None
 
@@ -42,12 +42,15 @@ def check_record_privacy(experiment: Experiment) -> None:
 
 
 def planned_steps(experiment: Experiment, rank: int) -> NoisySteps:
-    """Those of a client that takes part in every round."""
+    """The noisy steps of a client that takes part in every round."""
     return steps_on(len(experiment.split.train[rank]), experiment.specification)
 
 
 def steps_on(samples: int, specification: Specification) -> NoisySteps:
-    """The same for a client with so many samples. As in Opacus, the rate is 1 / the batches of a pass."""
+    """The noisy steps of a client with so many samples, if it takes part in every round.
+
+    As in Opacus, the sampling rate is 1 / the batches of a pass.
+    """
     strategy, privacy = specification.strategy, record_privacy(specification)
     assert privacy
     assert isinstance(strategy, Federated)

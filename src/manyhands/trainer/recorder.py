@@ -141,8 +141,10 @@ class Recorder:
 
     def scores(self, mode: str) -> list[float]:
         """The result of each validation: with ``min`` the loss, with ``max`` the first metric; otherwise nothing."""
-        key = {"min": LOSS, "max": self._primary_metric}[mode].validation_key if mode else ""
-        return [nan if row.get(key) is None else row[key] for row in self._validated] if mode else []
+        if not mode:
+            return []
+        key = {"min": LOSS, "max": self._primary_metric}[mode].validation_key
+        return [nan if row.get(key) is None else row[key] for row in self._validated]
 
     def _best_row(self) -> Row:
         """The first of those with the best validation. As long as the metric has had no value, the last one."""

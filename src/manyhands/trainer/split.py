@@ -46,7 +46,7 @@ class DataSplit:
 
     @cached_property
     def validation(self) -> list[np.ndarray]:
-        """The same for the validation data."""
+        """For each worker, the positions of its samples in the validation set, divided like the training set."""
         assert self.task.validation is not None
         return self._like_train(self.task.validation, self.task.validation_groups, "validation parts")
 

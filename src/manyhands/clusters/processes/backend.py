@@ -89,7 +89,8 @@ class TorchrunBackend(ProcessBackend):
             raise UserError(f"{name} restarts all processes after a crash: use --faults crash without it")
         if specification.nodes != world:
             count = specification.strategy.servers
-            servers = f" and {count} server{'s' * (count > 1)}" if count else ""
+            noun = "servers" if count > 1 else "server"
+            servers = f" and {count} {noun}" if count else ""
             size = "--nnodes and --nproc-per-node of torchrun" if name == "torchrun" else "WORLD_SIZE"
             raise UserError(
                 f"{name} started {world} processes, but --workers {specification.size}{servers} "

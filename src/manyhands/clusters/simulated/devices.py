@@ -188,7 +188,7 @@ class Quota:
 
     @property
     def share(self) -> float:
-        """Of the core."""
+        """The fraction of the core's time that the quota allows."""
         return self._quota / PERIOD_NS
 
     def until(self, now: int, share: float) -> int:

@@ -110,9 +110,11 @@ def plan_memory(runtime: Runtime, folder: Path, threads: int) -> MemoryBudget:
     used, disk = used_memory(), shutil.disk_usage(folder).free
     has = f"--memory is {given}" if given else f"this machine has {format_size(limit)}"
     if used + need.least > limit:
+        advice = "use a smaller model or --batch-size"
+        if given:
+            advice = f"raise --memory, or {advice}"
         raise UserError(
-            f"the simulation needs at least {format_size(used + need.least)} of memory, but {has}: "
-            f"{'raise --memory, or ' * bool(given)}use a smaller model or --batch-size"
+            f"the simulation needs at least {format_size(used + need.least)} of memory, but {has}: {advice}"
         )
     if used + need.state > limit + disk:
         raise UserError(

@@ -52,7 +52,7 @@ class Network:
         return cls(hosts=hosts, links=(*up, *down), route=lambda source, destination: (source, hosts + destination))
 
     def in_racks(self, racks: Sequence[int], uplink: float, latency: int = 0) -> "Network":
-        """The same hosts in racks: flows from one rack to another also cross the uplinks of both.
+        """A copy with the hosts in racks: flows from one rack to another also cross the uplinks of both.
 
         racks: the rack of each host, from 0.
         uplink: bandwidth between a rack and the non-blocking core switch, in each direction (bytes/s). It is
@@ -320,7 +320,7 @@ class Channels:
         """by source and destination, while in use"""
 
     def send(self, source: int, to: int, size_bytes: float, on_delivered: Callable[..., None], *arguments: Any) -> None:
-        """As `Flows.start`, but from node to node."""
+        """Send bytes from node to node; ``on_delivered(*arguments)`` is called when the last one arrives."""
         if queue := self._queues.get((source, to)):
             queue.append((size_bytes, on_delivered, arguments))
         else:

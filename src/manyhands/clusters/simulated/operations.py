@@ -313,7 +313,7 @@ def _follows(one: list[Operation], two: list[Operation]) -> bool:
 
 
 def _lasting(outline: Outline, count: int) -> Outline:
-    """The same experiment with this many epochs or rounds."""
+    """A copy of an outline with ``count`` epochs or rounds."""
     specification = replace(outline.specification, epochs=None, rounds=None, warm_up=0.0, evaluate_every=1)
     if specification.strategy.unit == "epoch":
         specification = replace(specification, epochs=count)

@@ -117,7 +117,7 @@ class Outline(Experiment):
     # ---- similar outlines, which share what takes a while to find out
 
     def shortened(self, steps: int) -> "Outline":
-        """The same experiment with this many steps per epoch."""
+        """A copy with this many steps per epoch."""
         return self.inform(replace(self, steps=steps))
 
     def inform(self, other: "Outline") -> "Outline":
@@ -132,7 +132,7 @@ class Outline(Experiment):
         return self._share(replace(self, specification=specification, alike=True), "architecture")
 
     def use_optimizer_of(self, experiment: Experiment) -> None:
-        """Of an experiment with the same task. A dry run takes no step with it."""
+        """Reuse the optimizer of an experiment with the same task. A dry run takes no step with it."""
         vars(self)["optimizer"] = experiment.optimizer
 
     def _share(self, other: "Outline", *cached: str) -> "Outline":
@@ -278,7 +278,7 @@ class _DryStage(Stage):
 
 
 class _DryTracedStage(_DryStage):
-    """The same for the chunks of a `TracedParallelPlan`: a traced step of the whole model shows their shapes."""
+    """A dry stage for the chunks of a `TracedParallelPlan`: a traced step of the whole model shows their shapes."""
 
     def __init__(self, *arguments: Any, recomputed: Mapping[str, BlockCost], **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -35,7 +35,7 @@ def _nominal_compression() -> dict[str, Any]:
 
 
 def _gpu_compression(gpu: Gpu) -> dict[str, Any]:
-    """Those of an A100, with the part that grows with the length in proportion to the bandwidth of the memory."""
+    """The compression times of a GPU: an A100's, with the time per number scaled by the memory's bandwidth."""
     times = read_json(resources.files("manyhands.clusters.simulated") / "gpu_compression.json")["compression"]
     slower = GPUS["a100"].bandwidth / gpu.bandwidth
     return {
@@ -85,7 +85,7 @@ class TransferCosts:
         return round((size * self.byte_seconds + packets(size, bandwidth) * self.packet_seconds) * 1e9)
 
     def scaled(self, factor: float) -> "TransferCosts":
-        """The same with work that takes this many times as long."""
+        """A copy in which work takes this many times as long."""
         return replace(
             self,
             byte_seconds=self.byte_seconds * factor,
@@ -241,7 +241,7 @@ class DeviceProfile:
         return hashlib.sha256(json.dumps(self.to_json(), sort_keys=True).encode()).hexdigest()[:12]
 
     def scaled(self, compute: float = 1.0, link: float = 1.0) -> "DeviceProfile":
-        """The same profile with computing and communication that take this many times as long."""
+        """A copy in which computing and communication take this many times as long."""
         backend = self.backend
         return replace(
             self,
@@ -266,14 +266,14 @@ class DeviceProfile:
         )
 
     def in_float32(self) -> "DeviceProfile":
-        """The same device without mixed precision. That makes a difference only for a GPU."""
+        """A copy without mixed precision. That makes a difference only for a GPU."""
         if not self.gpu:
             return self
         rate = self.flops_per_second * self.gpu.peak_float32 / self.gpu.peak
         return replace(self, flops_per_second=rate, gpu=replace(self.gpu, peak=self.gpu.peak_float32, itemsize=4))
 
     def in_precision(self, name: str) -> "DeviceProfile":
-        """The same device with ``fp32`` or ``tf32``; any other precision has 16 bits.
+        """A copy that computes in ``fp32`` or ``tf32``; any other precision has 16 bits.
 
         The GPUs that have bfloat16 also have TF32, at half its rate. The others compute in float32.
         """

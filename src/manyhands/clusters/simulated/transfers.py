@@ -64,7 +64,7 @@ class Transfers:
         transfer.on_end(max([self._devices.charge(rank, work[rank], start, now, computed[rank]) for rank in work]))
 
     def _end_with_share(self, transfer: _Transfer, start: int) -> None:
-        """The same for profiles that have only `BackendCosts.transfer_share`: it is free while a node computes."""
+        """End a transfer for a profile with only `BackendCosts.transfer_share`: it is free while a node computes."""
         self._sending[transfer.source] -= 1
         now, share = self._clock.now, self._costs.backend.transfer_share
         ends = [

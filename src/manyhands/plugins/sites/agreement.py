@@ -39,7 +39,7 @@ def agree(hub: Hub, quorum: int, task: str) -> Schema:
 
 
 def _own_schema(task: str) -> Schema | None:
-    """That of the server's table, if it has one."""
+    """The schema of the server's table, if it has one."""
     with suppress(UserError):
         return outline_task(task).schema
     return None

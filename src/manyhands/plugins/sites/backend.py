@@ -145,8 +145,10 @@ class SitesBackend(Backend):
         names, workers = list(transport.names()), self._experiment.specification.size
         quorum = self._experiment.specification.cluster.require(Sites).quorum
         if len(names) > workers or (len(names) < workers and not quorum):
-            later = ", or add --cluster.quorum to keep places for sites that you invite later" * (len(names) < workers)
-            raise UserError(f"--workers is {workers}, but {len(names)} sites are invited: remove --workers{later}")
+            advice = "remove --workers"
+            if len(names) < workers:
+                advice += ", or add --cluster.quorum to keep places for sites that you invite later"
+            raise UserError(f"--workers is {workers}, but {len(names)} sites are invited: {advice}")
         for name in names:
             if objection := transport.objection(name):
                 raise UserError(f"{name} cannot take part, because {objection}: invite it again, or revoke it")

@@ -125,7 +125,10 @@ def job_of(specification: Specification) -> Json:
 
 
 def read_job(options: Json) -> Specification:
-    """The inverse of `job_of`, which runs no code and opens no file; raises UserError if sites cannot do the run."""
+    """Read a specification from the options that `job_of` gives. This runs no code and opens no file.
+
+    Raises UserError if sites cannot do the run.
+    """
     for name, value in flatten(options).items():
         texts = [text for text in (value if isinstance(value, list) else [value]) if isinstance(text, str)]
         if name.partition(".")[0] in _NOT_IN_A_JOB or not all(map(_PLAIN.fullmatch, texts)):

@@ -189,7 +189,7 @@ def _of_values(values: Mapping[Any, Any]) -> Iterator[str]:
 
 
 def _of_methods(kind: type) -> Iterator[str]:
-    """Those of your own. What ``__init__`` has made shows in the object."""
+    """Texts for the methods of a class that are your own code. What ``__init__`` has made shows in the object."""
     for base in kind.__mro__:
         for name, method in sorted(vars(base).items()):
             if name != "__init__" and isinstance(method, FunctionType) and (source := _source(method)):

@@ -35,7 +35,7 @@ def specification_of(terms: Terms) -> Specification:
 
 
 class Consent:
-    """That of one ``join``. All checks raise Objection."""
+    """What a site agrees to in one ``join``. All checks raise Objection."""
 
     def __init__(self, options: SiteOptions) -> None:
         self._options, self._code, self._run = options, "", ""

@@ -25,7 +25,8 @@ def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iter
         for name, value in flatten(checks.job_of(specification)).items()
         if name.partition(".")[0] not in shown and (usual.get(name) != value or name in ("batch_size", "lr"))
     ]
-    length = f"{specification.total:,} {strategy.unit}{'s' * (specification.total > 1)}"
+    units = f"{strategy.unit}s" if specification.total > 1 else strategy.unit
+    length = f"{specification.total:,} {units}"
     sites = f"{specification.size} sites, at least {terms['fewest_sites']} in each {strategy.unit}"
     yield f"the server asks {site} for {length} of {strategy} with {sites}"
     yield f"options: {', '.join(options)}"
@@ -41,14 +42,15 @@ def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iter
 
 def what_is_offered(offer: Offer) -> Iterator[str]:
     if offer["summary"] is None:
-        yield "for the schema, this site sends no statistics" + ", only a checksum of its own" * bool(offer["schema"])
+        checksum = ", only a checksum of its own" if offer["schema"] else ""
+        yield f"for the schema, this site sends no statistics{checksum}"
     else:
         yield "for the schema, this site sends:"
         yield from (f"  {line}" for line in summary_lines(cast(TableSummary, offer["summary"])))
 
 
 def what_leaves_later(specification: Specification, shared: Shared) -> str:
-    """As `what_leaves`, while there is no schema, and so no model."""
+    """Say what will leave the site, while there is no schema yet, and so no model to describe."""
     results = _results(specification, shared, "the loss, and the accuracy or error, on its test rows", classifies=True)
     return f"what leaves this site after that: updates of the model; the numbers of samples; {'; '.join(results)}"
 
@@ -57,17 +59,22 @@ def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies
     task, layout, split, specification = experiment.task, experiment.layout, experiment.split, experiment.specification
     strategy = specification.strategy
     statistics = strategy.shared_statistics(layout) if isinstance(strategy, Federated) else layout.buffers
-    metrics = dict.fromkeys(metric.name for metric in [LOSS, *[ACCURACY] * classifies, *task.metrics])
+    built_in = [LOSS, ACCURACY] if classifies else [LOSS]
+    metrics = dict.fromkeys(metric.name for metric in [*built_in, *task.metrics])
     validated = 0 if task.validation is None else len(split.validation[rank])
-    samples = f"{len(split.test[rank]):,} test{f' and {validated:,} validation' * bool(validated)} samples"
-    parts = [
-        f"updates of a model with {layout.parameters:,} parameters",
-        *[f"{statistics:,} statistics that it collects from the data, as batch norm does"] * bool(statistics),
-        f"the number of samples ({len(split.train[rank]):,})",
-        *["the names of the classes"] * classifies,
-        *["a checksum of the schema"] * bool(task.schema),
-        *_results(specification, shared, f"{' and '.join(metrics)} on {samples}", classifies),
-    ]
+    samples = f"{len(split.test[rank]):,} test"
+    if validated:
+        samples += f" and {validated:,} validation"
+
+    parts = [f"updates of a model with {layout.parameters:,} parameters"]
+    if statistics:
+        parts.append(f"{statistics:,} statistics that it collects from the data, as batch norm does")
+    parts.append(f"the number of samples ({len(split.train[rank]):,})")
+    if classifies:
+        parts.append("the names of the classes")
+    if task.schema:
+        parts.append("a checksum of the schema")
+    parts += _results(specification, shared, f"{' and '.join(metrics)} on {samples} samples", classifies)
     return f"what leaves this site: {'; '.join(parts)}"
 
 

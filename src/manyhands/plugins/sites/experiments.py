@@ -22,7 +22,7 @@ from manyhands.utils.measures import ACCURACY, LOSS
 
 @dataclass(frozen=True, eq=False)
 class _KnownSizes(DataSplit):
-    """Of the samples of others, only the numbers are known."""
+    """A split that knows only how many samples the other sites have."""
 
     counts: Sequence[int]
     rank: int | None
@@ -149,7 +149,9 @@ def found_by_trial(learner: Learner, kernels: Any) -> SitesModelRecord:
 
 def as_tried(task: Task, model: SitesModelRecord) -> Task:
     """The server's task with what a site has found out."""
-    metrics = ((ACCURACY if model["classes"] else LOSS),) if isinstance(task.metrics, Guess) else task.metrics
+    metrics = task.metrics
+    if isinstance(metrics, Guess):
+        metrics = (ACCURACY,) if model["classes"] else (LOSS,)
     traits = replace(task.traits or Traits(), known=model["known"])
     task = replace(task, metrics=metrics, traits=traits)
     return task.with_model(partial(mark, marks=model["marks"], called=model["called"]))

@@ -144,7 +144,7 @@ class Member:
 
 
 def new_record(rank: int, name: str) -> SiteRecord:
-    """That of a site which has not joined; without a name, of an open place."""
+    """The record of a site that has not joined. Without a name, it stands for an open place."""
     return SiteRecord(
         rank=rank,
         name=name or f"place {rank + 1}",
@@ -215,7 +215,7 @@ class Hub:
 
     @property
     def offers(self) -> dict[Member, Offer]:
-        """Of the sites that have answered the survey, and wait for the job."""
+        """The offers of the sites that have answered the survey, and wait for the job."""
         return {member: offer for member, (_, offer) in self._offers.items()}
 
     def answer_offers(self) -> None:

@@ -77,7 +77,7 @@ class Keys:
         return invited(self.path)
 
     def address(self) -> Address | None:
-        """That of the last invitation, if there is one."""
+        """The server's address in the last invitation, if there is one."""
         file = self.path / "address.json"
         address: Address | None = read_json(file, Address) if file.exists() else None
         return address
@@ -124,7 +124,7 @@ class Keys:
         return context
 
     def _server(self) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
-        """Its key and its certificate, which are made at the first call."""
+        """The server's key and certificate, which are made at the first call."""
         if not self._own.exists():
             if self.names():
                 raise UserError(f"{self._own} is missing: restore it, or choose another folder with --keys")

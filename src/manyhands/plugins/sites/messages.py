@@ -109,7 +109,7 @@ class Ready(TypedDict):
 
 
 class Begin(TypedDict):
-    """Its tensor is the server's initial weights, if the site has others."""
+    """Starts the training at a site. It brings the server's initial weights, if the site has others."""
 
     sizes: list[Number]
     """the training samples of each site; 0 for those that have not joined"""
@@ -162,7 +162,7 @@ class Work(Order):
 
 
 class Evaluate(Order):
-    """Its tensor is the run's weights."""
+    """Evaluate the run's weights, which come with this order."""
 
     completed: Number
     connected: Whole
@@ -172,7 +172,7 @@ class Evaluate(Order):
 
 
 class Finish(Order):
-    """Its tensor is the final weights."""
+    """End the run. The final weights come with this order."""
 
 
 class Sent(TypedDict):
@@ -183,7 +183,7 @@ class Sent(TypedDict):
 
 
 class Done(TypedDict):
-    """Its tensors are those of the messages, and then the site's part in what it waits for."""
+    """The answer to `Work`. It brings the tensors of the messages, and then the site's part in what it waits for."""
 
     order: Number
     waits: Literal["message", "mean", "gather", "evaluation", "lost"]
@@ -213,7 +213,7 @@ class Scores(TypedDict):
 
 
 class Tested(TypedDict):
-    """Its tensor is the confusion matrix, if the site shares that."""
+    """The answer to `Evaluate`. It brings the confusion matrix, if the site shares that."""
 
     order: Number
     test: Scores | None

@@ -34,7 +34,7 @@ class Proxy:
 
 
 def proxy_for(host: str, port: int) -> Proxy | None:
-    """That of the environment or the system, if any. Raises UserError if it cannot be used."""
+    """The proxy that the environment or the system sets for a host, if any. Raises UserError if it cannot be used."""
     named = getproxies()
     kind = next((kind for kind in KINDS if named.get(kind)), None)
     if not kind or proxy_bypass(f"{host}:{port}") or _is_in_network(host, named.get("no", "")):

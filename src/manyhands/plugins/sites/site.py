@@ -282,7 +282,8 @@ class Site:
         answer, evaluation = accepted.worker.evaluate(order)
         specification, connected = accepted.runtime.experiment.specification, order.head["connected"]
         news = f"{format_size(self._bytes_sent)} sent{_in_words(evaluation)}"
-        news += f"; {connected} of {specification.size} sites connected" * (connected < specification.size)
+        if connected < specification.size:
+            news += f"; {connected} of {specification.size} sites connected"
         _tell(f"{specification.strategy.unit} {order.head['completed']}: {news}")
         return answer
 

@@ -183,9 +183,9 @@ class Runner:
     def _without(self, run: Specification, *, link: bool = False, compute: bool = False) -> Specification:
         """A copy of a simulated run in which communication (``link``) or computation takes no time."""
         cluster = run.cluster.require(Simulated)
-        scaled = DeviceProfile.load(cluster.profile).scaled(
-            compute=NOTHING if compute else 1.0, link=NOTHING if link else 1.0
-        )
+        compute_factor = NOTHING if compute else 1.0
+        link_factor = NOTHING if link else 1.0
+        scaled = DeviceProfile.load(cluster.profile).scaled(compute=compute_factor, link=link_factor)
         file = self._scratch / f"{'link' if link else 'compute'}.json"
         RunFolder(self._scratch).write_json(file.name, scaled.to_json())
         changed = replace(cluster, profile=str(file))
