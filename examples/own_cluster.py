@@ -14,14 +14,13 @@ from functools import partial
 
 from torch import Tensor
 
-from manyhands import Backend, Cluster, Node
+from manyhands import Backend, Cluster, Node, UserError
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.message import Message, Tensors
 from manyhands.tasks.sampler import Batch
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import Run, RunWriter
-from manyhands.utils.errors import UserError
 
 
 class Room:

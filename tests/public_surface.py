@@ -24,7 +24,7 @@ from typing import Any
 from manyhands.cli.main import COMMANDS, main
 
 FILE = Path(__file__).with_suffix(".txt")
-PACKAGES = ("manyhands", "manyhands.strategies", "manyhands.tasks.partition", "manyhands.tasks.acting")
+PACKAGES = ("manyhands", "manyhands.strategies", "manyhands.tasks.partition", "manyhands.plugins.rl")
 """all of their ``__all__`` is public"""
 WITH_MEMBERS = (
     *("Aggregation", "Asynchronous", "Compression", "Environment", "Federated", "Metric", "Node", "Partition"),

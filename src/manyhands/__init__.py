@@ -3,10 +3,10 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from manyhands._compat import names as _deprecated
+from manyhands._compat import names as _old_names
 
 __version__ = "0.2.0"
-_deprecated.install()
+_old_names.install()
 
 if TYPE_CHECKING:
     from manyhands import strategies as strategies
@@ -90,7 +90,7 @@ def __getattr__(name: str) -> Any:
     if name == "strategies":
         return importlib.import_module("manyhands.strategies")
     if name not in _HOMES:
-        raise AttributeError(f"module 'manyhands' has no attribute '{name}'")
+        return _old_names.submodule(__name__, name)
     return getattr(importlib.import_module(_HOMES[name]), name)
 
 

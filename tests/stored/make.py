@@ -22,10 +22,9 @@ from typing import Any
 from loopback import OWN_TASKS, SITES, joined
 
 import manyhands
-from manyhands import Sites, Specification, train
+from manyhands import Sites, Specification, UserError, train
 from manyhands.cli.main import main
 from manyhands.strategies import STRATEGIES, Scaffold
-from manyhands.utils.errors import UserError
 
 TASK = "mnist-mini/resnet18:depths=1,width=2,norm=group"
 BASE = {"task": TASK, "workers": 2, "samples": 32, "batch_size": 4, "epochs": 3}
@@ -44,6 +43,8 @@ SPECIAL: dict[str, dict[str, Any]] = {
     "fedavg+stacked": {"task": "mnist-mini/logistic", "cluster": {"name": "simulated", "executor": "stacked"}},
     "fedavg+noise": {"partition": "iid+noise:0.5"},
     "local-sgd+scaled": {"lr_scaling": "linear"},
+    "zero+stage3": {"strategy": {"stage": 3}, "optimizer": {"name": "adamw"}},
+    "zero+real": REAL | {"strategy": {"stage": 3}, "optimizer": {"name": "adamw"}},
 }
 OWN = {
     "dropout": "local-sgd",
@@ -53,13 +54,15 @@ OWN = {
     "constant_buffer": "local-sgd",
     "cumulative_norm": "fedavg",
     "surrogate": "local-sgd",
+    "in_stages": "pipeline",
+    "in_columns": "tensor-parallel",
 }
 """the strategy for each task of ``own_tasks.py``"""
 SPECIAL |= {
     f"own+{name}": {"task": f"{OWN_TASKS}:{name}", "samples": None, "strategy": {"name": strategy}}
     for name, strategy in OWN.items()
 }
-LARGE = ("impala", "ape-x", "dd-ppo", "pipeline", "tensor-parallel", "zero")
+LARGE = ("impala", "ape-x", "dd-ppo", "pipeline", "tensor-parallel")
 """strategies that need another task"""
 COMPLETE = ("gossip", "diloco", "fedavg+noise")
 """the whole runs that keep all their files"""

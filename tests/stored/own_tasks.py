@@ -109,6 +109,10 @@ def normalised() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(16, 4), nn.BatchNorm1d(4, momentum=None), nn.ReLU(), nn.Linear(4, 3))
 
 
+def two_layers() -> nn.Module:
+    return nn.Sequential(nn.Flatten(), nn.Linear(16, 4), nn.ReLU(), nn.Linear(4, 3))
+
+
 dropout = task_of(Convolutional, loss=nn.CrossEntropyLoss())
 bytes_by_literal = task_of(DividesByLiteral, pixels)
 bytes_by_name = task_of(DividesByName, pixels)
@@ -116,6 +120,8 @@ late_buffer = task_of(ShiftsLate)
 constant_buffer = task_of(Masked)
 cumulative_norm = task_of(normalised)
 surrogate = task_of(WithSurrogate)
+in_stages = task_of(two_layers)
+in_columns = task_of(two_layers)
 
 TRAIN, TEST = {"north": numbers(20, 2), "south": numbers(12, 3)}, {"north": numbers(8, 4), "south": numbers(8, 5)}
 server = Task(model=Dense)

@@ -5,9 +5,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
+from manyhands._compat.names.paths import real_path
 from manyhands._compat.names.warning import warn
 
 Change = Callable[[ModuleType], None]
@@ -18,6 +20,8 @@ ADVICE: dict[str, str] = {}
 """by old module, what to use if its home is no place to go"""
 NAMES: dict[str, dict[str, str]] = {}
 """for a module, old or not, the names that it had and the full path of each today"""
+SILENT: set[str] = set()
+"""the full paths of the names in `NAMES` that give no warning"""
 KEPT: dict[str, tuple[Any, str]] = {}
 """by their old path, functions without a successor of the same kind, and what to use instead"""
 CHANGES: dict[str, list[Change]] = {}
@@ -41,6 +45,12 @@ def renamed(module: str, **paths: str) -> None:
     if f"manyhands.{module}" not in NAMES:
         after_import(module)(_add_old_names)
     NAMES.setdefault(f"manyhands.{module}", {}).update({name: f"manyhands.{path}" for name, path in paths.items()})
+
+
+def relocated(module: str, **paths: str) -> None:
+    """Serve names that a module had, as `renamed` does, but without a warning."""
+    renamed(module, **paths)
+    SILENT.update(f"manyhands.{module}.{name}" for name in paths)
 
 
 def kept(module: str, function: Callable[..., Any], *, use: str) -> None:
@@ -78,6 +88,10 @@ class _Finder:
             is_package = any(other.startswith(f"{name}.") for other in HOMES)
             loader: Any = _OldModuleLoader()
             return ModuleSpec(name, loader, is_package=is_package)
+        if (home := real_path(name)) and (real := find_spec(home)):
+            is_package = real.submodule_search_locations is not None
+            loader = _AliasLoader(home)
+            return ModuleSpec(name, loader, is_package=is_package)
         if name in CHANGES and (spec := PathFinder.find_spec(name, path, target)):
             loader = _ChangingLoader(spec.loader)
             spec.loader = loader
@@ -114,6 +128,42 @@ class _OldModuleLoader:
         vars(module).update(__getattr__=partial(_look_up, name), __dir__=partial(_public_names, name))
 
 
+class _AliasLoader:
+    """Serves a module of today under another path.
+
+    A file is the same module under both. A package gets a stand-in, because its old submodules may be elsewhere.
+    """
+
+    def __init__(self, home: str) -> None:
+        self._home = home
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        home = import_module(self._home)
+        if hasattr(module, "__path__"):
+            vars(module).update(__getattr__=partial(_from_package, module.__name__, home), __dir__=home.__dir__)
+        else:
+            sys.modules[module.__name__] = home
+
+
+def _from_package(path: str, home: ModuleType, name: str) -> Any:
+    if name == "__all__":
+        return getattr(home, name, [public for public in vars(home) if not public.startswith("_")])
+    if not name.startswith("__") and hasattr(home, name):
+        return getattr(home, name)
+    return submodule(path, name)
+
+
+def submodule(package: str, name: str) -> ModuleType:
+    """The module that `paths.PATHS` has below a package; raises AttributeError if there is none."""
+    home = None if name.startswith("__") else real_path(f"{package}.{name}")
+    if not (home and find_spec(home)):
+        raise AttributeError(f"module '{package}' has no attribute '{name}'")
+    return import_module(f"{package}.{name}")
+
+
 def _allow_submodules(module: ModuleType) -> None:
     """Python looks only into packages, and one may have become a single file."""
     vars(module).setdefault("__path__", [])
@@ -125,7 +175,8 @@ def _add_old_names(module: ModuleType) -> None:
 
 def _look_up(module: str, name: str) -> Any:
     if path := NAMES.get(module, {}).get(name):
-        warn(f"{module}.{name}", path)
+        if f"{module}.{name}" not in SILENT:
+            warn(f"{module}.{name}", path)
         home, _, new = path.rpartition(".")
         return getattr(import_module(home), new)
     if (old := f"{module}.{name}") in KEPT:

@@ -3,7 +3,10 @@
 Internal modules are here too if they have a successor. Their names lead to today's objects, whatever these take now.
 """
 
-from manyhands._compat.names.imports import moved, renamed
+from functools import partial
+from types import ModuleType
+
+from manyhands._compat.names.imports import after_import, moved, relocated, renamed, submodule
 
 # ---- The first release: values
 
@@ -201,3 +204,14 @@ renamed(
     parse_network="studies.networks.parse_network",
 )
 renamed("studies.networks", add_networks="studies.retime.add_networks")
+
+# ---- The fourth release; `paths` has its modules
+
+relocated("lab", join="plugins.sites.joining.join", take_part="plugins.sites.joining.take_part")
+
+
+@after_import("clusters")
+@after_import("tasks")
+def _serve_submodules(package: ModuleType) -> None:
+    """Programs reach ``manyhands.tasks.acting`` without importing it."""
+    vars(package)["__getattr__"] = partial(submodule, package.__name__)
