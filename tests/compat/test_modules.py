@@ -28,7 +28,7 @@ print(*(one.__module__ for one in (Krum, Ring, RandomRegular, UniformSpread, man
 @pytest.mark.slow
 def test_every_form_of_import_works_and_warns_at_its_line() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
-    homes = "updates.aggregation strategies.topology strategies.graphs experiment.heterogeneity optim.optimizers"
+    homes = "updates.aggregation strategies.topology strategies.graphs trainer.heterogeneity optim.optimizers"
     assert done.stdout.replace("manyhands.", "").split() == homes.split()
     assert set(re.findall(r"^<string>:(\d+): DeprecationWarning", done.stderr, re.MULTILINE)) == set("456789")
     assert "manyhands.training.optimizer is deprecated in manyhands; use manyhands.optim.optimizers" in done.stderr

@@ -88,6 +88,8 @@ def store(case: str) -> None:
     if case != "fedavg+stacked":
         with suppress(KeyboardInterrupt):
             train(specification, out=Path(case, "stopped"), observer=stop)
+        for unfinished in Path(case, "stopped", "checkpoints").glob(".*"):  # real processes go on until they are ended
+            shutil.rmtree(unfinished)
 
 
 def store_sites() -> None:

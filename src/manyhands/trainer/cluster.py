@@ -8,6 +8,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self, TypeVar
 
+from manyhands._compat.names.values import EXECUTORS, current_executor
 from manyhands.trainer.heterogeneity import Even, Heterogeneity
 from manyhands.trainer.networks import network_options
 from manyhands.utils.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne
@@ -123,6 +124,8 @@ class Simulated(Cluster):
     default_workers = 8
 
     def __post_init__(self) -> None:
+        if isinstance(self.executor, str) and self.executor in EXECUTORS:
+            object.__setattr__(self, "executor", current_executor(self.executor))
         super().__post_init__()
         object.__setattr__(self, "slow", slow_nodes(self.slow))
         bytes_per_second(self.bandwidth)

@@ -6,11 +6,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands import lab
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch, TurnSampler
 from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.task import Task
+from manyhands.trainer.preparation import prepare
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 
@@ -26,7 +26,7 @@ class StartingPoint:
 
     def __init__(self, specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> None:
         self.specification = specification
-        self._experiment = lab.prepare(specification, task, data_dir)
+        self._experiment = prepare(specification, task, data_dir)
         self._runtime = Runtime(self._experiment)
         learner = self._runtime.make_learner()
         self._node = cache(self._runtime.make_nodes(learner))

@@ -131,7 +131,7 @@ class Trainer:
         ``prepared`` is the ``experiment`` without its overrides.
         """
         was_begun = run.folder.is_begun()
-        if not run.resume and not self._observer and not self._shows_bar:  # those get them as warnings of the record
+        if not run.resume and self._observer is None and not self._shows_bar:  # those find them in the record
             terminal.warn(experiment.task.notes)
         while True:
             try:
@@ -188,7 +188,7 @@ class Trainer:
 
     @property
     def _shows_bar(self) -> bool:
-        return not self._observer and not self._quiet and terminal.is_watched() and not launcher.is_launched()
+        return self._observer is None and not self._quiet and terminal.is_watched() and not launcher.is_launched()
 
     @contextmanager
     def _displayed(self, experiment: Experiment, *, can_resume: bool) -> Iterator[Observer | None]:
@@ -205,7 +205,7 @@ class Trainer:
                 strategy = experiment.specification.strategy
                 with terminal.bar(strategy.name, experiment.specification.total, f"{strategy.unit}s") as line:
                     yield RunBar(line, strategy.name, warns=True, summary=RunSummary())
-            elif self._observer or self._quiet:
+            elif self._observer is not None or self._quiet:
                 yield self._observer
             else:
                 yield SummaryCallback()

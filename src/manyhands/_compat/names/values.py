@@ -62,18 +62,10 @@ async def _mean(
     return await mean(vector, stream, all_reduce, all_gather)
 
 
-@after_import("trainer.cluster")
-def _take_old_executors(module: ModuleType) -> None:
-    initialise = module.Simulated.__init__
-
-    @wraps(initialise)
-    def init(self: Any, **options: Any) -> None:
-        if isinstance(old := options.get("executor"), str) and old in EXECUTORS:
-            warn(f"Simulated(executor='{old}')", f"executor='{EXECUTORS[old]}'")
-            options["executor"] = EXECUTORS[old]
-        initialise(self, **options)
-
-    module.Simulated.__init__ = init
+def current_executor(old: str) -> str:
+    """Today's name for one of `EXECUTORS`."""
+    warn(f"Simulated(executor='{old}')", f"executor='{EXECUTORS[old]}'")
+    return EXECUTORS[old]
 
 
 @after_import("clusters.processes.pool")

@@ -10,8 +10,8 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.fallback import Unsupported
 from manyhands.learner.loss import CrossEntropy
-from manyhands.plugins.zoo.models.simple import MaxPool2x2
 from manyhands.tasks.layers.dropout import Dropout
+from manyhands.tasks.layers.pooling import MaxPool2x2
 from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds

@@ -4,7 +4,7 @@ import torch.nn.functional as F
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.plugins.zoo.models.simple import MaxPool2x2
+from manyhands.tasks.layers.pooling import MaxPool2x2
 
 
 @pytest.mark.slow
