@@ -37,7 +37,7 @@ class Doctor:
 
 def run(argv: Sequence[str]) -> int:
     options = parse(Doctor, argv, "manyhands doctor", DESCRIPTION)
-    findings = profile_task(options.data_dir)
+    findings = examine(options.data_dir)
     if options.json:
         print(json.dumps(findings))
         return 0
@@ -55,7 +55,7 @@ def run(argv: Sequence[str]) -> int:
     return 0
 
 
-def profile_task(data_dir: Path | None) -> dict[str, Any]:
+def examine(data_dir: Path | None) -> dict[str, Any]:
     """All findings; each line of ``missing`` names one thing and says what to do."""
     import torch
 

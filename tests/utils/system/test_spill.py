@@ -75,7 +75,7 @@ def test_what_bytes_do_not_describe_stays_as_it_is(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems take the pages when they need them")
 def test_resting_frees_the_memory_and_keeps_the_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(spill, "_at_rest", 0)
+    monkeypatch.setattr(spill, "_after_release", 0)
     monkeypatch.setattr(spill, "BUSY", 0)
     held = Spill(tmp_path, room=0).hold(torch.zeros(2**22))
     held += 3
