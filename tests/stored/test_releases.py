@@ -31,7 +31,7 @@ from manyhands.utils.errors import UserError
 from stored.loopback import OWN_TASKS, SITES, joined, started
 from waiting import until
 
-FIRST, SECOND, THIRD = "a678b81", "b173861", "ac1191d"
+FIRST, SECOND, THIRD, FOURTH = "a678b81", "b173861", "ac1191d", "a73ddda8"
 ARCHIVES = {file.name.removesuffix(".tar.xz"): file for file in sorted(Path(__file__).parent.glob("*.tar.xz"))}
 WITH_SITES = [release for release in ARCHIVES if release not in (FIRST, SECOND)]
 CORRECTED = {
@@ -139,7 +139,7 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
     assert run.is_finished()
     warnings, correction = capsys.readouterr().err.splitlines(), CORRECTED.get((release, case))
-    if case == "own+surrogate":
+    if (release, case) == (THIRD, "own+surrogate"):
         assert "without its native kernels" in warnings.pop()
     assert [correction in line for line in warnings if correction] == [True] * bool(correction)
     assert len(warnings) == bool(correction)
@@ -317,7 +317,7 @@ def test_a_replay_knows_which_methods_were_corrected(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0), (THIRD, 0)])
+@pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0), (THIRD, 0), (FOURTH, 0)])
 def test_a_study_trains_only_the_corrected_runs_again(
     release: str, again: int, stored: Stored, capsys: pytest.CaptureFixture[str]
 ) -> None:
