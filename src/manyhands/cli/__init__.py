@@ -1,0 +1,1 @@
+"""The commands. Each has a dataclass of its options."""

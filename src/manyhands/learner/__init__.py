@@ -1,0 +1,1 @@
+"""One worker's computing: profiling, gradients, evaluation and model parallelism."""

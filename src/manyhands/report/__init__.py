@@ -1,0 +1,1 @@
+"""Pages, tables and pictures of run folders. Nothing here imports torch."""

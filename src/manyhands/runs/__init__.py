@@ -1,0 +1,1 @@
+"""The folder of a run: its formats, their migrations, and reading it without torch."""

@@ -1,0 +1,1 @@
+"""`Task`, and its data: sources, samplers and partitions."""
