@@ -123,7 +123,7 @@ def dry_run(specification: Specification, *, task: Task | None = None, data_dir:
 
 def outline(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Outline:
     """The experiment for a dry run, which knows how many samples each worker has, but not which ones."""
-    return prepare_as(Outline, specification, task, data_dir)
+    return prepare_as(Outline, specification, task, data_dir, is_dry_run=True)
 
 
 def check_arguments(specification: object, task: object) -> None:

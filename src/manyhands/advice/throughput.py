@@ -80,6 +80,7 @@ class ThroughputModel:
         if shares and (known := self._outlines.get(key)):
             similar = replace(known.specification, strategy=run.strategy, cluster=run.cluster)
             return known.inform(replace(known, specification=similar))
-        outline = replace(self._question.preparations.prepare_as(Outline, run), counts_activations=False)
+        outline = self._question.preparations.prepare_as(Outline, run, is_dry_run=True)
+        outline = replace(outline, counts_activations=False)
         self._outlines[key] = outline
         return outline

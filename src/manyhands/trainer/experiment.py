@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field, fields, replace
 from functools import cached_property, partial
 from math import ceil
-from typing import Any, ClassVar, Self
+from typing import Any, Self
 
 import numpy as np
 from torch import nn
@@ -44,9 +44,6 @@ class Experiment:
     """sets `ResumeOverrides.one_block`"""
     beginning: ResumeOverrides = field(default_factory=ResumeOverrides)
     """the overrides that `with_overrides` has applied"""
-
-    is_dry_run: ClassVar[bool] = False
-    """whether it only predicts times and bytes, so that its model and samples need no values"""
 
     def __post_init__(self, one_block: bool) -> None:
         if one_block:

@@ -1,6 +1,6 @@
 """From a specification and a task to an experiment: the data that it uses, its model, and the task's defaults."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -54,13 +54,18 @@ def prepare(specification: Specification, task: Task | None = None, data_dir: Pa
 
 
 def prepare_as(
-    kind: type[AnyExperiment],
+    kind: Callable[..., AnyExperiment],
     specification: Specification,
     task: Task | None,
     data_dir: Path | None,
+    *,
     trains: bool = True,
+    is_dry_run: bool = False,
 ) -> AnyExperiment:
-    """An experiment of some kind, after all checks. If it never ``trains``, its batches are not checked."""
+    """An experiment of some kind, after all checks.
+
+    If it never ``trains``, its batches are not checked. The model of a dry run needs no values.
+    """
     backend = backend_of(specification.cluster)
     if backend.starts_processes:
         check_processes(specification.nodes)
@@ -74,8 +79,8 @@ def prepare_as(
     equivalence_checks.check_own_update(specification, task)
     equivalence_checks.check_loss_mean(specification)
 
-    with paged(holds_shares(specification) and not kind.is_dry_run):
-        task = _profiled(model_factory_of(task), specification, predicts=kind.is_dry_run)
+    with paged(holds_shares(specification) and not is_dry_run):
+        task = _profiled(model_factory_of(task), specification, predicts=is_dry_run)
         experiment = _checked(kind, specification, task, trains)
     backend.check(experiment)
     if specification.device != "auto":
@@ -97,10 +102,10 @@ class Preparations:
         _check_memory(experiment)
         return experiment
 
-    def prepare_as(self, kind: type[AnyExperiment], run: Specification) -> AnyExperiment:
+    def prepare_as(self, kind: type[AnyExperiment], run: Specification, *, is_dry_run: bool = False) -> AnyExperiment:
         """An experiment of some kind, such as that of a dry run, for a task that this machine can train."""
         if holds_shares(run) or not self._task.has_data or self._task.acting:
-            return prepare_as(kind, run, self._task, None)
+            return prepare_as(kind, run, self._task, None, is_dry_run=is_dry_run)
         data = run.samples, run.test_samples, run.validation, run.partition.assigning.by_class
         key = (*data, run.batch_size, run.lora, run.pretrained, run.loss_mean)
         equivalence_checks.check_own_update(run, self._task)
@@ -123,7 +128,9 @@ def _profiled(factory: ModelFactory, specification: Specification, *, predicts: 
     return equivalence_checks.with_loss_weights(task) if specification.loss_mean == "global" else task
 
 
-def _checked(kind: type[AnyExperiment], specification: Specification, task: Task, trains: bool) -> AnyExperiment:
+def _checked(
+    kind: Callable[..., AnyExperiment], specification: Specification, task: Task, trains: bool
+) -> AnyExperiment:
     """The experiment of a profiled task."""
     specification = with_task_defaults(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))

@@ -61,8 +61,6 @@ class Outline(Experiment):
     in_hosts: bool = False
     """whether the racks of its cluster are from `manyhands.studies.networks.in_hosts`"""
 
-    is_dry_run = True
-
     @property
     def racks_are_machines(self) -> bool:
         return self.in_hosts

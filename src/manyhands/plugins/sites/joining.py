@@ -9,7 +9,6 @@ from manyhands.plugins.sites.site import Site
 from manyhands.plugins.sites.site_task import SiteTask
 from manyhands.plugins.sites.transport import Connect, require_libraries
 from manyhands.tasks.task import Task
-from manyhands.trainer.preparation import prepare_as
 from manyhands.utils.system.device import read_device
 
 
@@ -45,6 +44,5 @@ def take_part(
     """Take part in a run as the site of this name, over any transport. `join` describes the other arguments."""
     if options.device != "auto":
         read_device(options.device)
-    prepare = partial(prepare_as, data_dir=data_dir, trains=False)
-    site_task = SiteTask(name, task, prepare, part=options.part, data_dir=data_dir)
+    site_task = SiteTask(name, task, part=options.part, data_dir=data_dir)
     return Site(name, site_task, options.state or Path(f"{name}.site"), options).run(connect)

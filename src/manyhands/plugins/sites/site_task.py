@@ -15,21 +15,19 @@ from manyhands.tasks.registry import load_task
 from manyhands.tasks.schema import Schema
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.preparation import prepare_as
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.plugins.tabular.task import TableFiles
 
-Prepare = Callable[[Callable[..., Experiment], Specification, Task], Experiment]
-"""makes an experiment of some kind, after all checks"""
-
 
 class SiteTask:
     """Loads the data at once, so that a mistake shows before the site connects. For ``part``, see `SiteOptions`."""
 
-    def __init__(self, site: str, given: Task | str, prepare: Prepare, *, part: bool, data_dir: Path | None) -> None:
-        self._site, self._given, self._prepare, self._part, self._data_dir = site, given, prepare, part, data_dir
+    def __init__(self, site: str, given: Task | str, *, part: bool, data_dir: Path | None) -> None:
+        self._site, self._given, self._part, self._data_dir = site, given, part, data_dir
         self._task: Task | None = None
         self._opened: tuple[dict[str, str], TableFiles] | None = None
         if isinstance(given, str) and is_table(given) and not part:
@@ -87,8 +85,7 @@ class SiteTask:
         task, rank = self._for_job(job), job["rank"]
         if specification.augment and isinstance(self._given, str):
             task = replace(task, augmentation=load_task(self._given, self._data_dir, augment=True).augmentation)
-        experiment = self._prepare(
-            Experiment if self._part else partial(SitesExperiment, rank=rank), specification, task
-        )
+        kind: Callable[..., Experiment] = Experiment if self._part else partial(SitesExperiment, rank=rank)
+        experiment = prepare_as(kind, specification, task, self._data_dir, trains=False)
         named = with_names(experiment.task, task)
         return experiment if named is experiment.task else replace(experiment, task=named)  # a copy builds models again
