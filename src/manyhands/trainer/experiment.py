@@ -165,7 +165,7 @@ class Experiment:
         for rank, places in enumerate(split.train):
             if loader and len(places):
                 config = loader.sampler_config(places)
-                # A worker keeps its only batch if it is the run's batch size or many workers that make it too small.
+                # Keep a worker's only batch if it is short because of the run's batch size or its many workers.
                 keeps_only_batch = config.length < batch_size and (is_small or config.kept)
                 drops_last = spec.drop_last or (config.drops_last and not keeps_only_batch)
                 sampler_configs[rank] = replace(config, drops_last=drops_last, batch_size=batch_size)

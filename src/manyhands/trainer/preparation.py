@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -88,13 +88,19 @@ def prepare_as(
     return experiment
 
 
+class _ProfiledTask(NamedTuple):
+    task: Task
+    only_seed: int | None
+    """the seed for which its model was loaded; None if it works for all"""
+
+
 class Preparations:
     """Prepares many simulated runs of a task. They share its profile, which can take longer than a short run."""
 
     def __init__(self, task: Task) -> None:
         self._task = task
-        self._known: dict[tuple[object, ...], tuple[Task, int | None]] = {}
-        """each profiled task, and its seed if it works only for one"""
+        self._known: dict[tuple[object, ...], _ProfiledTask] = {}
+        """by the options on which a profile depends"""
 
     def prepare(self, specification: Specification) -> Experiment:
         """The experiment of one run. Raises UserError if the specification is impossible."""
@@ -110,11 +116,11 @@ class Preparations:
         key = (*data, run.batch_size, run.lora, run.pretrained, run.loss_mean)
         equivalence_checks.check_own_update(run, self._task)
         equivalence_checks.check_loss_mean(run)
-        if key not in self._known or self._known[key][1] not in (None, run.seed):
+        if key not in self._known or self._known[key].only_seed not in (None, run.seed):
             factory = model_factory_of(_with_data(self._task, run))
             only_seed = run.seed if factory.loads else None
-            self._known[key] = _profiled(factory, run, predicts=False), only_seed
-        experiment = _checked(kind, run, self._known[key][0], trains=True)
+            self._known[key] = _ProfiledTask(_profiled(factory, run, predicts=False), only_seed)
+        experiment = _checked(kind, run, self._known[key].task, trains=True)
         backend_of(run.cluster).check(experiment)
         return experiment
 

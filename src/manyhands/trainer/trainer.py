@@ -96,32 +96,32 @@ class Trainer:
         with (
             self._displayed(experiment, can_resume=repeated is None) as observer,
             folder.locked(),
-            backend.opened(experiment, folder) as experiment,
+            backend.opened(experiment, folder) as prepared,
         ):
-            stage, restored = self._open(folder, experiment)
+            stage, experiment = self._open(folder, prepared)
             if stage == "finished":
-                backend.dismiss(restored)
+                backend.dismiss(experiment)
             else:
                 run = Run(folder, observer, resume=stage == "stopped", repeated=repeated)
-                self._train(backend, run, restored, experiment)
+                self._train(backend, run, experiment, prepared)
         return RunPath(folder.path)
 
     # ---- 2. open the folder
 
-    def _open(self, folder: RunFolder, experiment: Experiment) -> tuple[Stage, Experiment]:
-        """How far the run in the locked folder is, and the experiment with which it goes on.
+    def _open(self, folder: RunFolder, prepared: Experiment) -> tuple[Stage, Experiment]:
+        """How far the run in the locked folder is, and the experiment with the overrides that it needs to go on.
 
         Raises UserError, and changes nothing, if the run has made progress but cannot go on.
         """
         if not (folder.is_begun() and (folder.is_finished() or folder.has_progress())):
-            return "new", experiment
+            return "new", prepared
 
         legacy = Legacy(folder.read_run())
-        restored = legacy.restore(experiment)
-        stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, restored)
-        if correction := legacy.correction(fingerprint_of(experiment)):
+        experiment = legacy.restore(prepared)
+        stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, experiment)
+        if correction := legacy.correction(fingerprint_of(prepared)):
             _warn_of_correction(folder, stage, correction)
-        return stage, restored
+        return stage, experiment
 
     # ---- 3. train
 

@@ -19,8 +19,6 @@ from manyhands.strategies import STRATEGIES
 from manyhands.tasks.partition import Partition
 from manyhands.utils.errors import UserError
 
-pytestmark = pytest.mark.slow
-
 
 def supported() -> list[str]:
     names = []
@@ -58,6 +56,7 @@ def test_these_strategies_are_supported() -> None:
     assert set(supported()) == federated | averaging | {"parameter-server"}
 
 
+@pytest.mark.fast_cases("fedavg")
 @pytest.mark.parametrize("strategy", [*SYNCHRONOUS, *VARIANTS])
 def test_synchronous_strategies(strategy: str, tmp_path: Path) -> None:
     specification = specified(strategy, 2)
@@ -68,6 +67,7 @@ def test_synchronous_strategies(strategy: str, tmp_path: Path) -> None:
         assert RunFolder(real).read_last_row()["bytes"] == RunFolder(simulated).read_last_row()["bytes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy", ["fedbuff", "fedasync", "parameter-server:consistency=async", "parameter-server", "diloco"]
 )
@@ -77,6 +77,7 @@ def test_a_replay_has_the_same_weights(strategy: str, tmp_path: Path) -> None:
     assert weights(lab.replay(real, task=shuffled, out=tmp_path / "again")) == weights(real)
 
 
+@pytest.mark.slow
 def test_a_replay_needs_the_data_of_the_sites(tmp_path: Path) -> None:
     real = Federation(tmp_path).train(specified("fedavg", 1))
     with pytest.raises(UserError, match="a replay needs the data of all sites"):
@@ -115,6 +116,7 @@ TASKS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", TASKS)
 def test_tasks_and_options(case: str, tmp_path: Path) -> None:
     strategy, changes, options = TASKS[case]
@@ -123,6 +125,7 @@ def test_tasks_and_options(case: str, tmp_path: Path) -> None:
     assert_same_run(Federation(tmp_path).train(specification, partial(own, **changes)), simulated)
 
 
+@pytest.mark.slow
 def test_validation_at_the_sites_steers_the_run(tmp_path: Path) -> None:
     changes = {**ADAM, "scheduler": plateau, "scheduler_interval": "epoch"}
     specification = specified("fedavg", 4, keep="best")
@@ -132,6 +135,7 @@ def test_validation_at_the_sites_steers_the_run(tmp_path: Path) -> None:
     assert RunFolder(real).read_run()["kept"] == RunFolder(simulated).read_run()["kept"]
 
 
+@pytest.mark.slow
 def test_sites_take_their_parts_of_one_dataset(tmp_path: Path) -> None:
     specification = specified("fedavg", partition=Partition.family.parse("dirichlet:5"), samples=20, batch_size=20)
     simulated = lab.train(specification, task=own("north"), out=tmp_path / "simulated")
@@ -140,11 +144,13 @@ def test_sites_take_their_parts_of_one_dataset(tmp_path: Path) -> None:
     assert weights(lab.replay(real, task=own("north"), out=tmp_path / "again")) == weights(real)
 
 
+@pytest.mark.slow
 def test_a_site_takes_the_client_with_its_name(tmp_path: Path) -> None:
     simulated = lab.train(specified("fedavg"), task=everything(), out=tmp_path / "simulated")
     assert_same_run(Federation(tmp_path).train(specified("fedavg"), lambda name: everything()), simulated)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["ditto", "local-sgd"])
 def test_all_begin_with_the_weights_of_the_server(strategy: str, tmp_path: Path) -> None:
     models = {name: network() for name in NAMES}  # the server has that of the first site
@@ -158,6 +164,7 @@ def squared(outputs: Tensor, targets: Tensor) -> Tensor:
     return outputs.square().sum(1)
 
 
+@pytest.mark.slow
 def test_own_metrics_are_means_over_all_samples(tmp_path: Path) -> None:
     metrics = [Metric(name="size", of=squared, finish=lambda mean: mean**0.5, higher_is_better=False)]
     simulated = lab.train(specified("fedavg", 1), task=everything(metrics=metrics), out=tmp_path / "simulated")
@@ -166,6 +173,7 @@ def test_own_metrics_are_means_over_all_samples(tmp_path: Path) -> None:
     assert found == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_each_site_gets_the_final_model_with_its_own_layers(tmp_path: Path) -> None:
     real = Federation(tmp_path).train(specified("fedper"))
     north, south = (weights(next((tmp_path / name).iterdir())) for name in ("north", "south"))
