@@ -95,7 +95,7 @@ def test_a_block_that_declares_its_branch_is_split() -> None:
         def forward(self, x: Tensor) -> Tensor:
             return x + self.gated(self.before(x))
 
-        def residual_branch(self) -> ResidualBranch:
+        def tensor_parallel_branch(self) -> ResidualBranch:
             return ResidualBranch(self.before, self.gated)
 
     block, x = Block(), torch.randn(3, 8)
@@ -128,3 +128,9 @@ def test_shares_refuse_a_token_that_no_worker_has(token: int) -> None:
         predict(token)
     with pytest.raises(IndexError):
         EmbeddingShare(torch.ones(5, 8), 0, 2)(torch.tensor([[token]]))
+
+
+@pytest.mark.parametrize("name", ["residual_blocks", "residual_branch", "blocks", "branch"])
+def test_a_block_with_the_usual_names_of_a_resnet_stays_whole(name: str) -> None:
+    block = type("Block", (nn.Identity,), {name: lambda self, count: []})()
+    assert not can_split(block)

@@ -178,7 +178,7 @@ class Evaluator:
             )
 
         jobs = [partial(evaluate, rank=rank) for rank in tested]
-        # MetricStates take one client after the other.
+        # Metric states take one client after the other.
         found = [compute([job])[0] for job in jobs] if whole_metrics(task) else compute(jobs)
         by_client = ByClient.gather(dict(zip(tested, found, strict=True)), len(places))
         return replace(Evaluation.merge(found).finished(metric_states), by_client=by_client)

@@ -1,4 +1,4 @@
-"""The fingerprint of a run: digests of its code, its data and its model. ``run.json`` has it under ``source``.
+"""The fingerprint of a run: digests of its code, its data and its model.
 
 ``run.json`` has this under ``source``, so that a run is known by its content. Of your own files, only the code counts
 that a strategy, an optimizer, a model or another part of the run uses, there or in other files that it imports.

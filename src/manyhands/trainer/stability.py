@@ -65,7 +65,7 @@ def warnings(runtime: "Runtime") -> list[str]:
     The curvature is estimated only where it is needed: for SGD without clipping, if gradients are old, or if the
     learning rate is scaled up without a warm-up. The lines of `equivalence_checks.warnings` follow.
     """
-    from manyhands.trainer import equivalence_checks as equivalence_checks  # with torch
+    from manyhands.trainer import equivalence_checks  # with torch
     from manyhands.utils.system import paging
 
     experiment = runtime.experiment

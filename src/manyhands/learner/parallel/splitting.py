@@ -95,16 +95,16 @@ def divides_positions(blocks: Sequence[nn.Module]) -> bool:
     for block in blocks[blocks.index(embedding) + 1 : -1]:
         if not (_is_stack(block) and can_split(block)):
             return False
-        norms += [part.residual_branch().norm for part in block.residual_blocks()]
+        norms += [part.tensor_parallel_branch().norm for part in block.tensor_parallel_blocks()]
     return all(_is_plain(norm, nn.RMSNorm) or _is_plain(norm, nn.LayerNorm) for norm in norms)
 
 
 def can_split(block: object) -> bool:
     """Whether a block has shares that compute what it does."""
     if _is_stack(block):
-        return all(_is_residual(part) and can_split(part) for part in block.residual_blocks())
+        return all(_is_residual(part) and can_split(part) for part in block.tensor_parallel_blocks())
     if _is_residual(block):
-        return _has_shares(block.residual_branch().inner)
+        return _has_shares(block.tensor_parallel_branch().inner)
     return _has_shares(block)
 
 
@@ -161,7 +161,7 @@ class Splitting:
         match left[:3]:
             case [block, *_] if _is_stack(block) and can_split(block):
                 del left[0]
-                first, *others = (_split_residual(part, place, ways) for part in block.residual_blocks())
+                first, *others = (_split_residual(part, place, ways) for part in block.tensor_parallel_blocks())
                 return [first, *(layer._replace(follows=True) for layer in others)]
             case [block, *_] if _is_residual(block) and can_split(block):
                 del left[0]
@@ -187,17 +187,17 @@ class Splitting:
 
 
 def _split_residual(block: ResidualBlock, place: int, ways: int) -> Layer:
-    norm, inner = block.residual_branch()
+    norm, inner = block.tensor_parallel_branch()
     assert isinstance(inner, Shareable)
     return Layer(norm, inner.share(place, ways), adds=True)
 
 
 def _is_residual(block: object) -> TypeGuard[ResidualBlock]:
-    return _is_as_declared(block, "residual_branch")
+    return _is_as_declared(block, "tensor_parallel_branch")
 
 
 def _is_stack(block: object) -> TypeGuard[ResidualStack]:
-    return _is_as_declared(block, "residual_blocks")
+    return _is_as_declared(block, "tensor_parallel_blocks")
 
 
 def _is_as_declared(layer: object, method: str) -> bool:

@@ -2,7 +2,8 @@
 
 A layer needs no base class for this, only the method of the protocol. A method describes the forward pass of the class
 that defines it. So a layer with hooks is not split, and neither is a subclass of a built-in layer with another forward
-pass. `manyhands.learner.parallel.splitting` does the splitting.
+pass. `manyhands.learner.parallel.splitting` does the splitting. The methods' names are long so that no model has
+them by chance.
 """
 
 from collections.abc import Sequence
@@ -29,14 +30,14 @@ class ResidualBranch(NamedTuple):
 class ResidualBlock(Protocol):
     """A module that computes x + inner(norm(x)). Workers can split it if the inner layer is `Shareable`."""
 
-    def residual_branch(self) -> ResidualBranch:
+    def tensor_parallel_branch(self) -> ResidualBranch:
         """The norm, which each worker computes in full, and the inner layer."""
 
 
 class ResidualStack(Protocol):
     """A module that only calls residual blocks, such as a transformer layer. Workers split these one by one."""
 
-    def residual_blocks(self) -> Sequence[ResidualBlock]:
+    def tensor_parallel_blocks(self) -> Sequence[ResidualBlock]:
         """The blocks, in the order of their calls."""
 
 

@@ -110,7 +110,7 @@ class TransformerLayer(nn.Module):
         changed: Tensor = self.dense(self.attention(vectors))
         return changed
 
-    def residual_blocks(self) -> tuple[Residual, Residual]:
+    def tensor_parallel_blocks(self) -> tuple[Residual, Residual]:
         """The two halves of the layer. Workers split one after the other."""
         return self.attention, self.dense
 

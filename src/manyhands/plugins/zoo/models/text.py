@@ -42,7 +42,7 @@ class Residual(nn.Module):
         change: Tensor = self.inner(self.norm(x))
         return x + change
 
-    def residual_branch(self) -> ResidualBranch:
+    def tensor_parallel_branch(self) -> ResidualBranch:
         """The layers that compute what is added to the input. Workers can split the inner one."""
         return ResidualBranch(self.norm, self.inner)
 
