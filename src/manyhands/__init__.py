@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from manyhands.tasks.task import Metric as Metric
     from manyhands.tasks.task import Task as Task
     from manyhands.trainer.backend import Backend as Backend
+    from manyhands.trainer.callback import Callback as Callback
     from manyhands.trainer.cluster import Cluster as Cluster
     from manyhands.trainer.cluster import Processes as Processes
     from manyhands.trainer.cluster import Simulated as Simulated
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 _HOMES = {
     "Advice": "manyhands.advice.folder",
     "Backend": "manyhands.trainer.backend",
+    "Callback": "manyhands.trainer.callback",
     "Cluster": "manyhands.trainer.cluster",
     "DistributedRun": "manyhands.own_loop.run",
     "Environment": "manyhands.plugins.rl.environments",

@@ -46,9 +46,10 @@ def train(
     weights. The default for ``out`` is a new folder in ``runs/``.
 
     ``task`` replaces the task that the specification names. Runs on processes use those of the ``pool``, if there is
-    one, instead of new ones. The run says what it has understood, and shows its progress in a terminal or a notebook,
-    unless it is ``quiet`` or has an ``observer``. ``quiet`` hides no warnings. ``fleet`` is a deprecated name for
-    ``pool``.
+    one, instead of new ones; ``fleet`` is a deprecated name for it.
+
+    The ``observer`` is a `Callback`, or a function that gets each new row of the history. Without one, the run prints
+    a summary and shows its progress, unless it is ``quiet``. ``quiet`` hides no warnings.
 
     Raises UserError before anything is written if the specification is impossible, or if ``out`` has anything else. If
     the run has to stop early, it raises RunError, and the folder says why.
@@ -102,9 +103,9 @@ def replay(
     data of all sites: one dataset for each, by name, or the one of which they took their parts. ``quiet`` is as in
     `train`.
     """
-    replayed = Replay.prepare(RunFolder(Path(folder)), task, Path(data_dir) if data_dir else None, trust=trust)
     if out and RunFolder(Path(out)).is_begun():
         raise UserError(f"{out} has a run already: choose another --out")
+    replayed = Replay.prepare(RunFolder(Path(folder)), task, Path(data_dir) if data_dir else None, trust=trust)
     trainer = Trainer(out, backend=SimulatedBackend(replayed.orders), observer=observer, quiet=quiet)
     path = trainer.run(replayed.experiment, repeated=replayed.completed)
     replayed.note_origin(RunFolder(path))

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from manyhands import Specification
 from manyhands._compat.revisions import REVISIONS
-from manyhands.learner.parallel.splitting import Splitting, divides_positions, ends_of
+from manyhands.learner.parallel.splitting import Splitting, can_split, divides_positions, ends_of
 from manyhands.plugins.zoo.models.llama import Gated, TransformerLayer, llama
 from manyhands.plugins.zoo.models.text import Residual, gpt
 from manyhands.strategies.tensor_parallel import TensorParallel

@@ -11,8 +11,7 @@ import torch
 from torch import nn
 
 import manyhands
-from manyhands import Processes, Simulated, Specification, Task, UserError, lab
-from manyhands.trainer.callback import Callback
+from manyhands import Callback, Processes, Simulated, Specification, Task, UserError, lab
 
 SAMPLES = torch.linspace(-1, 1, 256).view(64, 4), torch.arange(64) % 2
 TASK = Task(model=lambda: nn.Linear(4, 2), train=SAMPLES, test=SAMPLES)
@@ -66,6 +65,16 @@ def test_a_callback_hears_that_a_run_resumes_and_nothing_of_a_finished_one(tmp_p
     lab.resume(tmp_path, task=TASK, observer=finished)
     assert resumed.seen == [("start", "running", True), ("train", "cpu"), 2]
     assert finished.seen == []
+
+
+def test_a_callback_that_fails_at_the_start_does_not_leave_the_run_running(tmp_path):
+    class Failing(Callback):
+        def on_start(self, record, *, resumed):
+            raise ConnectionError("no tracker")
+
+    with pytest.raises(ConnectionError):
+        lab.train(specify(), task=TASK, out=tmp_path, observer=Failing())
+    assert manyhands.RunView.read(tmp_path).status == "failed"
 
 
 def test_an_object_that_is_no_callback_gets_the_events_for_which_it_has_methods(tmp_path, early):

@@ -5,19 +5,13 @@ from dataclasses import replace
 from typing import Any
 
 from manyhands.tasks.names import is_table
-from manyhands.tasks.schema import Schema
+from manyhands.tasks.schema import stored_schema
 from manyhands.tasks.task import Samples, Task
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.terminal import warn
 
 _FROM_A_TABLE = ("model", "schema", "encoding", "classes", "train", "test", "groups", "test_groups")
-
-
-def stored_schema(record: Json) -> Schema | None:
-    """The schema in a ``run.json``; None if the run has no table, or is of a release without schemas."""
-    stored = record.get("understood", {}).get("schema")
-    return Schema.from_json(stored) if stored else None
 
 
 def stored_table(record: Json, name: str) -> Task | None:

@@ -221,3 +221,9 @@ def _record(column: Column, is_target: bool = False) -> Json:
     if column.categories:
         return record | {"classes" if is_target else "categories": list(column.categories)}
     return record | ({} if is_target else {"fill": column.fill}) | {"mean": column.mean, "std": column.std}
+
+
+def stored_schema(record: Json) -> Schema | None:
+    """The schema in a ``run.json``; None if the run has no table, or is of a release without schemas."""
+    stored = record.get("understood", {}).get("schema")
+    return Schema.from_json(stored) if stored else None

@@ -32,7 +32,7 @@ class Backend(ABC):
     begins_again: ClassVar[bool] = False
     """whether it can `run` a second time, from the start, after a `LateChange`"""
 
-    def prepare(self, specification: Specification, task: Task | None) -> Experiment | None:
+    def experiment_without_data(self, specification: Specification, task: Task | None) -> Experiment | None:
         """The checked experiment, for a cluster whose data are elsewhere. With None, this process loads the data."""
         return None
 

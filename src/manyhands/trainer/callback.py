@@ -23,9 +23,9 @@ class RunProgress(NamedTuple):
 
 
 class Callback:
-    """Watches a run. Override the methods that you need; a run calls them in their order here.
+    """Watches a run: give it to `manyhands.train` as the ``observer``, and override the methods that you need.
 
-    An exception in one of them stops the run, which can then be resumed from its last checkpoint.
+    An exception in one of them stops the run, which you can then resume from its last checkpoint.
     """
 
     def on_start(self, record: Json, *, resumed: bool) -> None:
@@ -38,13 +38,13 @@ class Callback:
         """
 
     def on_early_evaluation(self, row: Row) -> None:
-        """The model was evaluated within an epoch. ``row`` is the new row of ``early.jsonl``."""
+        """A simulation has evaluated the model within an epoch. ``row`` is the new row of ``early.jsonl``."""
 
     def on_evaluation(self, row: Row) -> None:
         """The model was evaluated after an epoch or round. ``row`` is the new row of the history."""
 
-    def on_warning(self, warning: str) -> None:
-        """The run goes on after a mishap, such as a killed process."""
+    def on_restart(self, record: Json, warning: str) -> None:
+        """A process of the run was killed, and all go on from the last checkpoint. ``warning`` says so in a line."""
 
     def __call__(self, row: Row) -> None:
         self.on_evaluation(row)
@@ -66,18 +66,21 @@ class _FunctionCallback(Callback):
         self._function = function
 
     def on_start(self, record: Json, *, resumed: bool) -> None:
-        if start := getattr(self._function, "start", None):
-            start(record, resumed=resumed)
+        self._call("start", record, resumed=resumed)
 
     def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
-        if brief := getattr(self._function, "brief", None):
-            brief(record)
-        if follow := getattr(self._function, "follow", None):
-            follow(progress)
+        self._call("brief", record)
+        self._call("follow", progress)
 
     def on_early_evaluation(self, row: Row) -> None:
-        if within_epoch := getattr(self._function, "within_epoch", None):
-            within_epoch(row)
+        self._call("within_epoch", row)
 
     def on_evaluation(self, row: Row) -> None:
         self._function(row)
+
+    def on_restart(self, record: Json, warning: str) -> None:
+        self._call("start", record | {"warnings": [warning]}, resumed=False)
+
+    def _call(self, name: str, *arguments: object, **options: object) -> None:
+        if callable(method := getattr(self._function, name, None)):
+            method(*arguments, **options)

@@ -36,7 +36,8 @@ class RunBar(Callback):
             self._line.move(total=epochs)  # the default for a table depends on its rows
         if not resumed:
             for warning in record["warnings"]:
-                self.on_warning(warning)
+                self._warn(warning)
+        self._line.follow(lambda: nan)  # the bar idles while the nodes start
 
     def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
         def gauge() -> float:
@@ -57,7 +58,10 @@ class RunBar(Callback):
             state = f"test {metric.name} {score:{form}}"
         self._line.move(row["completed"], state=state)
 
-    def on_warning(self, warning: str) -> None:
+    def on_restart(self, record: Json, warning: str) -> None:
+        self._warn(warning)
+
+    def _warn(self, warning: str) -> None:
         self.warned = True
         if self._warns:
             terminal.warn([f"{self._label}: {warning}"])

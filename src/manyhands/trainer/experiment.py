@@ -1,7 +1,7 @@
 """A specification with its task: all that follows from them, and is the same in every process and on any hardware."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, InitVar, dataclass, field, fields, replace
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property, partial
 from math import ceil
 from typing import Any, Self
@@ -40,14 +40,10 @@ class Experiment:
     _: KW_ONLY
     membership: Mapping[str, Any] = field(default_factory=dict)
     """who has crashed so far, see `Membership.state`"""
-    one_block: InitVar[bool] = False
-    """sets `ResumeOverrides.one_block`"""
+    one_block: bool = False
+    """the same as `ResumeOverrides.one_block`, for programs that give it here"""
     beginning: ResumeOverrides = field(default_factory=ResumeOverrides)
     """the overrides that `with_overrides` has applied"""
-
-    def __post_init__(self, one_block: bool) -> None:
-        if one_block:
-            object.__setattr__(self, "beginning", replace(self.beginning, one_block=True))
 
     def __getstate__(self) -> dict[str, Any]:
         """Another process finds out the rest by itself."""
@@ -72,7 +68,8 @@ class Experiment:
 
     @cached_property
     def architecture(self) -> Architecture:
-        return Architecture(self.task, self.loss, self.beginning.one_block, pages=holds_shares(self.specification))
+        one_block = self.one_block or self.beginning.one_block
+        return Architecture(self.task, self.loss, one_block, pages=holds_shares(self.specification))
 
     @cached_property
     def placement(self) -> Placement:

@@ -46,7 +46,7 @@ TABLE_DEFAULTS = "manyhands.plugins.tabular.defaults:with_table_defaults"
 
 def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
     """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
-    experiment = backend_of(specification.cluster).prepare(specification, task)
+    experiment = backend_of(specification.cluster).experiment_without_data(specification, task)
     if experiment is None:
         experiment = prepare_as(Experiment, specification, task, data_dir)
     _check_memory(experiment)

@@ -40,8 +40,9 @@ class Trainer:
        which evaluates the model, writes a checkpoint, and saves the results after the last one.
     4. It finishes the run: ``run.json`` says how it has ended, also after an error or an interrupt.
 
-    ``out`` is the folder of the run; the default is a new one in ``runs/``. ``backend`` replaces that of the
-    specification's cluster. Without an ``observer``, the run shows its summary and progress, unless it is ``quiet``.
+    ``out`` is the folder of the run; the default is a new one in ``runs/``. A ``backend`` trains in place of
+    the usual one of the cluster, which still checks the run. Without an ``observer``, the run shows its summary and
+    progress, unless it is ``quiet``.
     """
 
     def __init__(
@@ -78,9 +79,10 @@ class Trainer:
             task = Legacy(folder.read_run()).restore_task(specification, task, data_dir)
         experiment = prepare(specification, task, data_dir)
         if folder and folder.is_begun():
+            legacy = Legacy(folder.read_run())  # another command may have begun the run meanwhile
             if not is_stored:
-                _check_options(folder, experiment)
-            _check_fingerprint(folder, experiment)
+                _check_options(folder, legacy, experiment)
+            _check_fingerprint(folder, legacy, experiment)
         return experiment
 
     def run(self, experiment: Experiment, *, repeated: int | None = None) -> RunPath:
@@ -137,6 +139,7 @@ class Trainer:
             try:
                 runtime = self._start(backend, run, experiment, prepared)
                 with self._finishing(run.folder, keeps_folder=was_begun), runtime.hardware.in_use():
+                    run.callback.on_start(run.folder.read_run(), resumed=run.resume)
                     backend.run(runtime, run)
                 return
             except LateChange as change:
@@ -147,7 +150,7 @@ class Trainer:
                 run.folder.forget_checkpoints()
 
     def _start(self, backend: Backend, run: Run, experiment: Experiment, prepared: Experiment) -> Runtime:
-        """Choose the hardware, write ``run.json``, and tell the callback."""
+        """Choose the hardware, and write ``run.json``."""
         folder = run.folder
         if run.resume:
             record = folder.read_run()
@@ -162,7 +165,6 @@ class Trainer:
         else:
             record = describe_run(runtime, fingerprint_of(prepared), backend_entries, folder.path)
             folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
-        run.callback.on_start(folder.read_run(), resumed=run.resume)
         return runtime
 
     # ---- 4. finish
@@ -211,22 +213,22 @@ class Trainer:
                 yield SummaryCallback()
 
 
-def _check_options(folder: RunFolder, experiment: Experiment) -> None:
+def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
     """Raise UserError if the run in the folder has other options."""
-    record, wanted = folder.read_run(), experiment.specification.to_json()
-    require_task(record, folder.path)
-    if changed := changed_options(Legacy(record).options(wanted), wanted):
+    require_task(legacy.record, folder.path)
+    wanted = experiment.specification.to_json()
+    if changed := changed_options(legacy.options(wanted), wanted):
         advice = "choose another --out"
         if not folder.is_finished():
             advice += f", or continue that run with --resume {folder.path}"
         raise UserError(f"{folder.path} has a run with other options ({', '.join(changed[:3])}): {advice}")
 
 
-def _check_fingerprint(folder: RunFolder, experiment: Experiment) -> None:
+def _check_fingerprint(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
     """Raise UserError if the run in the folder has begun with other data, or with other code of the user."""
     experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
     today = fingerprint_of(experiment)
-    stored = Legacy(folder.read_run()).fingerprint(today, experiment.task)
+    stored = legacy.fingerprint(today, experiment.task)
     if stored and (changes := own_changes(stored, today)):
         raise UserError(f"{folder.path} cannot continue, because {changes}: start again with --from {folder.path}")
 

@@ -144,6 +144,7 @@ class _AliasLoader:
         home = import_module(self._home)
         if hasattr(module, "__path__"):
             vars(module).update(__getattr__=partial(_from_package, module.__name__, home), __dir__=home.__dir__)
+            module.__file__, module.__doc__ = home.__file__, home.__doc__
         else:
             sys.modules[module.__name__] = home
 

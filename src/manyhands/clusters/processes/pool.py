@@ -176,7 +176,7 @@ class ProcessPool:
                 before = newest
                 warning = f"{str(error).removesuffix(STOPPED)}; all go on from the last checkpoint"
                 folder.update_run(warnings=[*folder.read_run().get("warnings", []), warning], resumed=True)
-                callback.on_warning(warning)
+                callback.on_restart(folder.read_run(), warning)
             else:
                 if (stopped := next(filter(None, results), None)) is None:
                     return

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands._compat.stored_tables import stored_schema, stored_table
+from manyhands._compat.stored_tables import stored_table
 from manyhands.learner.evaluation import Evaluation, evaluate
 from manyhands.learner.inspection.model_factory import build
 from manyhands.learner.precision import FP32
@@ -26,7 +26,7 @@ from manyhands.runs.model_description import ModelDescription, describe, read_de
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.registry import outline_task
-from manyhands.tasks.schema import Schema
+from manyhands.tasks.schema import Schema, stored_schema
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Samples, Task
 from manyhands.tasks.transformers_library import library

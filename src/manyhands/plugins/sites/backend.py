@@ -7,7 +7,6 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
-from manyhands._compat.stored_tables import stored_schema
 from manyhands.plugins.sites import agreement, checks, comparison, delivery
 from manyhands.plugins.sites.experiments import SitesExperiment, as_tried
 from manyhands.plugins.sites.hub import Hub, Member, new_record
@@ -20,6 +19,7 @@ from manyhands.runs.folder import SITES, RunFolder
 from manyhands.runs.format import SitesModelRecord, SitesRecord, timestamp
 from manyhands.runs.migrations import stamped
 from manyhands.tasks.names import is_table
+from manyhands.tasks.schema import stored_schema
 from manyhands.tasks.task import Task
 from manyhands.trainer.backend import Backend
 from manyhands.trainer.cluster import Sites
@@ -57,7 +57,7 @@ class SitesBackend(Backend):
         """what it adds to the terms; None until the sites have agreed on a schema"""
         self._server: Server | None = None
 
-    def prepare(self, specification: Specification, task: Task | None) -> Experiment:
+    def experiment_without_data(self, specification: Specification, task: Task | None) -> Experiment:
         return server_experiment(specification, task)
 
     def check(self, experiment: Experiment) -> None:

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from manyhands._compat.stored_tables import stored_schema
 from manyhands.learner.inspection.model_factory import build, model_factory_of
 from manyhands.learner.torch_optimizer import base_lr, optimizer_for
 from manyhands.plugins.sites.checks import check_specification
@@ -14,7 +13,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.tasks.names import HUB, NO_TABLE, is_table, parse_name
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.registry import outline_task
-from manyhands.tasks.schema import SCHEMA, Column, Schema
+from manyhands.tasks.schema import SCHEMA, Column, Schema, stored_schema
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
