@@ -63,7 +63,7 @@ LAYERS = {
     "unused": with_spare,
     "frozen": lambda: nn.Sequential(nn.Linear(6, 8).requires_grad_(False), nn.Linear(8, 3)),
 }
-THRESHOLDS = ["models.SMALL", "models.LARGE", "behaviour.FEW_PARAMETERS", "outputs.EVALUATED_BYTES"]
+THRESHOLDS = ["models.SMALL", "models.LARGE", "probe.FEW_PARAMETERS", "outputs.EVALUATED_BYTES"]
 
 
 @pytest.mark.parametrize("name", LAYERS)

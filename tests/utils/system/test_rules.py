@@ -52,13 +52,13 @@ def default_encodings(code: str) -> list[int]:
 
 @pytest.mark.slow
 def test_only_one_part_knows_the_system() -> None:
-    found = [(name, one[0]) for name, code in sources(PACKAGE, "system/", LINUX) for one in OF_A_SYSTEM.finditer(code)]
+    found = [(name, one[0]) for name, code in sources(PACKAGE, "utils/system/", LINUX) for one in OF_A_SYSTEM.finditer(code)]
     assert not found
 
 
 @pytest.mark.slow
 def test_every_system_can_import_the_package_and_the_tests() -> None:
-    everything = [*sources(PACKAGE), *sources(ROOT / "tests", "system/pretend/")]
+    everything = [*sources(PACKAGE), *sources(ROOT / "tests", "utils/system/pretend/")]
     assert not [name for name, code in everything if NOT_EVERYWHERE.search(code)]
 
 
