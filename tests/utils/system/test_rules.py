@@ -52,7 +52,9 @@ def default_encodings(code: str) -> list[int]:
 
 @pytest.mark.slow
 def test_only_one_part_knows_the_system() -> None:
-    found = [(name, one[0]) for name, code in sources(PACKAGE, "utils/system/", LINUX) for one in OF_A_SYSTEM.finditer(code)]
+    found = [
+        (name, one[0]) for name, code in sources(PACKAGE, "utils/system/", LINUX) for one in OF_A_SYSTEM.finditer(code)
+    ]
     assert not found
 
 

@@ -4,6 +4,7 @@ Each connection has a thread that reads and one that writes. They only pass on e
 of the run, while it is in `Hub.wait`.
 """
 
+import itertools
 import secrets
 import threading
 import time
@@ -43,6 +44,7 @@ REVIEW = 1.0
 EVENTS = 200
 """how many are kept"""
 ANSWERS = (messages.Done, messages.Tested, messages.Finished)
+_JOINED_TWICE = "another program has joined with the same invitation"
 
 
 @dataclass(eq=False, kw_only=True)
@@ -70,8 +72,12 @@ class SiteRequest:
 class _Link:
     """One connection."""
 
+    _numbers = itertools.count()
+
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
+        self.number = next(self._numbers)
+        """a later connection has a higher one"""
         self.expected: int | None = None
         """the order whose answer is due; any other message ends the connection"""
         self.largest = 0
@@ -364,13 +370,17 @@ class Hub:
 
     def _offered(self, member: Member, link: _Link, offer: Offer) -> None:
         if member in self._offers:
-            self.decline(member, "another program has joined with the same invitation", quietly=True)
+            self.decline(member, _JOINED_TWICE, quietly=True)
         self._offers[member] = link, offer
         self.note(member.name, f"{member.name} has sent {'the' if offer['summary'] else 'no'} summary of its table")
         self.answer_offers()
 
     def _arrive(self, member: Member, link: _Link, ready: Ready) -> None:
         link.greets = None
+        if member.link and member.link.number > link.number:  # the site has returned before this thread has reported
+            link.has_ended = True
+            link.close(_JOINED_TWICE, refused=True)
+            return
         verb = "is back" if member.has_joined else f"has joined with {ready['samples']:,} samples"
         try:
             self._welcome(member, ready)
@@ -379,7 +389,7 @@ class Hub:
             self._ended(member, link, error)
             return
         if member.link:
-            member.link.close("another program has joined with the same invitation", refused=True)
+            member.link.close(_JOINED_TWICE, refused=True)
         if not self.connected:  # the run has stood still, and the others may be about to return too
             self.await_all()
         member.link, member.start, member.due = link, ready["start"], None
