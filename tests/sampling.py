@@ -3,7 +3,8 @@
 The sample has:
 
 - all fast cases, and all cases of a test with the mark ``every_case``;
-- at least one case of each test function, and one for each strategy that the ids of its cases name;
+- at least one case of each test function;
+- one case for each strategy, if the test checks a property of the strategies: if its ids name many of them;
 - a share of the other cases.
 """
 
@@ -17,8 +18,10 @@ import pytest
 
 from manyhands.strategies import STRATEGIES
 
-SHARE = 0.1
+SHARE = 0.05
 """of the cases that the sample does not need"""
+MANY = 8
+"""strategies. A test with fewer uses them as variants"""
 BUILT_IN = tuple(STRATEGIES)
 
 
@@ -32,13 +35,21 @@ def sample(seed: str, cases: Iterable[str], required: Collection[str], strategie
     """The ids of the cases to run. The ``required`` ones are among them."""
     names = "|".join(map(re.escape, sorted(strategies, key=len, reverse=True)))
     strategy_name = re.compile(rf"\b(?:{names})\b")
-    groups: dict[tuple[str, ...], list[str]] = defaultdict(list)
+    by_function: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     for case in cases:
         function, _, parameters = case.partition("[")
-        groups[function, *strategy_name.findall(parameters)].append(case)
+        named = strategy_name.search(parameters)
+        by_function[function][named[0] if named else ""].append(case)
+
+    groups: list[list[str]] = []
+    for by_strategy in by_function.values():
+        if len(by_strategy.keys() - {""}) >= MANY:
+            groups += by_strategy.values()
+        else:
+            groups.append([case for group in by_strategy.values() for case in group])
 
     chosen: set[str] = set()
-    for group in groups.values():
+    for group in groups:
         drawn = [case for case in group if case in required or draw(seed, case) < SHARE]
         chosen.update(drawn or [min(group, key=lambda case: draw(seed, case))])
     return chosen

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import forked
-from sampling import SHARE, sample
+from sampling import MANY, SHARE, sample
 
-STRATEGIES = ("gossip", "local-sgd", "post-local-sgd")
+STRATEGIES = ("gossip", "local-sgd", "post-local-sgd", *(f"method{number}" for number in range(MANY - 3)))
 VARIANTS = [f"test_a.py::test_resumes[{strategy}:period={period}]" for strategy in STRATEGIES for period in range(4)]
 SIZES = [f"test_a.py::test_sizes[{size}]" for size in range(1000)]
 SEEDS = [f"{number:040x}" for number in range(60)]
@@ -34,6 +34,11 @@ def test_every_function_and_every_strategy_keeps_a_case() -> None:
         assert {"test_a.py::test_alone", "test_b.py::test_alone"} <= chosen
         for strategy in STRATEGIES:
             assert any(f"[{strategy}:" in case for case in chosen)
+
+
+def test_a_few_strategies_are_only_variants() -> None:
+    few = [case for case in VARIANTS if "method" not in case]
+    assert min(len(sample(seed, few, (), STRATEGIES)) for seed in SEEDS) == 1
 
 
 def test_required_cases_stay_with_a_share_of_the_others() -> None:

@@ -36,7 +36,6 @@ def as_a_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("page", RUN, ids=name)
 def test_what_a_page_tells_to_run_prints_what_it_says(page: Path, tmp_path: Path) -> None:
     for one in run(page, tmp_path):

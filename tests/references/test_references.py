@@ -300,7 +300,6 @@ def test_every_strategy_has_a_reference() -> None:
     assert CASES.keys() == STRATEGIES.keys()
 
 
-@pytest.mark.every_case
 @pytest.mark.fast_cases(*(str(cases[0]) for cases in CASES.values()))
 @pytest.mark.parametrize("case", [case for cases in CASES.values() for case in cases], ids=str)
 def test_a_strategy_ends_with_the_weights_of_its_reference(case: Case, tmp_path: Path) -> None:
