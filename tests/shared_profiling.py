@@ -13,6 +13,7 @@ import pickle
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any
 
@@ -53,6 +54,13 @@ class Fingerprinter(pickle.Pickler):
             return id(part)
         return None
 
+    def reducer_override(self, part: Any) -> Any:
+        """Leaves out what a run makes a task remember, such as the digest of its samples: it is still the same task."""
+        if (kind := type(part)) not in (Task, Samples):
+            return NotImplemented
+        remembered = {name for name in vars(part) if isinstance(getattr(kind, name, None), cached_property)}
+        return kind, (), {name: value for name, value in vars(part).items() if name not in remembered}
+
 
 def _digest_of_memory(tensor: torch.Tensor) -> bytes:
     is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.layout is torch.strided
@@ -65,7 +73,7 @@ def _digest_of_memory(tensor: torch.Tensor) -> bytes:
 def fingerprint(task: Task, factory: ModelFactory) -> bytes | None:
     """Bytes that are equal only for equal tasks; None if the task's examination cannot be shared."""
     is_in_memory = all(isinstance(part, Samples | None) for part in (task.train, task.validation, task.test))
-    if not is_in_memory or task.acting or factory.loads or is_paging():
+    if not is_in_memory or _acts_elsewhere(task) or factory.loads or is_paging():
         return None
     written = io.BytesIO()
     try:
@@ -73,6 +81,12 @@ def fingerprint(task: Task, factory: ModelFactory) -> bytes | None:
     except (NotShared, pickle.PicklingError, TypeError):
         return None
     return written.getvalue()
+
+
+def _acts_elsewhere(task: Task) -> bool:
+    """Whether workers act in an environment that is not built in. One of Gymnasium is only a name for foreign code."""
+    environment = getattr(task.acting, "environment", None)
+    return bool(task.acting) and type(environment).__module__ != "manyhands.plugins.rl.environments"
 
 
 class Definitions:

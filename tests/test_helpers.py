@@ -38,6 +38,8 @@ def test_only_equal_tasks_share_an_examination(monkeypatch: pytest.MonkeyPatch) 
     labels = torch.arange(4)
     first = profiled(task_of(labels))
     assert profiled(task_of(torch.arange(4))) is first
+    assert first.train.digest  # each run asks for it, and the samples remember it
+    assert profiled(task_of(torch.arange(4))) is first
     assert profiled(task_of(torch.arange(4).flip(0))) is not first
     assert profiled(task_of(torch.arange(4)), batch_size=3) is not first
 
