@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from manyhands import Processes, Specification, lab
-from manyhands.advice.predict import calibrate, probes
+from manyhands.advice.predict import calibrate
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
 
@@ -41,12 +41,10 @@ def test_what_cannot_be_is_said_in_one_line(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("short_calibration")
 def test_a_profile_is_written_shown_and_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(calibrate, "ROUNDS", 1)
-    monkeypatch.setattr(calibrate, "REPEATS", 3)
-    monkeypatch.setattr(probes, "BLOCK", 0.05)
     told: list[object] = []
     monkeypatch.setattr("manyhands.studies.progress.counting", lambda *_: nullcontext(told.append))
     monkeypatch.setattr(calibrate, "write_profile", write := Mock(wraps=calibrate.write_profile))

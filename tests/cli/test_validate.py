@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.advice.predict import calibrate, probes, validate
+from manyhands.advice.predict import validate
 from manyhands.cli.main import main
 
 SMALL = ["--task", "mnist-mini/logistic", "--batch-size", "8", "--strategy", "gossip", "--workers", "2"]
@@ -41,13 +41,10 @@ def test_what_cannot_be_is_said_in_one_line(
 
 @pytest.mark.slow
 @pytest.mark.namespaces
-@pytest.mark.usefixtures("emulation")
+@pytest.mark.usefixtures("emulation", "short_calibration")
 def test_a_small_validation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(calibrate, "ROUNDS", 1)
-    monkeypatch.setattr(calibrate, "REPEATS", 3)
-    monkeypatch.setattr(probes, "BLOCK", 0.05)
     monkeypatch.setattr(validate, "SECONDS", 0.1)
     words = ["--task", "mnist-mini/logistic", "--batch-size", "32", "--strategy", "all-reduce", "gossip"]
     words += ["--workers", "2", "--network", "100Mbit/s", "--repeats", "2", "--document", "page.md", "--out", "found"]
