@@ -33,13 +33,20 @@ def build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.mark.slow
 @pytest.mark.skipif(which("c++") is None, reason="no C++ compiler on this machine")
 def test_the_package_finds_what_the_build_compiles(build: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("CXX", raising=False)
-    (tmp_path / "kernels-avx2-old.so").touch()
-    build.for_this_machine()
+    """Only the variant for this processor is compiled, and not optimised: nothing is computed with it."""
     try:
         expected = native.library_file().name
     except Unsupported as reason:
         pytest.skip(str(reason))
+    needed = {
+        processor: {name: flags for name, flags in variants.items() if f"-{name}-" in expected}
+        for processor, variants in build.INSTRUCTIONS.items()
+    }
+    monkeypatch.setattr(build, "INSTRUCTIONS", needed)
+    monkeypatch.setattr(build, "FLAGS", (*build.FLAGS, "-O0"))
+    monkeypatch.delenv("CXX", raising=False)
+    (tmp_path / "kernels-avx2-old.so").touch()
+    build.for_this_machine()
     found = {file.name for file in tmp_path.glob("*.so")}
     assert expected in found
     assert "kernels-avx2-old.so" not in found
