@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+import forked
+
 pytestmark = pytest.mark.slow
 
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
@@ -30,7 +32,7 @@ def load(script: Path) -> None:
 @pytest.mark.linux
 def test_every_script_can_be_imported() -> None:
     """In another process, because they change the path of imports and the settings of torch."""
-    done = subprocess.run([sys.executable, __file__], capture_output=True, text=True)
+    done = subprocess.run([*forked.python(), __file__], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert {"peers.py", "run_manyhands.py"} <= set(done.stdout.split())
 

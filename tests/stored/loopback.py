@@ -4,7 +4,7 @@ import secrets
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -22,9 +22,9 @@ def free_port() -> int:
 
 
 @contextmanager
-def started(*arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
+def started(*arguments: str, python: Sequence[str] = (sys.executable,)) -> Iterator["subprocess.Popen[bytes]"]:
     """A command of manyhands, which is killed if it still runs after the block."""
-    with subprocess.Popen([sys.executable, "-m", "manyhands", *arguments]) as program:
+    with subprocess.Popen([*python, "-m", "manyhands", *arguments]) as program:
         try:
             yield program
         finally:
@@ -32,13 +32,21 @@ def started(*arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
 
 
 @contextmanager
-def joined(folder: Path) -> Iterator[list["subprocess.Popen[bytes]"]]:
+def joined(folder: Path, python: Sequence[str] = (sys.executable,)) -> Iterator[list["subprocess.Popen[bytes]"]]:
     """Invite the sites and start them. Each has its state in ``folder``, under its name."""
     assert not main(["invite", *SITES, "--host", "127.0.0.1", "--port", str(free_port()), "--quiet"])
     with ExitStack() as programs:
         yield [
             programs.enter_context(
-                started("join", f"{name}.invite", "--task", f"{OWN_TASKS}:{name}", "--state", str(folder / name))
+                started(
+                    "join",
+                    f"{name}.invite",
+                    "--task",
+                    f"{OWN_TASKS}:{name}",
+                    "--state",
+                    str(folder / name),
+                    python=python,
+                )
             )
             for name in SITES
         ]

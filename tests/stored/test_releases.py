@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import torch
 
+import forked
 from manyhands import RunView, Specification, lab
 from manyhands.advice.predict.calibrate import write_profile
 from manyhands.cli.main import main
@@ -175,7 +176,8 @@ def test_stopped_sites_continue_with_new_invitations(release: str, stored: Store
     enter(release)
     run = RunFolder(stopped / "server")
     created, rows = run.read_run()["created"], run.read_history()[:2]
-    with joined(stopped) as sites, started("train", "--resume", str(run.path), "--trust", "--quiet") as server:
+    resume = "train", "--resume", str(run.path), "--trust", "--quiet"
+    with joined(stopped, forked.python()) as sites, started(*resume, python=forked.python()) as server:
         programs = [server, *sites]
         assert until(lambda: any(one.poll() for one in programs) or all(one.poll() == 0 for one in programs))
         assert [one.poll() for one in programs] == [0] * len(programs)

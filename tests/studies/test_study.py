@@ -16,6 +16,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+import forked
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import (
@@ -466,7 +467,7 @@ def test_what_another_command_computes_is_left_to_it(tmp_path: Path) -> None:
 
 THREE = ["all-reduce", "gossip", "local-sgd"]
 TOGETHER = ["compare", "--task", "mnist-mini/logistic", "--strategy", *THREE, "--epochs", "15"]
-TOGETHER += ["--samples", "1200", "--no-evaluate-early"]
+TOGETHER += ["--samples", "1200", "--test-samples", "20", "--no-evaluate-early"]
 
 
 WITHOUT_LOCKS = """
@@ -486,7 +487,7 @@ def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tm
     """As in containers, on a file system whose locks do nothing."""
 
     def start(out: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-c", WITHOUT_LOCKS, *TOGETHER, "--jobs", "1", "--quiet", "--out", out]
+        command = [*forked.python(), "-c", WITHOUT_LOCKS, *TOGETHER, "--jobs", "1", "--quiet", "--out", out]
         return subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL)
 
     alone, doomed, *others = start("alone"), start("study"), start("study"), start("study")

@@ -70,9 +70,9 @@ def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path:
 
 
 @contextmanager
-def launched(*flags: str | Path, program: Sequence[str] = TRAIN[:2]) -> Iterator[list[subprocess.Popen[str]]]:
+def launched(program: Sequence[str], *flags: str | Path) -> Iterator[list[subprocess.Popen[str]]]:
     """Two processes that have only the four variables of PyTorch, as from a script for srun."""
-    command = [sys.executable, *program, *TRAIN[2:], "--cluster.interface", network.loopback_interface(), *flags]
+    command = [*program, *TRAIN[2:], "--cluster.interface", network.loopback_interface(), *flags]
     with socket.socket() as reserved, ExitStack() as stack:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # rank 0 can have its port, other tests cannot
         reserved.bind(("127.0.0.1", 0))
@@ -87,7 +87,7 @@ def launched(*flags: str | Path, program: Sequence[str] = TRAIN[:2]) -> Iterator
 
 
 def test_the_processes_of_a_plain_launcher_share_one_run(tmp_path: Path) -> None:
-    with launched("--epochs", "1", "--out", tmp_path / "run") as processes:
+    with launched([*forked.python(), *TRAIN[:2]], "--epochs", "1", "--out", tmp_path / "run") as processes:
         outputs, complaints = zip(*(process.communicate() for process in processes), strict=True)
         assert [process.returncode for process in processes] == [0, 0], complaints
     assert outputs == (f"{tmp_path / 'run'}\n", "")
@@ -110,8 +110,8 @@ sys.exit(main())
 def test_a_process_that_falls_silent_is_named_by_its_peer(tmp_path: Path) -> None:
     """Its connections stay open, as if its host had lost power."""
     run, lost = RunFolder(tmp_path / "run"), "node 1 at 127.0.0.1 is lost: no sign of life for 1 s (--cluster.timeout)"
-    program = "-c", PATIENT_UNTIL.format(file=str(tmp_path / "stopped"))
-    with launched("--epochs", "10000", "--cluster.timeout", "1", "--out", run.path, program=program) as (lead, other):
+    program = sys.executable, "-c", PATIENT_UNTIL.format(file=str(tmp_path / "stopped"))
+    with launched(program, "--epochs", "10000", "--cluster.timeout", "1", "--out", run.path) as (lead, other):
         assert until(lambda: len(run.read_history()) > 2 or lead.poll() is not None)
         other.send_signal(signal.SIGSTOP)
         (tmp_path / "stopped").touch()
@@ -261,8 +261,9 @@ sys.exit(main())
 def test_torchrun_restarts_a_run_whose_node_was_killed(tmp_path: Path) -> None:
     """The run goes on from its checkpoint; once it is finished, the same command has nothing to do."""
     (tmp_path / "killed_once.py").write_text(KILLED_ONCE)
-    flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "killed_once.py", *TRAIN[2:]]
-    command = [*TORCHRUN, *flags, "--epochs", "20", "--out", "run"]
+    flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "--no-python"]
+    program = [*forked.python(), "killed_once.py", *TRAIN[2:], "--epochs", "20", "--out", "run"]
+    command = [*forked.python(), *TORCHRUN[1:], *flags, *program]
     for _ in range(2):
         done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
