@@ -43,10 +43,11 @@ def assert_scores_as_reported(run):
     kept = folder.read_run().get("kept", -1)
     row = run.history[kept]
     assert row["test_loss"] != run.history[0]["test_loss"]
-    assert [row["test_loss"], row["test_auc"]] == scores(run, TEST)
+    expected = scores(run, TEST)
+    assert [row["test_loss"], row["test_auc"]] == expected
     assert [row["validation_loss"], row["validation_auc"]] == scores(run, VALIDATION)
     for result in (folder.read_json("evaluation.json"), again):
-        assert [result["loss"], result["metrics"]["auc"]] == scores(run, TEST)
+        assert [result["loss"], result["metrics"]["auc"]] == expected
     if run.clients:
         losses = [F.cross_entropy(*own, CLASS_WEIGHTS).item() for own in predictions(run, TEST)]
         assert run.clients[kept]["loss"] == pytest.approx(losses, abs=2e-5)
