@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from killed import differences, small, train
 
+from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.utils.system.forks import why_no_fork
 
@@ -14,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="
 @pytest.mark.parametrize("variant", ["gossip", "fedavg:fraction=0.5"])
 def test_a_run_that_is_killed_again_and_again_ends_with_the_same_bits(variant: str, tmp_path: Path) -> None:
     specification, task = small(variant)
+    lab.train(specification, task=task, out=tmp_path / "first")  # or each copy would import and examine all anew
     operations = train(specification, task, tmp_path / "whole")
     assert operations
     assert operations > 30
