@@ -88,10 +88,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def imports_are_paid_once() -> None:
-    """Real workers that average gradients need torch._dynamo. They start with it instead of importing it each time."""
+    """Real workers start with what most of them would import, such as torch._dynamo to average gradients."""
     from manyhands.clusters.processes.pool import IMPORTED
 
-    IMPORTED.append("torch._dynamo")
+    IMPORTED.extend(["torch._dynamo", "numpy.ma", "psutil", "manyhands.plugins.kernels.choice"])
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -174,6 +174,16 @@ def emulation() -> None:
         pytest.skip(str(error))
 
 
+CHROMIUM_WITHOUT = (
+    *("WebUIOmniboxPopup", "WebUIOmniboxAimPopup"),  # menus of the address bar: a second to load, for each window
+    # This list replaces playwright's, so it repeats it. Some of these would use the internet.
+    *("AimEnabled", "AvoidCorsURLLoaderRestartOnRedirect", "AvoidUnnecessaryBeforeUnloadCheckSync", "LensOverlay"),
+    *("DestroyProfileOnBrowserClose", "HttpsFirstBalancedModeAutoEnable", "HttpsUpgrades", "MediaRouter"),
+    *("NetworkTimeServiceQuerying", "OptimizationHints", "PaintHolding", "PreconnectToSearch"),
+    *("TcpPortRandomizationWin", "ThirdPartyStoragePartitioning"),
+)
+
+
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
     """Chromium, driven by playwright; skips a test where one of them is missing.
@@ -184,8 +194,9 @@ def browser() -> Iterator[Any]:
     path = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
     if path is None:
         pytest.skip("no Chromium on this machine")
+    flags = ["--no-sandbox", "--disable-gpu", "--no-first-run", f"--disable-features={','.join(CHROMIUM_WITHOUT)}"]
     with playwright.sync_playwright() as engine:
-        browser = engine.chromium.launch(executable_path=path, args=["--no-sandbox", "--disable-gpu", "--no-first-run"])
+        browser = engine.chromium.launch(executable_path=path, args=flags)
         yield browser
         browser.close()
 
