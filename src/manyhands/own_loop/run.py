@@ -25,9 +25,10 @@ from manyhands.own_loop.run_logger import RunLogger, describe
 from manyhands.own_loop.steps import ScriptSteps
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.own_loop.worker import Worker, finite_only, uncompiled
-from manyhands.strategies.base import Strategy
+from manyhands.strategies import Gossip, Strategy
 from manyhands.tasks.sampler import Sampler
 from manyhands.trainer.cluster import Processes
+from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import RunError, UserError
 
 
@@ -83,7 +84,7 @@ def distribute(
             ranks = [f"rank {rank}" for rank in range(job.place.world)]
             checks.check_alike(job.gather("distribute()", settings), ranks, "all ranks need the same")
             chosen.check(job.place.world)
-            weights = _share(job, model)
+            weights = _share(job, model, chosen)
             chosen.check_model(weights.layout)
             node = _node(job, chosen, weights, plan, seed)
             number = len(job.parts) + 1
@@ -101,7 +102,7 @@ def distribute(
     return DistributedRun(Worker(steps, settings, logger), logger)
 
 
-def _share(job: ScriptJob, model: nn.Module) -> SharedWeights:
+def _share(job: ScriptJob, model: nn.Module, strategy: Strategy) -> SharedWeights:
     """Give the model the weights of rank 0. Those that the ranks have in common, as with one seed, do not travel."""
     taken = {id(one) for part in job.parts if isinstance(part, Worker) for one in part.weights.parameters}
     if any(id(one) in taken for one in model.parameters()):
@@ -112,7 +113,8 @@ def _share(job: ScriptJob, model: nn.Module) -> SharedWeights:
         for tensor, *by_rank in zip(saved.values(), *sums, strict=True):
             if len(set(by_rank)) > 1:
                 job.broadcast(tensor)
-    return SharedWeights(model)
+    moves_slowly = isinstance(strategy, Gossip) and not isinstance(strategy.compression, Uncompressed)
+    return SharedWeights(model, keeps_remainders=moves_slowly)
 
 
 def _node(job: ScriptJob, strategy: Strategy, weights: SharedWeights, plan: TrainingPlan, seed: int) -> ScriptNode:

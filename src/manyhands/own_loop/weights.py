@@ -18,16 +18,20 @@ class SharedWeights:
 
     Unlike with `ModelState`, the model is in charge. Its tensors keep their layout in memory, such as channels last.
     Those of other types, and those whose memory another tensor uses too, stay where they are, and are copied.
+
+    ``keeps_remainders``: whether the vector keeps what tensors of 16 bits lose by rounding, so that many small changes
+    by a strategy add up.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, *, keeps_remainders: bool) -> None:
         self.model = mark(model, dict.fromkeys(_constants(model), False))
         self.layout, self.parameters = Layout.of(model), trainable(model)
         self._statistics = [(layer, name) for layer, name, _ in statistics_of(model)]
         size, device = self.layout.parameters + self.layout.buffers, self.parameters[0].device
-        self.vector = torch.empty(size, dtype=torch.float32, device=device)
+        self.vector = torch.zeros(size, dtype=torch.float32, device=device)
         self._parts = _views(self.vector, self._tensors())
         self._aliased = {one for one in self._tensors() if _has_alias(one)}
+        self._keeps_remainders = keeps_remainders and any(one.itemsize < 4 for one in self._tensors())
         self.frozen = {name: one for name, one in model.named_parameters() if not one.requires_grad}
         self.frozen_at_first: list[int | None] = [crc_of(one) for one in self.frozen.values()]
         """their checksums; None for those that had changed before the script resumed"""
@@ -41,7 +45,10 @@ class SharedWeights:
         for (layer, name), part in zip(self._statistics, self._parts[len(self.parameters) :], strict=True):
             check_statistic(self.model, layer, name, part)
         for tensor, part in zip(self._tensors(), self._parts, strict=True):
-            if tensor.data_ptr() != part.data_ptr():
+            if self._keeps_remainders and tensor.itemsize < 4:
+                finer = tensor.detach() + (part - part.to(tensor.dtype))
+                part.copy_(finer.where(finer.to(tensor.dtype) == tensor, tensor.detach()))
+            elif tensor.data_ptr() != part.data_ptr():
                 part.copy_(tensor.detach())
                 if (tensor.dtype, tensor.device) == (part.dtype, part.device) and tensor not in self._aliased:
                     tensor.data = _with_own_storage(part)
@@ -51,13 +58,16 @@ class SharedWeights:
         for tensor, part in zip(self._tensors(), self._parts, strict=True):
             if tensor.data_ptr() != part.data_ptr() and not (tensor.itemsize > 4 and tensor.to(part).equal(part)):
                 tensor.data.copy_(part)
+                if tensor.itemsize < 4 and not self._keeps_remainders:
+                    part.copy_(tensor.detach())
 
     def copy(self) -> list[Tensor]:
-        """The model's tensors in their own types, for `put`."""
-        return [tensor.detach().to("cpu", copy=True) for tensor in self._tensors()]
+        """The model's tensors in their own types, and last the vector if it has remainders; for `put`."""
+        tensors = [*self._tensors(), self.vector] if self._keeps_remainders else self._tensors()
+        return [tensor.detach().to("cpu", copy=True) for tensor in tensors]
 
     def put(self, values: Sequence[Tensor]) -> None:
-        for tensor, value in zip(self._tensors(), values, strict=True):
+        for tensor, value in zip([*self._tensors(), self.vector], values, strict=False):
             tensor.data.copy_(value)
         self.read()
 
