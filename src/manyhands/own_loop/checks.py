@@ -15,6 +15,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from manyhands.nodes.calls import CALLS
+from manyhands.optim.schedule import TrainingPlan
 from manyhands.strategies import Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.utils.errors import UserError
@@ -156,3 +157,9 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 def rate_of(optimizer: Optimizer) -> float:
     """The largest learning rate of its groups."""
     return max(float(group.get("lr") or 0.0) for group in optimizer.param_groups)
+
+
+def meets_only_at_the_end(strategy: Strategy, plan: TrainingPlan) -> bool:
+    """Whether the workers take several steps, and exchange nothing before the last."""
+    exchanges = strategy.exchanges(plan)
+    return exchanges is not None and plan.steps > 1 and not (exchanges and exchanges[0] < plan.steps)

@@ -99,6 +99,11 @@ def distribute(
             f"the optimizer lacks the trainable parameter '{lacking[0]}': freeze it; or if a second optimizer trains "
             "it, let that one step first, and save its state at each rank"
         )
+    if node.rank == 0 and len(node.workers) > 1 and checks.meets_only_at_the_end(node.strategy, node.plan):
+        steps.warn(
+            f"the workers exchange nothing before the last of their {node.plan.steps:,} steps: give a shorter period, "
+            f"as in '{node.strategy.name}:period={min(50, node.plan.steps // 2)}'"
+        )
     return DistributedRun(Worker(steps, settings, logger), logger)
 
 
