@@ -9,7 +9,7 @@ from manyhands.own_loop.weights import SharedWeights
 from manyhands.utils.errors import UserError
 
 
-class _Loss(nn.Module):
+class StandIn(nn.Module):
     """Has the parameters of a model, and returns a loss that was computed with them."""
 
     def __init__(self, weights: SharedWeights) -> None:
@@ -31,7 +31,7 @@ class AveragingBackward:
     def __init__(self, weights: SharedWeights, node: ScriptNode) -> None:
         self._buckets = Buckets(node, node.timer, node.links.group_for(node.workers, weights.vector))
         frozen_for_now = [one.requires_grad_() for one in weights.parameters if not one.requires_grad]
-        self._parallel = self._buckets.wrap(_Loss(weights), unused=True, as_views=True)
+        self._parallel = self._buckets.wrap(StandIn(weights), unused=True, as_views=True)
         for parameter in frozen_for_now:
             parameter.requires_grad_(False)
 

@@ -15,7 +15,7 @@ from manyhands.clusters.processes.wire import add_up, expecting
 from manyhands.learner.state import checksum
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import NodeTrace
-from manyhands.own_loop import checkpoint
+from manyhands.own_loop import checkpoint, surroundings
 from manyhands.own_loop.checks import check_alike
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps import ScriptSteps
@@ -51,6 +51,7 @@ class Worker:
         self._hooks = ExitStack()
         self._hooks.enter_context(steps.optimizer.register_step_pre_hook(uncompiled(self._before_step)))
         self._hooks.enter_context(steps.optimizer.register_step_post_hook(uncompiled(self._after_step)))
+        self._refuse_ddp()
         self._set_clock()
         self.job.parts.append(self)
 
@@ -118,8 +119,14 @@ class Worker:
         before = self.steps.done
         with self._call():
             yield
+        if before < self.steps.done == 1:
+            self._refuse_ddp()  # the script may have made one after the run
         if before < self.steps.done == self.node.plan.steps:
             self.stop_clock()
+
+    def _refuse_ddp(self) -> None:
+        if len(self.node.workers) > 1:
+            surroundings.refuse_ddp(self.weights.parameters, self._hooks)
 
     def _prepare_step(self) -> None:
         if self._own is not None:

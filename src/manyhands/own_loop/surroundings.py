@@ -1,0 +1,43 @@
+"""What a script has besides the model that it gives to `distribute`, and that would spoil the run without a sign.
+
+Nothing leads from a model to its wrappers and copies, so the garbage collector finds them. That takes some hundredths
+of a second, and a run does it only a few times.
+"""
+
+import gc
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from manyhands.own_loop.ddp import StandIn
+from manyhands.utils.errors import UserError
+
+T = TypeVar("T")
+
+
+def refuse_ddp(parameters: Sequence[Tensor], hooks: ExitStack) -> None:
+    """Until ``hooks`` closes, training through a DDP around these parameters raises UserError. An idle one may stay."""
+    for wrapper in _instances(DistributedDataParallel):
+        module = getattr(wrapper, "module", None)  # its construction may have failed
+        if module is not None and not isinstance(module, StandIn) and set(parameters) & set(module.parameters()):
+            hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
+
+
+def _refuse_training(*_: object) -> None:
+    if torch.is_grad_enabled():
+        raise UserError(
+            "the script still trains through DistributedDataParallel, which averages the gradients whatever the "
+            "strategy: call run.model(…) instead"
+        )
+
+
+def _instances(kind: type[T]) -> list[T]:
+    """The objects of this class or a subclass."""
+    kinds = [kind]
+    for known in kinds:
+        kinds.extend(known.__subclasses__())
+    return [found for found in gc.get_referrers(*kinds) if type(found) in kinds]
