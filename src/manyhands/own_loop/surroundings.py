@@ -10,9 +10,10 @@ from contextlib import ExitStack
 from typing import TypeVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from manyhands.learner.state import checksum
 from manyhands.own_loop.ddp import StandIn
 from manyhands.utils.errors import UserError
 
@@ -33,6 +34,20 @@ def _refuse_training(*_: object) -> None:
             "the script still trains through DistributedDataParallel, which averages the gradients whatever the "
             "strategy: call run.model(…) instead"
         )
+
+
+def checksums_of_copies(model: nn.Module, trained: Sequence[nn.Module]) -> list[str]:
+    """One for each other module of the model's class and shapes, such as a moving average, unless it is ``trained``."""
+    gc.collect()  # or the models of earlier trainings would count
+    model = getattr(model, "_orig_mod", model)
+    shapes = [parameter.shape for parameter in model.parameters()]
+    taken = {parameter for module in trained for parameter in module.parameters()}
+    return sorted(
+        str([checksum(parameter) for parameter in other.parameters()])
+        for other in _instances(type(model))
+        if hasattr(other, "_modules")
+        if [parameter.shape for parameter in other.parameters()] == shapes and taken.isdisjoint(other.parameters())
+    )
 
 
 def _instances(kind: type[T]) -> list[T]:

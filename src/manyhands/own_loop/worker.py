@@ -37,7 +37,7 @@ class Worker:
     def __init__(self, steps: ScriptSteps, settings: Json, logger: RunLogger | None) -> None:
         self.steps, self.job, self.node, self.weights = steps, steps.job, steps.node, steps.weights
         self._settings, self._logger = settings, logger
-        self._started = self._traced = False
+        self._started = self._traced = self._has_sought_copies = False
         self._ending: Ending | None = None
         self._stops, self._pause = 0, ExitStack()
         self._own: list[Tensor] | None = None
@@ -281,6 +281,7 @@ class Worker:
                 "torch.no_grad(), and call the model itself in the loss of another model"
             )
         with self._together("run.state_dict()"):
+            self._warn_of_copies()
             own = checkpoint.state_of(steps, self._own or self.weights.copy())
             others = [checkpoint.sharing(other, own) for other in self.job.collect(own)]
         return {
@@ -289,6 +290,19 @@ class Worker:
             "settings": {key: value for key, value in self._settings.items() if key != "epochs"},
             "workers": dict(enumerate([own, *others], self.node.rank)),
         }
+
+    def _warn_of_copies(self) -> None:
+        if self._has_sought_copies or not self.steps.done or len(self.node.workers) == 1:
+            return
+        self._has_sought_copies = True
+        trained = [part.weights.model for part in self.job.parts if isinstance(part, Worker)]
+        own = surroundings.checksums_of_copies(self.weights.model, trained)
+        first, *others = self.job.gather("run.state_dict()", own)
+        if self.node.rank == 0 and any(len(other) == len(first) and other != first for other in others):
+            self.steps.warn(
+                "a copy of the model, such as a moving average, differs between the ranks, and run.state_dict() lacks "
+                "it: to resume exactly, save it at each rank"
+            )
 
     def load(self, state: Mapping[str, Any]) -> None:
         if not isinstance(state, Mapping) or not {"format", "run", "settings", "workers"} <= state.keys():
