@@ -185,8 +185,14 @@ class Worker:
         with self._together("run.averaged()"):
             self._own = self.weights.copy()
             try:
-                distance = self._average()
+                distance, mean = self._average(), checksum(self.node.parameters)
                 yield
+                self.weights.read()
+                if checksum(self.node.parameters) != mean:
+                    self.steps.warn(
+                        "the script has changed weights in `with run.averaged():`, whose end undoes that: to train on "
+                        "with other weights, load them after this block"
+                    )
             finally:
                 self.weights.put(self._own)
                 self._own = None
