@@ -1,6 +1,6 @@
 """Keep your own loop: torchrun --nproc-per-node 2 examples/own_loop.py --strategy diloco:period=20 --out runs/diloco
 
-It also runs with plain python. With --checkpoint FILE, it saves each epoch there, and continues if the file exists.
+It also runs with plain python. With --checkpoint FOLDER, it saves each epoch there, and continues from there.
 """
 
 import argparse
@@ -29,20 +29,16 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Flatten(), nn.Linear(784, 256), nn.ReLU(), nn.Dropout(0.1), nn.Linear(256, 10))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
-run = manyhands.distribute(
-    model, optimizer, options.strategy, epochs=options.epochs, steps_per_epoch=len(loader), out=options.out
-)
-if options.checkpoint and options.checkpoint.exists():
-    saved = torch.load(options.checkpoint)
-    scheduler.load_state_dict(saved["scheduler"])
-    run.load_state_dict(saved["run"])
+run = manyhands.distribute(model, optimizer, options.strategy, steps=options.epochs * len(loader), out=options.out)
+state = {"scheduler": scheduler}
+steps_done = run.load(options.checkpoint, state) if options.checkpoint else 0
 
-for epoch in range(scheduler.last_epoch, options.epochs):
+for epoch in range(steps_done // len(loader), options.epochs):
     sampler.set_epoch(epoch)
     model.train()
     for images, labels in loader:
         optimizer.zero_grad()
-        run.backward(nn.functional.cross_entropy(run.model(images), labels))
+        nn.functional.cross_entropy(run.model(images), labels).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
     scheduler.step()
@@ -54,9 +50,7 @@ for epoch in range(scheduler.last_epoch, options.epochs):
     if run.rank == 0:
         print(f"epoch {epoch + 1}: accuracy {accuracy:.1%}")
     if options.checkpoint:
-        saved = {"scheduler": scheduler.state_dict(), "run": run.state_dict()}  # at all ranks
-        if run.rank == 0:
-            torch.save(saved, options.checkpoint)
+        run.save(options.checkpoint, state)
 
 run.finish()
 if run.rank == 0:

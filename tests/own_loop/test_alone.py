@@ -4,6 +4,8 @@ import copy
 import io
 import sys
 from dataclasses import dataclass
+from fractions import Fraction
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -24,7 +26,9 @@ from manyhands.report.live.views import Views
 from manyhands.strategies import STRATEGIES
 from manyhands.utils.errors import RunError, UserError
 
-from .scripts import STEPS, Lookahead, batch, loop, normed, sgd, start, step
+from .scripts import STEPS, Lookahead, OwnSteps, batch, loop, normed, sgd, start, step
+
+BY_STEPS = {"epochs": None, "steps_per_epoch": None}
 
 
 @pytest.fixture(autouse=True)
@@ -222,6 +226,12 @@ def test_other_strategies_are_refused_with_one_that_works(name):
         ({"strategy": Lookahead}, "a Strategy object"),
         ({"epochs": 0}, "`epochs` must be"),
         ({"steps_per_epoch": 2.5}, "`steps_per_epoch` must be"),
+        ({"steps": 5}, "either `steps`, or both"),
+        ({"epochs": None}, "either `steps`, or both"),
+        (BY_STEPS | {"steps": 0}, "`steps` must be"),
+        (BY_STEPS | {"strategy": "diloco"}, "period in steps, as in 'diloco:period=50'"),
+        (BY_STEPS | {"strategy": "post-local-sgd:period=2"}, "give distribute `steps`"),
+        (BY_STEPS | {"strategy": Lookahead()}, "give distribute `steps`"),
         ({"out": 3}, "`out` must be"),
         ({"scaler": True}, "`scaler` must be"),
         ({"timeout": 0}, "`timeout` must be"),
@@ -249,13 +259,25 @@ def test_parameters_that_would_not_be_exchanged_are_refused():
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "demo", "post-local-sgd"])
-@pytest.mark.parametrize("passes", ["own", "run own", "no_sync"])
+@pytest.mark.parametrize("passes", ["bare", "run bare", "no_sync"])
 def test_a_step_with_gradients_that_were_not_exchanged(strategy, passes):
     run, optimizer = start(strategy)
     for kind in passes.split():
         run.model.require_backward_grad_sync = kind != "no_sync"
-        (torch.Tensor.backward if kind == "own" else run.backward)(loss_of(run.model))
-    with pytest.raises(UserError, match=r"use run.backward\(loss\) instead of loss.backward\(\)"):
+        (run.backward if kind == "run" else torch.Tensor.backward)(
+            loss_of(run.model if kind == "no_sync" else run.model.module)
+        )
+    with pytest.raises(UserError, match=r"compute the last loss of a step with run.model\(…\), outside of"):
+        optimizer.step()
+    run.model.require_backward_grad_sync = True
+    train(run, optimizer, 1)
+
+
+def test_a_step_needs_no_exchange_only_if_it_has_no_gradient():
+    run, optimizer = start("all-reduce")
+    optimizer.step()
+    run.model.module[0].weight.grad = torch.ones(8, 6)
+    with pytest.raises(UserError, match="must exchange the gradients"):
         optimizer.step()
 
 
@@ -275,16 +297,16 @@ def in_averaged(run, optimizer):
     ("strategy", "mistake", "words"),
     [
         ("diloco", lambda *both: train(*both, 13), "more than 3 × 4 steps"),
-        ("demo", lambda run, _: [run.backward(loss_of(run.model)) for _ in "12"], "no_sync"),
-        ("diloco", lambda _, optimizer: optimizer.step(lambda: 0), "closure"),
         ("diloco", in_averaged, "would be lost"),
-        ("diloco", lambda run, optimizer: (train(run, optimizer, 1), run.state_dict()), "1 of its 4 steps"),
+        (OwnSteps(), lambda run, optimizer: (train(run, optimizer, 1), run.state_dict()), "save after an epoch"),
         ("diloco", lambda run, _: run.load_state_dict({}), "takes what"),
         ("diloco", lambda run, _: run.load_state_dict(start()[0].state_dict()), "checkpoint has strategy=all-reduce"),
         ("diloco", lambda run, _: run.log(test_accuracy=95), "from 0 to 1"),
         ("diloco", lambda run, _: run.log(norm=torch.ones(2)), "one number"),
         (Lookahead(), lambda run, _: run.backward(loss_of(run.model.module)), "call run.model"),
-        (Lookahead(), lambda run, _: (loss_of(run.model), run.state_dict()), "too late"),
+        ("diloco", lambda run, _: run.save(3), "the path of a folder"),
+        ("diloco", lambda run, _: run.save("unused", [run.model]), "takes a dict"),
+        ("diloco", lambda run, _: run.load("unused", {"ema": run.model.state_dict()}), "the object that has this"),
         (Twice(), train, "two gradients of one batch"),
     ],
 )
@@ -298,7 +320,7 @@ def test_weights_must_not_be_loaded_after_the_state():
     train(first, theirs)
     run.load_state_dict(first.state_dict())
     run.model.module.load_state_dict(normed().state_dict())
-    with pytest.raises(UserError, match="call it after you have loaded the model"):
+    with pytest.raises(UserError, match="do that after you have loaded the model"):
         train(run, optimizer)
 
 
@@ -308,7 +330,100 @@ def test_the_last_checkpoint_leaves_nothing_to_do():
     assert_close(loop("diloco:period=5", resume=torch.load(io.BytesIO(checkpoints[-1])))[0], whole, atol=0, rtol=0)
 
 
+def test_a_loss_with_parameters_becomes_a_part_of_the_model():
+    model, criterion = normed()[:1], nn.PReLU()
+    optimizer = torch.optim.SGD([*model.parameters(), *criterion.parameters()], 0.1)
+    model, before = model[0], criterion.weight.item()
+    with pytest.raises(UserError, match=r"model\.criterion = criterion"):
+        distribute(model, optimizer)
+    model.criterion = criterion
+    criterion(distribute(model, optimizer).model(batch(0)[0])).sum().backward()
+    optimizer.step()
+    assert criterion.weight.item() != before
+
+
+def test_weights_that_are_loaded_into_the_mean_get_a_warning(capsys):
+    run, _ = start("diloco")
+    for loads in (False, True):
+        with run.averaged():
+            if loads:
+                run.model.module[0].reset_parameters()
+        assert ("load them after this block" in capsys.readouterr().err) == loads
+
+
+def test_a_backward_pass_that_fails_does_not_spoil_the_next():
+    (run, optimizer), model = start("peer-gradients"), normed()
+    with run.model.module[0].weight.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
+        loss_of(run.model).backward()
+    for net, stepper in ((run.model, optimizer), (model, sgd(model))):
+        stepper.zero_grad()
+        loss_of(net).backward()
+        stepper.step()
+    assert_close(list(run.model.parameters()), list(model.parameters()))
+
+
+# ---- run.save and run.load
+
+
+def saved_thrice(folder):
+    run, optimizer = start("diloco:period=2", nn.Linear(6, 3))
+    for number in range(3):
+        train(run, optimizer, 1)
+        run.save(folder, {"number": number})
+    return sorted(folder.iterdir())
+
+
+def test_a_folder_keeps_two_checkpoints_and_the_older_replaces_a_damaged_one(tmp_path, capsys):
+    older, newer = saved_thrice(tmp_path)
+    ScriptJob.current.parts[0].finish()
+    (run, _), state = start("diloco:period=2", nn.Linear(6, 3)), {"number": None}
+    assert run.load(tmp_path / "none", state) == 0
+    assert (run.load(tmp_path, state), state) == (3, {"number": 2})
+    with pytest.raises(UserError, match="the same dict"):
+        run.load(tmp_path)
+    newer.write_bytes(newer.read_bytes()[:100])
+    assert (run.load(tmp_path, state), state) == (2, {"number": 1})
+    assert "continues from the checkpoint before it" in capsys.readouterr().err
+    older.write_bytes(b"")
+    with pytest.raises(UserError, match=r"cannot read .*: restore it"):
+        run.load(tmp_path, state)
+
+
+def test_folders_that_cannot_be_used(tmp_path):
+    (run, _), (other, _) = start(), start()
+    (file := tmp_path / "000001-rank-0-of-2.pt").touch()
+    with pytest.raises(UserError, match="checkpoints of 2 ranks, but this run has 1"):
+        run.load(tmp_path)
+    with pytest.raises(UserError, match="choose a writeable folder"):
+        run.save(file)
+    with pytest.raises(UserError, match="give each run its own folder"):
+        other.save(tmp_path)
+
+
+@pytest.mark.parametrize("value", [Fraction(1, 3), lambda: 0], ids=["class", "function"])
+def test_a_state_that_could_not_be_loaded_is_not_saved(value, tmp_path):
+    odd = SimpleNamespace(state_dict=lambda: {"value": value}, load_state_dict=print)
+    with pytest.raises(UserError, match="return tensors and plain values"):
+        start()[0].save(tmp_path, {"odd": odd})
+    assert not list(tmp_path.iterdir())
+
+
 # ---- the folder
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [STEPS, None])
+def test_report_compares_runs_that_count_steps(steps, tmp_path):
+    for name, strategy in {"single": "single", "diloco": "diloco:period=2"}.items():
+        run, optimizer = start(strategy, steps=steps, out=tmp_path / name, **BY_STEPS)
+        for accuracy in (0.5, 0.75):
+            train(run, optimizer, 2)
+            with run.averaged():
+                run.log(test_accuracy=accuracy)
+        run.finish()
+        assert (view := RunView.read(tmp_path / name)).problems == tuple(view.warnings) == ()
+    assert main(["report", str(tmp_path)]) == 0
+    assert "75.0" in (tmp_path / "report.html").read_text("utf-8")
 
 
 def test_each_step_has_one_row(tmp_path):

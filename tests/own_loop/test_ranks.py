@@ -89,7 +89,10 @@ def test_a_strategy_equals_its_simulation(name, four, folder, task, tmp_path):
     run = RunView.read(folder / "runs" / str(list(CASES).index(name)))
     assert (run.status, run.problems, sorted(run.spans)) == ("finished", (), [0, 1, 2, 3])
     for ours, theirs in zip(run.history[1::2], simulation.read_history()[1:], strict=True):
-        for key in ("epoch", "samples", "bytes", "test_loss", "consensus", "exchange", "unpaid"):
+        # A simulation waits for a travelling mean after each epoch, and a script does not.
+        is_ahead = name.startswith(("eager", "streaming")) and ours["epoch"] < EPOCHS
+        keys = ["epoch", "samples", "test_loss", "consensus", "exchange", "unpaid"]
+        for key in keys if is_ahead else [*keys, "bytes"]:
             assert ours.get(key) == pytest.approx(theirs.get(key), abs=1e-5), key
     losses = [row["train_loss"] for row in run.history[-2:]]
     assert sum(losses) / 2 == pytest.approx(simulation.read_last_row()["train_loss"], abs=1e-5)
@@ -172,7 +175,7 @@ def test_all_ranks_hear_of_a_mistake(name, words, two):
 def test_the_example_learns_and_continues(tmp_path):
     example = Path(__file__).parents[2] / "examples" / "own_loop.py"
     for epochs in "12":
-        done = launch(2, "--epochs", epochs, "--out", tmp_path, "--checkpoint", tmp_path / "saved.pt", script=example)
+        done = launch(2, "--epochs", epochs, "--out", tmp_path, "--checkpoint", tmp_path / "saved", script=example)
         assert done.returncode == 0, done.stderr
         assert done.stdout.startswith(f"epoch {epochs}")
     test, weights = load_task("mnist-mini/mlp").test, list(torch.load(tmp_path / "model.pt").values())

@@ -1,17 +1,18 @@
 """All that can differ between the workers of a script, as tensors and plain values that ``torch.load`` accepts."""
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, MutableMapping
 from copy import deepcopy
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from manyhands.learner.state import checksum
 from manyhands.nodes.trace import NodeTrace
+from manyhands.own_loop.step_start import WEIGHTS
 from manyhands.own_loop.steps import ScriptSteps
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.utils.errors import UserError
@@ -21,12 +22,24 @@ State = dict[str, Any]
 
 
 def state_of(steps: ScriptSteps, weights: list[Tensor]) -> State:
-    """A copy of a worker's state at the end of an epoch. ``weights``: its own, from `SharedWeights.copy`."""
+    """A copy of a worker's state. ``weights``: its own, from `SharedWeights.copy`."""
     node = steps.node
+    kept = {name: tensor for name, tensor in node.saved_tensors().items() if name != WEIGHTS}
+    start = None
+    if _must_start_again(steps):
+        before = kept | node.start.before
+        kept = {name: before[name] for name in kept if name not in node.start.made}
+        start = {"weights": before.get(WEIGHTS), "buffers": node.start.buffers}
+    completed, begun = divmod(steps.done, node.steps_per_epoch)
+    sampler = {"passes": steps.done, "offset": 1, "drawn": steps.done}
     state = {
-        "numbers": node.saved_numbers() | {"sampler": {"passes": steps.done, "offset": 1, "drawn": steps.done}},
+        "numbers": node.saved_numbers() | {"completed": completed, "begun": begun, "sampler": sampler},
         "trace": node.account.trace.state(),
-        "kept": {name: tensor for name, tensor in node.saved_tensors().items() if name != "weights"},
+        "kept": kept,
+        "anchors": sorted(node.anchors),
+        "usual changes": steps.probes.usual if steps.probes else None,
+        "start": start,
+        "accumulated": _accumulated(steps),
         "initial": node.initial_weights,
         "buffers": steps.weights.others(),
         "frozen": _frozen(steps.weights),
@@ -34,8 +47,38 @@ def state_of(steps: ScriptSteps, weights: list[Tensor]) -> State:
         "scaler": steps.scaler.state_dict() if steps.scaler else None,
         "random": _generators(node.weights.device),
     }
-    state = tree_map_only(np.generic, lambda number: number.item(), state)  # such as a rate that NumPy has computed
-    return {"weights": weights, **tree_map_only(Tensor, lambda one: one.detach().to("cpu", copy=True), state)}
+    copied = tree_map_only(Tensor, lambda one: one.detach().to("cpu", copy=True), _without_numpy(state))
+    return {"weights": weights, **copied}
+
+
+def obstacle(steps: ScriptSteps) -> str:
+    """Why the state cannot be saved right now, and when it can; empty if it can."""
+    node, start = steps.node, steps.node.start
+    name, has_moved = node.strategy.name, start.has_sent or bool(start.changed - start.made)
+    if node.loops_over_epochs and (steps.done % node.steps_per_epoch or steps.under_way):
+        return f"{name} loops over epochs, so it can only be saved between them: save after an epoch's last step"
+    if not start.can_be_undone or (has_moved and node.request.kind == "step"):
+        return f"{name} is in the middle of a step that it cannot repeat: save right after optimizer.step()"
+    return ""
+
+
+def _must_start_again(steps: ScriptSteps) -> bool:
+    """Whether the strategy has begun a step, and waits for its gradient."""
+    return steps.node.request.kind in ("gradient", "mean gradient")
+
+
+def _accumulated(steps: ScriptSteps) -> State | None:
+    """The gradient of a step that has not ended."""
+    if not (steps.under_way or steps.has_more):
+        return None
+    is_complete = steps.phase == "complete" and not steps.has_more and _must_start_again(steps)
+    gradients = [parameter.grad for parameter in steps.weights.parameters]
+    return {"gradients": gradients, "loss": steps.loss, "is_complete": is_complete}
+
+
+def _without_numpy(state: Any) -> Any:
+    """``torch.load`` refuses NumPy's numbers, such as a rate that it has computed."""
+    return tree_map_only(np.generic, lambda number: number.item(), state)
 
 
 def restore(steps: ScriptSteps, state: Mapping[str, Any]) -> None:
@@ -48,7 +91,9 @@ def restore(steps: ScriptSteps, state: Mapping[str, Any]) -> None:
     for span in state["trace"]["spans"]:
         node.account.trace.add(*span)
     node.initial_weights.copy_(state["initial"])
-    steps.done = node.steps_done
+    node.anchors = set(state.get("anchors", ["anchor"]))
+    if steps.probes and state.get("usual changes") is not None:
+        steps.probes.usual = state["usual changes"].to("cpu", copy=True)
     steps.weights.put(state["weights"])
     for buffer, value in zip(steps.weights.others(), state["buffers"], strict=True):
         buffer.copy_(value)
@@ -56,6 +101,80 @@ def restore(steps: ScriptSteps, state: Mapping[str, Any]) -> None:
     if steps.scaler:
         steps.scaler.load_state_dict(state["scaler"])
     _set_generators(state["random"], node.weights.device)
+    _restore_accumulated(steps, state.get("accumulated"))
+    steps.accept_weights()
+
+
+def start_again(steps: ScriptSteps, state: Mapping[str, Any]) -> None:
+    """After `restore`: if the state is from within a step, let the strategy begin this step as it did then."""
+    if not (start := state.get("start")):
+        return
+    if start["weights"] is not None:
+        steps.node.weights = start["weights"]
+    if start["buffers"] is not None:
+        steps.node.buffers = start["buffers"]
+    steps.weights.write()
+    steps.start(in_time=True)
+    steps.weights.put(state["weights"])
+    steps.accept_weights()
+
+
+def _restore_accumulated(steps: ScriptSteps, saved: Mapping[str, Any] | None) -> None:
+    steps.phase, steps.loss, steps.has_more = "between", None, False
+    if saved is None:
+        steps.optimizer.zero_grad()
+        return
+    for parameter, gradient in zip(steps.weights.parameters, saved["gradients"], strict=True):
+        parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)
+    steps.phase = "complete" if saved["is_complete"] else "accumulating"
+    if saved["loss"] is not None:
+        steps.loss = saved["loss"].to(steps.weights.vector.device)
+
+
+# ---- the script's own objects
+
+
+def check_objects(call: str, objects: object) -> None:
+    """Raise UserError unless each value has a state, or is a plain one."""
+    if not isinstance(objects, MutableMapping):
+        raise UserError(f"{call} takes a dict such as {{'scheduler': scheduler}}, not this {type(objects).__name__}")
+    for name, value in objects.items():
+        if not (_has_state(value) or isinstance(value, int | float | str | None)):
+            raise UserError(
+                f"{call} takes numbers, texts, and objects with state_dict() and load_state_dict(), but {name!r} is a "
+                f"{type(value).__name__}: give it the object that has this state"
+            )
+
+
+def states_of(objects: Mapping[str, Any]) -> State:
+    return {name: _state_of_object(value) for name, value in objects.items()}
+
+
+def _state_of_object(value: Any) -> Any:
+    if isinstance(value, nn.Module):  # a copy of its dict would lack the versions of the layers
+        return value.state_dict()
+    return _without_numpy(value.state_dict() if _has_state(value) else value)
+
+
+def restore_objects(objects: MutableMapping[str, Any], states: Mapping[str, Any]) -> None:
+    """Raises UserError unless the states are of objects with the same names."""
+    if objects.keys() != states.keys():
+        raise UserError(
+            f"the checkpoint has the states of {list(states)}, but run.load() was given {list(objects)}: "
+            "give it the same dict as run.save()"
+        )
+    for name, state in states.items():
+        if _has_state(objects[name]):
+            objects[name].load_state_dict(state)
+        else:
+            objects[name] = state
+
+
+def _has_state(value: object) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
+# ---- comparisons, frozen weights and generators
 
 
 def fingerprint(steps: ScriptSteps, *, buffers: bool) -> list[object]:
@@ -89,7 +208,7 @@ def _restore_frozen(weights: SharedWeights, saved: list[Tensor | int]) -> None:
         elif crc_of(parameter) != value:
             raise UserError(
                 f"the frozen parameter '{name}' had other values when the checkpoint was saved: "
-                "load the model's own state_dict() before run.load_state_dict()"
+                "load the model's own state_dict() before the state of the run"
             )
     weights.frozen_at_first = [None if isinstance(value, Tensor) else value for value in saved]
 

@@ -5,6 +5,7 @@ from itertools import chain, zip_longest
 from math import inf, log2
 from numbers import Integral
 from os import PathLike
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,13 +16,17 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from manyhands.nodes.calls import CALLS
-from manyhands.optim.schedule import TrainingPlan
-from manyhands.strategies import Strategy, parse_strategy
+from manyhands.optim.schedule import Constant, TrainingPlan
+from manyhands.strategies import PostLocalSGD, Strategy, parse_strategy
 from manyhands.strategies.base import DividedModel
+from manyhands.strategies.local_sgd import Periodic
+from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system.tensors import trainable
 
+ENDLESS = 10**15
+"""the steps of a run whose script has not said how many it takes"""
 NEAREST = {
     "ad-psgd": "gossip",
     "decoupled-diloco": "streaming-diloco",
@@ -62,6 +67,39 @@ def obstacle(strategy: Strategy) -> str:
     return f"it must {CALLS[min(strategy.needs)]}" if strategy.needs else ""
 
 
+def read_plan(strategy: Strategy, steps: object, epochs: object, steps_per_epoch: object, lr: float) -> TrainingPlan:
+    """The length of the run. Without epochs, it has a single one. Raises UserError if the strategy needs more."""
+    if epochs is not None or steps_per_epoch is not None:
+        if steps is not None or epochs is None or steps_per_epoch is None:
+            raise UserError("give distribute either `steps`, or both `epochs` and `steps_per_epoch`")
+        total, per_epoch = whole("epochs", epochs), whole("steps_per_epoch", steps_per_epoch)
+        return TrainingPlan(total=total, steps_per_epoch=per_epoch, lr=lr, schedule=Constant())
+    check_period(strategy)
+    if steps is None and (isinstance(strategy, PostLocalSGD) or not is_of_package(type(strategy))):
+        raise UserError(f"{strategy.name} needs to know the length of the training: give distribute `steps`")
+    length = ENDLESS if steps is None else whole("steps", steps)
+    return TrainingPlan(total=1, steps_per_epoch=length, lr=lr, schedule=Constant())
+
+
+def check_period(strategy: Strategy) -> None:
+    """Raise UserError if the period is an epoch, for a run that has none."""
+    if isinstance(strategy, Periodic) and strategy.period == "epoch":
+        raise UserError(
+            f"this run counts steps, not epochs: give the period in steps, as in '{strategy.name}:period=50'"
+        )
+
+
+def keeps_replicas_equal(strategy: Strategy) -> bool:
+    """Whether it exchanges only gradients, so that all workers have the same parameters after each step."""
+    return strategy.sends_gradients and not isinstance(strategy, Periodic)
+
+
+def meets_only_at_the_end(strategy: Strategy, plan: TrainingPlan) -> bool:
+    """Whether the workers take several steps, and exchange nothing before the last."""
+    exchanges = strategy.exchanges(plan)
+    return exchanges is not None and plan.steps > 1 and not (exchanges and exchanges[0] < plan.steps)
+
+
 def whole(name: str, value: object, least: int = 1) -> int:
     """Raises UserError unless an argument is such a number."""
     if not isinstance(value, Integral) or int(value) < least:
@@ -77,6 +115,13 @@ def check_options(out: object, scaler: object, timeout: object) -> None:
         raise UserError(f"`scaler` must be a torch.amp.GradScaler, not {scaler!r:.40}")
     if not isinstance(timeout, int | float) or not 0 < timeout < inf:
         raise UserError(f"`timeout` must be a number of seconds above 0, not {timeout!r:.40}")
+
+
+def folder_of(call: str, folder: object) -> Path:
+    """Raises UserError unless it is a path."""
+    if not isinstance(folder, str | PathLike):
+        raise UserError(f"{call} takes the path of a folder first, not {folder!r:.40}")
+    return Path(folder).expanduser().absolute()
 
 
 def logged_number(name: str, value: Any) -> float:
@@ -98,7 +143,10 @@ def check_model(model: object, optimizer: object) -> None:
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         raise UserError(f"{type(optimizer).__name__} has no step hooks: give distribute the optimizer that it wraps")
     if any(isinstance(layer, DistributedDataParallel) for layer in model.modules()):
-        raise UserError("the model is wrapped in DistributedDataParallel already: give distribute the model itself")
+        raise UserError(
+            "the model is wrapped in DistributedDataParallel already: remove the wrapper, and call run.model(…) in "
+            "its place"
+        )
     if any(is_lazy(one) or one.is_meta for one in chain(model.parameters(), model.buffers())):
         raise UserError("some weights of the model have no values yet: load them, or run a batch through lazy layers")
     if not (parameters := trainable(model)):
@@ -109,8 +157,8 @@ def check_model(model: object, optimizer: object) -> None:
         raise UserError("workers cannot exchange complex parameters: store them with torch.view_as_real")
     if {id(one) for one in parameters_of(optimizer) if one.requires_grad} - set(map(id, parameters)):
         raise UserError(
-            "the optimizer has parameters that the model lacks, so workers would not exchange them: give distribute "
-            "one module with all of them, such as a ModuleList"
+            "the optimizer has parameters that the model lacks, so workers would not exchange them: make their "
+            "module a part of the model, as in `model.criterion = criterion`"
         )
 
 
@@ -157,9 +205,3 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 def rate_of(optimizer: Optimizer) -> float:
     """The largest learning rate of its groups."""
     return max(float(group.get("lr") or 0.0) for group in optimizer.param_groups)
-
-
-def meets_only_at_the_end(strategy: Strategy, plan: TrainingPlan) -> bool:
-    """Whether the workers take several steps, and exchange nothing before the last."""
-    exchanges = strategy.exchanges(plan)
-    return exchanges is not None and plan.steps > 1 and not (exchanges and exchanges[0] < plan.steps)

@@ -6,6 +6,7 @@ import re
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
@@ -53,7 +54,12 @@ class ScriptJob:
         self._peers: Peers | None = None
         self._open = ExitStack()
         self._gatherings = self._steps = 0
+        self._has_handed_over = False
+        self._offers = Counter[tuple[int, ...]]()
+        """the calls of `gather_if_all_come`, by position"""
         self._noticed: set[str] = set()
+        self.in_backward = False
+        """whether ``run.backward`` is running. It is for one model, and the others must not take it for theirs"""
         if dist.is_initialized():
             self.place = ProcessRank.on_hosts(dist.get_rank(), dist.get_world_size(), hosts=0)
         else:
@@ -110,11 +116,21 @@ class ScriptJob:
 
     def begin_step(self) -> None:
         self._steps += 1
+        self._has_handed_over = False
         self._tell_position()
+
+    def hand_over_gradient(self) -> None:
+        """From here to the end of the step, this rank may wait for the others in its strategy."""
+        self._has_handed_over = True
+        self._tell_position()
+
+    @property
+    def _position(self) -> tuple[int, int, int]:
+        return self._gatherings, self._steps, int(self._has_handed_over)
 
     def _tell_position(self) -> None:
         if self._peers:
-            self._peers.position = self._gatherings, self._steps
+            self._peers.position = self._position
 
     def gather(self, call: str, value: Any = None, *, may_take_long: bool = False) -> list[Any]:
         """A small value from each rank. Raises UserError unless all are in the same ``call``, after the same step."""
@@ -144,7 +160,7 @@ class ScriptJob:
             while self.store.add("arrivals", 0) < self._gatherings * self.place.world:
                 if self._peers.gone or self._peers.why_ended(0):
                     self._raise_loss(here)
-                for rank, (gatherings, steps) in self._peers.positions.copy().items():
+                for rank, (gatherings, steps, _) in self._peers.positions.copy().items():
                     if gatherings < self._gatherings and steps > self._steps:
                         raise UserError(f"{here}, but rank {rank} goes on training: {SAME_STEPS}")
                 waited = time.monotonic() - start
@@ -152,6 +168,26 @@ class ScriptJob:
                     self._noticed.add(call)
                     notify(f"{here}, until all ranks have made this call")
                 time.sleep(min(waited / 10, NAP / 10))
+
+    def gather_if_all_come(self, call: str, value: str) -> list[str] | None:
+        """Like `gather`, for a call that other ranks may not make: None as soon as one has gone on without it."""
+        if not self._peers:
+            return [value]
+        position = self._position
+        self._offers[position] += 1
+        keys = [f"offer {position} {self._offers[position]} {rank}" for rank in range(self.place.world)]
+        self.store.set(keys[self.place.rank], value)
+        with waiting(call=call):
+            while True:
+                # First the positions: a rank that has made the call goes on only after all keys are there.
+                has_gone_on = any(tuple(other) > position for other in self._peers.positions.copy().values())
+                if self.store.check(keys):
+                    return [self.store.get(key).decode() for key in keys]
+                if has_gone_on:
+                    return None
+                if self._peers.gone or self._peers.why_ended(0):
+                    self._raise_loss(f"rank {self.place.rank} waits in {call}")
+                time.sleep(NAP / 10)
 
     def _all_gather(self, own: Tensor) -> list[Tensor]:
         everybody = [torch.empty_like(own) for _ in range(self.place.world)]

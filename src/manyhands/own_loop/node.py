@@ -1,7 +1,7 @@
 """A node whose gradients and steps come from a script's loop."""
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,6 +14,7 @@ from torch import Tensor
 from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Tensors
+from manyhands.own_loop.step_start import StepStart
 from manyhands.strategies import AllReduce, PostLocalSGD, Strategy
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import MeanOver
@@ -26,7 +27,8 @@ UNREAD = torch.empty(0)
 class ScriptRequest(NamedTuple):
     """What the strategy needs from the script to go on."""
 
-    kind: Literal["epoch", "gradient", "mean gradient", "step", "nothing"]
+    kind: Literal["start", "gradient", "mean gradient", "step", "nothing"]
+    """start: that the script begins its next step"""
     reads: bool = False
     """whether it needs the gradient as a vector"""
     gradient: Tensor = UNREAD
@@ -47,7 +49,17 @@ class ScriptNode(ConnectedNode):
     """
 
     strategy: Strategy
-    request: ScriptRequest = field(default_factory=lambda: ScriptRequest("epoch"))
+    has_epochs: bool
+    """if not, the plan has a single one"""
+    request: ScriptRequest = field(default_factory=lambda: ScriptRequest("start"))
+    done: int = 0
+    """steps of the script so far, also those that its scaler has skipped"""
+    loops_over_epochs: bool = False
+    """whether the strategy counts the steps of an epoch by itself, so that it cannot start again within one"""
+    start: StepStart = field(default_factory=StepStart)
+    """what the strategy has changed in this step, before it asked for the gradient"""
+    anchors: set[str] = field(default_factory=set)
+    """the names of the kept tensors that began as the initial weights"""
     rate: float = 0.0
     """of the script's optimizer, in the current step"""
     void: Tensor | None = None
@@ -56,12 +68,44 @@ class ScriptNode(ConnectedNode):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._launch()
+
+    # ---- in the script's thread
+
+    def _launch(self) -> None:
         self.thread = threading.Thread(target=self._run, name=self.strategy.name, daemon=True)
         self._requests = SimpleQueue[ScriptRequest | BaseException]()
         self._answers = SimpleQueue[tuple[Tensor | None, torch.cuda.Stream | None]]()
         self.thread.start()
 
-    # ---- in the script's thread
+    def restore(self, numbers: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> None:
+        """Let the strategy start again from a checkpoint. No message may be on its way."""
+        self.cancel()
+        self.state.clear()
+        super().restore(numbers, tensors)
+        self.done, self.request, self.start = numbers["sampler"]["drawn"], ScriptRequest("start"), StepStart()
+        self.completed, self.begun = divmod(self.done, self.steps_per_epoch)
+        self._launch()
+
+    def rebase(self, places: Sequence[slice]) -> None:
+        """Measure progress from the present weights in these places, as if the training had begun with them."""
+        for anchor in (self.initial_weights, *(self.state[name] for name in self.anchors & self.state.keys())):
+            for place in places:
+                anchor[place] = self.weights[place]
+
+    @property
+    def has_sent(self) -> bool:
+        """Whether messages of an unfinished step or mean may be on their way."""
+        return self.start.has_sent or bool(self._pending and self._pending.has_left)
+
+    def await_mean(self) -> None:
+        """Wait for a mean that travels while the script computes, if there is one."""
+        self._complete(self._finish_pending())
+
+    def _complete(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        with suppress(StopIteration):
+            coroutine.send(None)
+            raise UserError(f"{self.strategy.name} awaits something that is not a call of its node")
 
     def answer(self, gradient: Tensor = UNREAD) -> None:
         """Let the strategy run until its next request; raises what it raises."""
@@ -82,9 +126,7 @@ class ScriptNode(ConnectedNode):
     def _run(self) -> None:
         try:
             self._wait()
-            with suppress(StopIteration):
-                self.strategy.worker(self).send(None)
-                raise UserError(f"{self.strategy.name} awaits something that is not a call of its node")
+            self._complete(self.strategy.worker(self))
             self._requests.put(ScriptRequest("nothing"))
         except _Cancelled:
             pass
@@ -103,6 +145,34 @@ class ScriptNode(ConnectedNode):
             torch.cuda.set_device(stream.device)
             torch.cuda.set_stream(stream)
         return answer
+
+    async def steps(self) -> AsyncIterator[int]:
+        """The script counts them, so a number comes again if it has dropped that step. Nobody waits after an epoch."""
+        self.account.ledger.hold("weights", self.model_bytes)
+        while self.done < self.plan.steps:
+            self.completed, self.begun = divmod(self.done, self.steps_per_epoch)
+            self.advance(self.begun / self.steps_per_epoch)
+            if self._pending:
+                await self._pending.step()
+            self.start.open(self)
+            yield self.done
+            self.start.clear()
+            if self.done < self.plan.steps:
+                self._ask(ScriptRequest("start"))
+
+    async def epochs(self) -> AsyncIterator[int]:
+        if not self.has_epochs:
+            raise UserError(f"{self.strategy.name} loops over epochs: give distribute `epochs` and `steps_per_epoch`")
+        self.loops_over_epochs = True
+        async for epoch in super().epochs():
+            self.start.open(self)
+            yield epoch
+            self.start.clear()
+
+    def kept(self, name: str, initial: Tensor | None = None) -> Tensor:
+        if initial is None or initial.data_ptr() == self.initial_weights.data_ptr():
+            self.anchors.add(name)
+        return super().kept(name, initial)
 
     @property
     def lr(self) -> float:
@@ -133,7 +203,7 @@ class ScriptNode(ConnectedNode):
 
     async def _end_round(self) -> None:
         if 0 < self.completed < self.plan.total:
-            self._ask(ScriptRequest("epoch"))
+            self._ask(ScriptRequest("start"))
 
     # A step that is skipped must not use up the errors that compression has kept.
 

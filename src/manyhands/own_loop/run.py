@@ -1,6 +1,6 @@
 """What a script calls."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -17,14 +17,15 @@ from manyhands.clusters.processes.connections import Connections
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import NodeTrace, limit_for
 from manyhands.optim.optimizers import FromTask
-from manyhands.optim.schedule import Constant, TrainingPlan
-from manyhands.own_loop import checks
+from manyhands.optim.schedule import TrainingPlan
+from manyhands.own_loop import checkpoint, checks
+from manyhands.own_loop.hooks import LoopHooks, uncompiled
 from manyhands.own_loop.job import ScriptJob, in_script, watch_exit
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.run_logger import RunLogger, describe
 from manyhands.own_loop.steps import ScriptSteps
 from manyhands.own_loop.weights import SharedWeights, crc_of
-from manyhands.own_loop.worker import Worker, finite_only, uncompiled
+from manyhands.own_loop.worker import Worker, finite_only
 from manyhands.strategies import Gossip, Strategy
 from manyhands.tasks.sampler import Sampler
 from manyhands.trainer.cluster import Processes
@@ -37,8 +38,9 @@ def distribute(
     optimizer: Optimizer,
     strategy: Strategy | str = "all-reduce",
     *,
-    epochs: int,
-    steps_per_epoch: int,
+    steps: int | None = None,
+    epochs: int | None = None,
+    steps_per_epoch: int | None = None,
     out: Path | str | None = None,
     scaler: GradScaler | None = None,
     batch_size: int | None = None,
@@ -50,9 +52,12 @@ def distribute(
     Every rank calls this, once the model is on its device. It joins your process group, or forms one under torchrun or
     srun. Under plain ``python``, it is a single worker.
 
-    ``steps_per_epoch`` counts the steps of the optimizer, also those that your ``scaler`` skips. Rank 0 writes a run
-    folder to ``out``. With ``batch_size``, the samples of one rank in a step, reports show samples per second. ``seed``
-    is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds without a sign of life.
+    ``steps`` counts the steps of the optimizer in the whole training, also those that your ``scaler`` skips. Most
+    strategies work without it. Give ``epochs`` and ``steps_per_epoch`` instead if a period is an epoch.
+
+    Rank 0 writes a run folder to ``out``. With ``batch_size``, the samples of one rank in a step, reports show samples
+    per second. ``seed`` is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds
+    without a sign of life.
 
     Raises UserError if the strategy or the model cannot be used, or if the ranks disagree. If you do not catch a
     UserError or RunError, from here or from the run, it ends the script with one line, and stops the other ranks.
@@ -62,20 +67,17 @@ def distribute(
         chosen = checks.read_strategy(strategy)
         checks.check_model(model, optimizer)
         checks.check_options(out, scaler, timeout)
-        plan = TrainingPlan(
-            total=checks.whole("epochs", epochs),
-            steps_per_epoch=checks.whole("steps_per_epoch", steps_per_epoch),
-            lr=checks.rate_of(optimizer),
-            schedule=Constant(),
-        )
+        plan = checks.read_plan(chosen, steps, epochs, steps_per_epoch, checks.rate_of(optimizer))
+        has_epochs = epochs is not None
         seed = checks.whole("seed", seed, least=0)
         batch_size = None if batch_size is None else checks.whole("batch_size", batch_size)
         job = ScriptJob.join(timeout)
         settings = {
             "workers": job.place.world,
             "strategy": str(chosen),
-            "epochs": plan.total,
-            "steps_per_epoch": plan.steps_per_epoch,
+            "epochs": plan.total if has_epochs else None,
+            "steps_per_epoch": plan.steps_per_epoch if has_epochs else None,
+            "steps": None if steps is None else plan.steps,
             "seed": seed,
             "scaler": bool(scaler and scaler.is_enabled()),
             "model": checks.describe_tensors(model),
@@ -86,25 +88,31 @@ def distribute(
             chosen.check(job.place.world)
             weights = _share(job, model, chosen)
             chosen.check_model(weights.layout)
-            node = _node(job, chosen, weights, plan, seed)
+            node = _node(job, chosen, weights, plan, seed, has_epochs=has_epochs)
             number = len(job.parts) + 1
             logger = _open(job, node, out, lambda: describe(node, model, optimizer, batch_size, number))
     except UserError as error:
         if ScriptJob.current:
             ScriptJob.current.close_if_idle()
         raise type(error)(in_script(str(error))) from None
-    steps = ScriptSteps(job, node, weights, optimizer, scaler, batch_size or 0)
-    if node.rank == 0 and (lacking := checks.not_optimized(model, optimizer)):
+    script = ScriptSteps(job, node, weights, optimizer, scaler, batch_size or 0)
+    if node.rank == 0:
+        _warn_of_arguments(script)
+    return DistributedRun(Worker(script, settings, logger), logger)
+
+
+def _warn_of_arguments(steps: ScriptSteps) -> None:
+    node = steps.node
+    if lacking := checks.not_optimized(steps.weights.model, steps.optimizer):
         steps.warn(
             f"the optimizer lacks the trainable parameter '{lacking[0]}': freeze it; or if a second optimizer trains "
-            "it, let that one step first, and save its state at each rank"
+            "it, let that one step first, and give it to run.save()"
         )
-    if node.rank == 0 and len(node.workers) > 1 and checks.meets_only_at_the_end(node.strategy, node.plan):
+    if len(node.workers) > 1 and checks.meets_only_at_the_end(node.strategy, node.plan):
         steps.warn(
             f"the workers exchange nothing before the last of their {node.plan.steps:,} steps: give a shorter period, "
             f"as in '{node.strategy.name}:period={min(50, node.plan.steps // 2)}'"
         )
-    return DistributedRun(Worker(steps, settings, logger), logger)
 
 
 def _share(job: ScriptJob, model: nn.Module, strategy: Strategy) -> SharedWeights:
@@ -122,11 +130,14 @@ def _share(job: ScriptJob, model: nn.Module, strategy: Strategy) -> SharedWeight
     return SharedWeights(model, keeps_remainders=moves_slowly)
 
 
-def _node(job: ScriptJob, strategy: Strategy, weights: SharedWeights, plan: TrainingPlan, seed: int) -> ScriptNode:
+def _node(
+    job: ScriptJob, strategy: Strategy, weights: SharedWeights, plan: TrainingPlan, seed: int, *, has_epochs: bool
+) -> ScriptNode:
     rank, workers = job.place.rank, range(job.place.world)
     ledger = Ledger(measured_why="the script may use the network, too")
     return ScriptNode(
         strategy=strategy,
+        has_epochs=has_epochs,
         links=Connections(workers, (), weights.vector.device, rank, job.store, job.place.one_host),
         watch=Stopwatch(Meter(Processes(), len(workers))),
         rank=rank,
@@ -165,19 +176,25 @@ def _open(
     return logger
 
 
+_before_forward, _after_forward = uncompiled(LoopHooks.before_forward), uncompiled(LoopHooks.after_forward)
+
+
 class DistributedModel(nn.Module):
     """Tells the strategy when a forward pass begins. Like DistributedDataParallel, it has your model as ``module``."""
 
-    def __init__(self, module: nn.Module, before_forward: Callable[[], None]) -> None:
+    def __init__(self, module: nn.Module, hooks: LoopHooks) -> None:
         super().__init__()
         self.module, self.training = module, module.training
         self.require_backward_grad_sync = True
-        self._before_forward: Callable[[], None] | None = uncompiled(before_forward)
+        self._hooks: LoopHooks | None = hooks
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
-        if self._before_forward and torch.is_grad_enabled():
-            self._before_forward()
-        return self.module(*inputs, **named)
+        if not (self._hooks and torch.is_grad_enabled()):
+            return self.module(*inputs, **named)
+        _before_forward(self._hooks, is_last=self.require_backward_grad_sync)
+        outputs = self.module(*inputs, **named)
+        _after_forward(self._hooks, outputs)
+        return outputs
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -190,7 +207,7 @@ class DistributedModel(nn.Module):
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as one for a moving average, is no part of the run."""
-        return vars(self) | {"_before_forward": None, "_compiled_call_impl": None}
+        return vars(self) | {"_hooks": None, "_compiled_call_impl": None}
 
 
 class DistributedRun:
@@ -199,16 +216,13 @@ class DistributedRun:
     def __init__(self, worker: Worker, journal: RunLogger | None) -> None:
         self._worker: Worker | None = worker
         self._logger = journal
-        self.model = DistributedModel(worker.weights.model, self._before_forward)
+        self._hooks = LoopHooks(worker)
+        self.model = DistributedModel(worker.weights.model, self._hooks)
         """call this instead of your model when you train it"""
         self.rank = worker.node.rank
         """the number of this process, from 0"""
         self.workers = len(worker.node.workers)
         """the number of all processes"""
-
-    def _before_forward(self) -> None:
-        if self._worker:
-            self._worker.before_forward()
 
     def _unfinished(self, call: str) -> Worker:
         if not self._worker:
@@ -216,12 +230,13 @@ class DistributedRun:
         return self._worker
 
     def backward(self, loss: Tensor, *, retain_graph: bool = False) -> None:
-        """Instead of ``loss.backward()``. If the strategy exchanges gradients, the model has the result afterwards."""
-        is_last = self.model.require_backward_grad_sync
-        self._unfinished("backward").backward(loss, is_last=is_last, retain_graph=retain_graph)
+        """Like ``loss.backward()``, and it records ``train_loss``. The loss need not come from `model`."""
+        self._unfinished("backward")
+        with self._hooks.announced_pass(is_last=self.model.require_backward_grad_sync, loss=loss):
+            torch.autograd.backward(loss, retain_graph=retain_graph)
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """In this block, `backward` only accumulates. The last backward pass of a step must be outside of it."""
+        """Passes in this block only accumulate. The last forward and backward pass of a step must be outside of it."""
         return self.model.no_sync()
 
     def averaged(self) -> AbstractContextManager[None]:
@@ -247,17 +262,38 @@ class DistributedRun:
         elif self._logger:
             self._logger.amend(finite_only(scores), finite_only(numbers))
 
-    def state_dict(self) -> dict[str, Any]:
-        """For your checkpoint. All ranks must call it at the end of the same epoch.
+    def save(self, folder: Path | str, state: MutableMapping[str, Any] | None = None) -> None:
+        """Write a checkpoint. All ranks must call it after the same batch; each writes its own file, and sends nothing.
 
-        It has a worker's weights, optimizer, scaler and random generators, and what the strategy keeps. Rank 0 gets
-        those of all workers, so it is enough to save its result.
+        The file has all that `state_dict` has for this rank, and the ``state``: objects with a ``state_dict``, such as
+        a scheduler or a moving average, and numbers or texts. The folder keeps the previous checkpoint, too.
+        """
+        path, state = checks.folder_of("run.save()", folder), {} if state is None else state
+        checkpoint.check_objects("run.save()", state)
+        self._unfinished("save").save(path, state)
+
+    def load(self, folder: Path | str, state: MutableMapping[str, Any] | None = None) -> int:
+        """Continue from the newest complete checkpoint of `save`. All ranks must call it, after all other loading.
+
+        It loads the objects in ``state``, and replaces its numbers and texts. Returns the number of steps that the
+        optimizer had taken, or 0 if there is no checkpoint.
+        """
+        path, state = checks.folder_of("run.load()", folder), {} if state is None else state
+        checkpoint.check_objects("run.load()", state)
+        worker = self._unfinished("load")
+        return worker.steps.done if worker.load(path, state) else 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """For a checkpoint in a single file. All ranks must call it after the same batch.
+
+        It has a worker's weights, optimizer, scaler, random generators and accumulated gradient, and what the strategy
+        keeps. All ranks send theirs to rank 0, so it is enough to save its result. On a slow network, prefer `save`.
         """
         return self._unfinished("state_dict").state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a `state_dict`. All ranks must call it before their first step, after all other loading."""
-        self._unfinished("load_state_dict").load(state)
+        """Continue from a `state_dict`. All ranks must call it, after all other loading."""
+        self._unfinished("load_state_dict").load_state(state)
 
     def finish(self) -> None:
         """Give the model the mean of the workers' weights for good, and complete the folder.
@@ -266,4 +302,4 @@ class DistributedRun:
         """
         if self._worker:
             self._worker.finish()
-            self._worker = None
+            self._worker = self.model._hooks = None

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.heartbeat import notify
 from manyhands.nodes.ledger import NodeAccount
+from manyhands.own_loop.checks import ENDLESS
 from manyhands.own_loop.node import ScriptNode
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import HISTORY, RunFolder, disk_errors, free_path
@@ -70,7 +71,8 @@ class RunLogger:
     def __init__(self, path: Path, node: ScriptNode, record: Json) -> None:
         self._folder = RunFolder(path)
         self._record: Json = {"name": path.name, **record}
-        self._steps_per_epoch, self._workers = node.plan.steps_per_epoch, len(node.workers)
+        self._steps_per_epoch = node.plan.steps_per_epoch if node.plan.steps < ENDLESS else None
+        self._workers = len(node.workers)
         self._exchanges = node.strategy.exchanges(node.plan)
         self._is_begun = False
         self._rows = 0
@@ -119,8 +121,8 @@ class RunLogger:
         losses = sum(account.loss_samples for account in accounts)
         row = {
             "seconds": seconds,
-            "epoch": step / self._steps_per_epoch,
-            "completed": step // self._steps_per_epoch,
+            "epoch": step / self._steps_per_epoch if self._steps_per_epoch else None,
+            "completed": step // self._steps_per_epoch if self._steps_per_epoch else 0,
             **position_among(self._exchanges, step, self._workers),
             "samples": accounts[0].samples * self._workers,
             "train_loss": sum(account.loss_sum for account in accounts) / losses if losses else None,

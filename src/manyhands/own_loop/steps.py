@@ -1,7 +1,8 @@
 """Matches the calls of a script's loop with the requests of its strategy."""
 
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf, isfinite
 from typing import Any, Literal
 
@@ -12,10 +13,11 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.heartbeat import notify
 from manyhands.clusters.processes.wire import add_up
-from manyhands.own_loop.checks import looks_scaled, parameters_of, rate_of
+from manyhands.own_loop.checks import keeps_replicas_equal, looks_scaled, parameters_of, rate_of
 from manyhands.own_loop.ddp import AveragingBackward
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import UNREAD, ScriptNode
+from manyhands.own_loop.probes import WeightProbes
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import RunError, UserError
@@ -24,14 +26,18 @@ COMPARED = 20
 """the most steps in which the ranks compare their gradients; the first that is finite and not zero decides"""
 UNSETTLED = 10_000
 """the most steps whose collective operations a timer keeps until the ranks meet"""
+UNTOLD_SCALER = (
+    "the loss seems to come from a GradScaler: give it to distribute as `scaler`, or else train_loss and whatever the "
+    "strategy remembers of gradients include its factor"
+)
 
 
 class ScriptSteps:
     """A step is one or more backward passes, and then ``optimizer.step()``.
 
-    A strategy that reads the gradient gets it in `backward`, so before the script clips it. Others go on only when the
-    optimizer steps. If a gradient is not finite, a GradScaler may never call the optimizer, and the other ranks would
-    wait. So such a step ends in `backward`.
+    A strategy that reads the gradient gets it at the end of a backward pass, so before the script clips it. Others go
+    on only when the optimizer steps. If a gradient is not finite, a GradScaler may never call the optimizer, and the
+    other ranks would wait. So such a step ends with its backward pass.
     """
 
     def __init__(
@@ -45,96 +51,171 @@ class ScriptSteps:
     ) -> None:
         self.job, self.node, self.weights, self.optimizer = job, node, weights, optimizer
         self.scaler = scaler if scaler and scaler.is_enabled() else None
-        self.done = 0
-        """steps so far, also those that were skipped"""
         self.phase: Literal["between", "accumulating", "complete", "skipped"] = "between"
         """of the gradient"""
         self.warnings: list[str] = []
         self._batch_size = batch_size
         self._ddp: AveragingBackward | None = None
-        self._loss: Tensor | None = None
+        self._averages = False
+        """whether DDP averages the current backward pass"""
+        self._in_optimizer = False
+        """whether the optimizer has the gradient, and may call its closure again"""
+        self._was_averaged = False
+        """whether DDP has averaged the gradient that the optimizer has"""
+        self._keeps_overflow = False
+        """whether the model had the gradient of a skipped step when the current backward pass began"""
+        self._thread = threading.current_thread()
+        self.loss: Tensor | None = None
+        """the sum of this step's losses, as far as the script has told them"""
         self._rates: list[Any] = []
         """of the optimizer's groups, while the strategy has scaled them"""
-        self._has_more = False
-        """whether the gradient has grown since `backward` has exchanged it"""
+        self.has_more = False
+        """whether the gradient has grown since the last backward pass that completed it"""
         self._own_norms: dict[int, Tensor] | None = {} if job.place.world > 1 else None
         """of each parameter's gradient before any exchange, until the ranks have compared them"""
         self._shared = set(map(id, weights.parameters))
-        self._hooks = ExitStack()
-        for parameter in weights.parameters:
-            self._hooks.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))  # type: ignore[no-untyped-call]
+        self.probes = None if keeps_replicas_equal(node.strategy) else WeightProbes(weights, parameters_of(optimizer))
+        """None if the strategy remembers no weights, so that the script may change them freely"""
 
     def close(self) -> None:
         self.node.cancel()
-        self._hooks.close()
         self._ddp = None
 
     @property
+    def done(self) -> int:
+        """Steps so far, also those that a scaler has skipped."""
+        return self.node.done
+
+    @property
     def under_way(self) -> bool:
-        """Whether a step has begun, and has not ended."""
+        """Whether a step has had a backward pass, and has not ended."""
         return self.phase in ("accumulating", "complete")
 
-    def begin_epoch(self) -> bool:
-        """Let the strategy run until it needs the first gradient; returns whether it has changed the weights."""
-        self.node.rate = rate_of(self.optimizer)
-        return self._answer("between epochs")
+    # ---- the start of a step
+
+    def start(self, *, in_time: bool) -> None:
+        """Let the strategy run until it needs the gradient, unless it has. ``in_time``: before the forward pass."""
+        node = self.node
+        if node.request.kind != "start":
+            return
+        node.rate = rate_of(self.optimizer)
+        changed = self._answer("between steps")
+        node.start.close(node)
+        if changed and not in_time:
+            raise UserError(
+                f"{node.strategy.name} changes the weights before the forward pass: call run.model(…), and put all "
+                "passes of a step but the last into `with run.no_sync():`"
+            )
+
+    def take_back_start(self) -> None:
+        """Receive what the strategy has sent at the start of this step, and let it begin the step again later."""
+        is_open = self.node.request.kind == "gradient"
+        if is_open and self.node.start.has_sent:
+            own = self.weights.copy()
+            self._answer("between steps", torch.zeros_like(self.node.parameters))
+            if self.node.request.kind == "step":
+                self._answer("between steps")
+            self.weights.put(own)
+            self.accept_weights()
+
+    def accept_weights(self) -> None:
+        """The weights are as the optimizer or the run has left them."""
+        if self.probes:
+            self.probes.remember()
 
     # ---- the backward pass
 
-    def backward(self, loss: Tensor, *, is_last: bool, retain_graph: bool) -> None:
-        """``is_last``: whether it completes the gradient of a step."""
-        if self.phase == "skipped" and not self._is_finite():  # it adds to the gradient that has overflowed
-            torch.autograd.backward(loss, retain_graph=retain_graph)
-            self._has_more = False
-            return
+    def note_loss(self, loss: Tensor) -> None:
+        """Before its backward pass."""
         if not self.done and not self.scaler and self.node.rank == 0 and looks_scaled(loss):
-            self.warn(
-                "the loss seems to come from a GradScaler: give it to distribute as `scaler`, or else train_loss and "
-                "whatever the strategy remembers of gradients include its factor"
+            self.warn(UNTOLD_SCALER)
+        if self.loss is None or not self.under_way or not self._has_gradient():  # it may have dropped the last ones
+            self.loss = loss.detach().float()
+        elif not self._in_optimizer:
+            self.loss = self.loss + loss.detach().float()
+
+    def look_at_overflow(self) -> None:
+        """Call this before a backward pass has added to any gradient."""
+        self._keeps_overflow = self.phase == "skipped" and not self._is_finite()
+
+    @contextmanager
+    def backward_pass(self, *, is_last: bool) -> Iterator[None]:
+        """Around the gradients of a backward pass. ``is_last``: whether it completes the gradient of a step."""
+        node = self.node
+        if self._in_optimizer:
+            with self._averaging(self._averages_again()):
+                yield
+        elif node.request.kind == "nothing" or self._keeps_overflow:
+            yield  # no step is left for it, or it adds to the gradient that has overflowed
+            self.has_more = not self._keeps_overflow
+        else:
+            self._begin_step()
+            if node.request.kind == "step":  # the script has dropped the exchanged gradient, or adds to it
+                self._repeat_step()
+            self.phase = "accumulating"
+            with self._averaging(is_last and node.request.kind == "mean gradient"):
+                yield
+            if is_last:
+                self._complete()
+
+    def note_gradient(self, parameter: Tensor) -> None:
+        """A parameter has got a gradient, in whatever backward pass."""
+        self.has_more = True
+        if self._own_norms is not None and parameter.grad is not None:
+            self._own_norms[id(parameter)] = _values(parameter.grad).norm()
+        if self._averages and self._ddp:
+            self._ddp.note_gradient()
+
+    @contextmanager
+    def _averaging(self, wanted: bool) -> Iterator[None]:
+        if not wanted or self.job.place.world == 1:
+            yield
+            return
+        self._ddp = self._ddp or AveragingBackward(self.weights, self.node)
+        self._averages = True
+        try:
+            yield
+            self._ddp.finish()
+        finally:
+            self._averages = False
+            self._ddp.reset()
+
+    def _averages_again(self) -> bool:
+        """Whether DDP must average a further gradient that the optimizer asks its closure for, as LBFGS does."""
+        if self.node.request.gradient is not UNREAD:
+            raise UserError(
+                f"{self.node.strategy.name} exchanges one gradient in a step, but the optimizer calls its closure "
+                "again: use local-sgd, or all-reduce without options"
             )
-        self._begin_step()
-        request = self.node.request
-        if request.kind == "step":
+        return self._was_averaged
+
+    def _repeat_step(self) -> None:
+        if self.node.loops_over_epochs:
             raise UserError(
                 f"{self.node.strategy.name} has exchanged this step's gradient already: call optimizer.step(), or put "
                 "all backward passes of a step but the last into `with run.no_sync():`"
             )
-        if is_last and request.kind == "mean gradient" and self.job.place.world > 1:
-            self._ddp = self._ddp or AveragingBackward(self.weights, self.node)
-            self._ddp(loss, retain_graph)
-        else:
-            torch.autograd.backward(loss, retain_graph=retain_graph)
-        self._loss = loss.detach().float() + (0.0 if self._loss is None else self._loss)
-        self.phase = "complete" if is_last else "accumulating"
-        if not is_last:
-            return
-        self._has_more, self.node.rate = False, rate_of(self.optimizer)
-        if request.reads:
+        self._answer("gradient")
+        self.start(in_time=False)
+
+    def _complete(self) -> None:
+        self.phase, self.has_more, self.node.rate = "complete", False, rate_of(self.optimizer)
+        if self.node.request.reads:
             self._exchange()
         elif not self._is_finite():
             self._give(UNREAD)
             self._skip()
 
     def _begin_step(self) -> None:
-        node = self.node
         if self.under_way:
             return
-        if node.request.kind == "nothing":
-            if self.done < node.plan.steps:
-                raise RunError(f"{node.strategy.name} has ended after {self.done:,} of {node.plan.steps:,} steps")
-            raise UserError(
-                f"rank {node.rank} takes more than {node.plan.total:,} × {node.plan.steps_per_epoch:,} steps: correct "
-                "`epochs` and `steps_per_epoch`, or call run.finish() before"
-            )
-        if node.request.kind == "step":
-            raise node.cannot("takes a step without a new gradient")
+        if self.node.request.kind == "step":
+            raise self.node.cannot("takes a step without a new gradient")
         self.phase = "accumulating"
         self.job.begin_step()
 
-    def _note_gradient(self, parameter: Tensor) -> None:
-        self._has_more = True
-        if self._own_norms is not None and parameter.grad is not None:
-            self._own_norms[id(parameter)] = _values(parameter.grad).norm()
+    def _has_gradient(self) -> bool:
+        return any(parameter.grad is not None for parameter in self.weights.parameters)
 
     def _exchange(self) -> None:
         """Give the strategy the gradient without the scaler's factor, and the model what it returns for the step."""
@@ -199,19 +280,25 @@ class ScriptSteps:
 
     def before_step(self) -> None:
         node = self.node
-        self._begin_step()
+        if node.request.kind == "nothing":
+            raise self._no_step_left()
         exchanges = node.request.reads or node.request.kind != "gradient"
-        if exchanges and (self.phase != "complete" or self._has_more):
-            raise UserError(
-                f"{node.strategy.name} must exchange the gradients before optimizer.step(): use run.backward(loss) "
-                "instead of loss.backward() for the last backward pass of a step, outside of run.no_sync()"
-            )
+        if exchanges and (self.phase != "complete" or self.has_more):
+            if any(one.grad is not None and _values(one.grad).any() for one in self.weights.parameters):
+                raise UserError(
+                    f"{node.strategy.name} must exchange the gradients before optimizer.step(): compute the last loss "
+                    "of a step with run.model(…), outside of run.no_sync(), or call run.backward(loss)"
+                )
+            self.phase = "between"  # the script has skipped the batch, so there is nothing to exchange or to count
+            return
+        self._begin_step()
         if any(one.grad is not None and id(one) not in self._shared for one in parameters_of(self.optimizer)):
             raise UserError(
                 "the optimizer trains a parameter that was frozen or missing when you called distribute: "
                 "call run.finish(), and then distribute again"
             )
         node.rate = rate_of(self.optimizer)
+        self._in_optimizer, self._was_averaged = True, node.request.kind == "mean gradient"
         if node.request.kind != "step":
             self._give(UNREAD)
         if node.request.scale != 1:
@@ -219,29 +306,45 @@ class ScriptSteps:
             for group in self.optimizer.param_groups:
                 group["lr"] = group["lr"] * node.request.scale
 
+    def _no_step_left(self) -> UserError | RunError:
+        node, plan = self.node, self.node.plan
+        if self.done < plan.steps:
+            return RunError(f"{node.strategy.name} has ended after {self.done:,} of {plan.steps:,} steps")
+        length = f"{plan.total:,} × {plan.steps_per_epoch:,}" if node.has_epochs else f"{plan.steps:,}"
+        return UserError(
+            f"rank {node.rank} takes more than {length} steps: correct {self.length_options}, or call run.finish() "
+            "before"
+        )
+
+    @property
+    def length_options(self) -> str:
+        """The arguments with which the script has said how long it trains."""
+        return "`epochs` and `steps_per_epoch`" if self.node.has_epochs else "`steps`"
+
     def after_step(self) -> None:
         for group, rate in zip(self.optimizer.param_groups, self._rates, strict=False):
             group["lr"] = rate
-        self._rates = []
+        self._rates, self._in_optimizer = [], False
         if self.under_way:
             self._end_step()
-        self.phase = "between"
+        self.phase, self.has_more = "between", False
 
     @property
-    def has_ended(self) -> bool:
-        """Whether the step of the present gradient has ended in `backward`."""
-        return self.phase == "skipped" and not self._has_more
+    def has_given_gradient(self) -> bool:
+        """Whether the strategy has the present gradient already, or its step has ended with its backward pass."""
+        return self._in_optimizer or (self.phase == "skipped" and not self.has_more)
 
     def _end_step(self) -> None:
         node = self.node
-        if self._loss is not None and isfinite(loss := float(self._loss) / self._scale()):
+        if self.loss is not None and isfinite(loss := float(self.loss) / self._scale()):
             node.account.loss_sum += loss
             node.account.loss_samples += 1
         node.account.samples += self._batch_size
-        self._loss = None
-        self.done += 1
+        self.loss = None
+        node.done += 1
         if node.request.kind == "step":
             self._answer("step")
+        self.accept_weights()
         if self.done % UNSETTLED == 0:
             node.timer.catch_up()
             node.timer.settle(None, 1)
@@ -249,6 +352,7 @@ class ScriptSteps:
     # ---- the strategy's turns
 
     def _give(self, gradient: Tensor) -> None:
+        self.job.hand_over_gradient()
         if self._own_norms is not None:
             self._compare(sum(map(float, self._own_norms.values())))
         self._answer("gradient", gradient)
@@ -262,9 +366,10 @@ class ScriptSteps:
         try:
             self.node.answer(gradient)
         finally:
-            self.job.watch(threading.current_thread())
+            self.job.watch(self._thread)
         if changed := self.weights.vector._version != version:
             self.weights.write()
+            self.accept_weights()
         self.node.timer.arithmetic()
         return changed
 
@@ -288,7 +393,7 @@ class ScriptSteps:
 
     def warn_if_bypassed(self) -> None:
         """If the script steps with another optimizer, the strategy never gets a turn."""
-        if not self.done and (self.under_way or self._has_more) and self.node.rank == 0:
+        if not self.done and (self.under_way or self.has_more) and self.node.rank == 0:
             self.warn(
                 "the model has had gradients, but the optimizer has taken no step, so workers have not exchanged "
                 "weights: give distribute the optimizer whose step() changes them"

@@ -10,7 +10,9 @@ from contextlib import ExitStack
 from typing import TypeVar
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.learner.state import checksum
@@ -48,6 +50,19 @@ def checksums_of_copies(model: nn.Module, trained: Sequence[nn.Module]) -> list[
         if hasattr(other, "_modules")
         if [parameter.shape for parameter in other.parameters()] == shapes and taken.isdisjoint(other.parameters())
     )
+
+
+def has_active_scaler() -> bool:
+    """Whether a GradScaler has scaled a loss."""
+    return any(getattr(scaler, "_scale", None) is not None for scaler in _instances(GradScaler))
+
+
+def own_collectives() -> int:
+    """The number of collective operations in the script's default group so far; 0 if its backend does not count."""
+    try:
+        return int(dist.distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
+    except (AttributeError, RuntimeError, ValueError):
+        return 0
 
 
 def _instances(kind: type[T]) -> list[T]:

@@ -1,6 +1,7 @@
 """A script's model as the vector that a strategy works on."""
 
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from zlib import crc32
 
 import torch
@@ -76,6 +77,11 @@ class SharedWeights:
         shared = set(map(id, self._tensors()))
         saved = self.model.state_dict(keep_vars=True).values()
         return [one for one in saved if type(one) is Tensor and id(one) not in shared]
+
+    def places(self) -> list[slice]:
+        """Where each parameter is in the vector."""
+        ends = accumulate((parameter.numel() for parameter in self.parameters), initial=0)
+        return [slice(start, end) for start, end in pairwise(ends)]
 
     def release(self) -> None:
         """Give each tensor its own memory again."""

@@ -1,14 +1,14 @@
 """One rank's part in the training of one model: its start, its clock, the workers' mean, and its checkpoints."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
 from math import isfinite, sqrt
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
 from manyhands.clusters.processes.peers import Ending
 from manyhands.clusters.processes.wire import add_up, expecting
@@ -16,19 +16,22 @@ from manyhands.learner.state import checksum
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import NodeTrace
 from manyhands.own_loop import checkpoint, surroundings
-from manyhands.own_loop.checks import check_alike
+from manyhands.own_loop.checks import ENDLESS, check_alike, keeps_replicas_equal
+from manyhands.own_loop.files import RankFiles
+from manyhands.own_loop.loading import notice_loading
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.steps import ScriptSteps
+from manyhands.own_loop.steps import UNTOLD_SCALER, ScriptSteps
 from manyhands.runs.format import FORMAT
 from manyhands.trainer.callback import Row
+from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.tensors import to_float64
 
 PIECE = 2**20
 """numbers that are averaged at a time, so that the mean needs little memory"""
-uncompiled: Callable[[Callable[..., None]], Callable[..., None]] = torch.compiler.disable
-"""for hooks, which a script may call from compiled code"""
+WATCHED = 20
+"""the steps in which the script's own collective operations are counted"""
 
 
 class Worker:
@@ -37,7 +40,7 @@ class Worker:
     def __init__(self, steps: ScriptSteps, settings: Json, logger: RunLogger | None) -> None:
         self.steps, self.job, self.node, self.weights = steps, steps.job, steps.node, steps.weights
         self._settings, self._logger = settings, logger
-        self._started = self._traced = self._has_sought_copies = False
+        self._started = self._traced = False
         self._ending: Ending | None = None
         self._stops, self._pause = 0, ExitStack()
         self._own: list[Tensor] | None = None
@@ -46,11 +49,12 @@ class Worker:
         """what the script has logged meanwhile"""
         self._loaded: dict[bool, list[object]] = {}
         """the fingerprints of a checkpoint, with and without buffers"""
-        self._moved_at: int | None = None
-        """the last step after which the strategy has begun an epoch with something that cannot be repeated"""
-        self._hooks = ExitStack()
-        self._hooks.enter_context(steps.optimizer.register_step_pre_hook(uncompiled(self._before_step)))
-        self._hooks.enter_context(steps.optimizer.register_step_post_hook(uncompiled(self._after_step)))
+        self._files: dict[Path, RankFiles] = {}
+        self._has_sought_copies = False
+        self._taken = self._collectives = 0
+        """steps in this process, and the script's own collective operations until the first of them"""
+        self.hooks = ExitStack()
+        """on the script's objects, until the run finishes"""
         self._refuse_ddp()
         self._set_clock()
         self.job.parts.append(self)
@@ -92,72 +96,85 @@ class Worker:
 
     # ---- steps
 
-    def before_forward(self) -> None:
-        if self.node.request.kind == "epoch" and self._own is None:
-            with self._call():
-                self._begin_epoch(in_time=True)
+    @property
+    def is_averaged(self) -> bool:
+        """Whether the script is in `averaged`."""
+        return self._own is not None
 
-    def backward(self, loss: Tensor, *, is_last: bool, retain_graph: bool) -> None:
-        with self._stepping():
-            self._prepare_step()
-            self.steps.backward(loss, is_last=is_last, retain_graph=retain_graph)
+    @property
+    def may_differ(self) -> bool:
+        """Whether the workers may have different parameters by now."""
+        return len(self.node.workers) > 1 and self.steps.done > 0 and not keeps_replicas_equal(self.node.strategy)
 
-    def _before_step(self, _: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
-        if any(map(callable, (*arguments[1:], named.get("closure")))):
-            raise UserError("optimizer.step cannot take a closure here: call run.backward(loss), then optimizer.step()")
-        if not self.steps.has_ended:
-            with self._stepping():
-                self._prepare_step()
-                self.steps.before_step()
-
-    def _after_step(self, *_: object) -> None:
-        with self._stepping():
-            self.steps.after_step()
+    def prepare_step(self, *, in_time: bool) -> None:
+        """Before each part of a step. ``in_time``: before a forward pass."""
+        if self.is_averaged:
+            raise UserError("a step in `with run.averaged():` would be lost at its end: train after this block")
+        with self._call():
+            if not self._started:
+                self._start(in_time)
+            notice_loading(self.steps)
+            self.steps.start(in_time=in_time)
 
     @contextmanager
-    def _stepping(self) -> Iterator[None]:
+    def stepping(self) -> Iterator[None]:
+        """Around each call of `steps` that may end a step."""
         before = self.steps.done
         with self._call():
             yield
-        if before < self.steps.done == 1:
+        if before < self.steps.done:
+            self._watch_script()
+            if self.steps.done == self.node.plan.steps:
+                self.stop_clock()
+
+    def _watch_script(self) -> None:
+        """After a step: look for what takes away the strategy's gain."""
+        self._taken += 1
+        if self._taken == 1:
             self._refuse_ddp()  # the script may have made one after the run
-        if before < self.steps.done == self.node.plan.steps:
-            self.stop_clock()
+            self._collectives = surroundings.own_collectives()
+            if self.node.rank == 0:
+                self._warn_of_scaler()
+        elif self._taken == 1 + WATCHED and self.node.rank == 0:
+            self._warn_of_collectives(surroundings.own_collectives() - self._collectives)
+
+    def _warn_of_scaler(self) -> None:
+        is_at_risk = not self.steps.scaler and not isinstance(self.node.compression, Uncompressed)
+        if is_at_risk and self.node.strategy.sends_gradients and surroundings.has_active_scaler():
+            self.steps.warn(UNTOLD_SCALER)
+
+    def _warn_of_collectives(self, count: int) -> None:
+        if count >= WATCHED and len(self.node.workers) > 1 and not self.node.strategy.joint_steps:
+            self.steps.warn(
+                f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "
+                f"round trip and the wait for the slowest rank, which {self.node.strategy.name} would save: "
+                "gather metrics less often"
+            )
+
+    def _notice_loading(self) -> None:
+        if self._started and not self.is_averaged:
+            with self._call():
+                notice_loading(self.steps)
 
     def _refuse_ddp(self) -> None:
         if len(self.node.workers) > 1:
-            surroundings.refuse_ddp(self.weights.parameters, self._hooks)
-
-    def _prepare_step(self) -> None:
-        if self._own is not None:
-            raise UserError("a step in `with run.averaged():` would be lost at its end: train after this block")
-        if self.node.request.kind == "epoch":
-            self._begin_epoch(in_time=False)
-
-    def _begin_epoch(self, *, in_time: bool) -> None:
-        """``in_time``: before the forward pass."""
-        if not self._started:
-            self._start(in_time)
-        ledger, kept = self.node.account.ledger, [(one, one._version) for one in self.node.state.values()]
-        sent, changed = ledger.messages_sent, self.steps.begin_epoch()
-        if changed and not in_time:
-            raise UserError(f"{self.node.strategy.name} changes the weights before the forward pass: call run.model(…)")
-        if changed or ledger.messages_sent > sent or any(one._version != version for one, version in kept):
-            self._moved_at = self.steps.done
+            surroundings.refuse_ddp(self.weights.parameters, self.hooks)
 
     def _start(self, in_time: bool) -> None:
         if self._loaded and self._loaded[in_time] != checkpoint.fingerprint(self.steps, buffers=in_time):
             raise UserError(
-                f"rank {self.node.rank} has lost its own weights or optimizer since run.load_state_dict(): "
-                "call it after you have loaded the model and the optimizer"
+                f"rank {self.node.rank} has lost its own weights or optimizer since it loaded the run's state: "
+                "do that after you have loaded the model and the optimizer"
             )
         if not self.steps.done:  # the script may have loaded weights in the meantime
             self.weights.read()
-            self.node.initial_weights[: self.node.layout.parameters] = self.node.parameters
+            self.node.rebase(self.weights.places())
+            self.steps.accept_weights()
         if self._logger:
             self._logger.begin()
         self._started = True
-        self.start_clock()
+        if self.steps.done < self.node.plan.steps:
+            self.start_clock()
 
     # ---- the workers' mean, and rows of the history
 
@@ -182,7 +199,9 @@ class Worker:
         if self._own is not None:
             yield
             return
+        self._notice_loading()
         with self._together("run.averaged()"):
+            self.weights.read()
             self._own = self.weights.copy()
             try:
                 distance, mean = self._average(), checksum(self.node.parameters)
@@ -257,14 +276,14 @@ class Worker:
             raise UserError("call run.finish() after `with run.averaged():`, not in it")
         with self._together("run.finish()"):
             self._record(self._average(), traced=True)
-            if self.node.rank == 0 and 0 < self.steps.done < self.node.plan.steps:
+            if self.node.rank == 0 and 0 < self.steps.done < self.node.plan.steps < ENDLESS:
                 self.steps.warn(
                     f"the run has finished after {self.steps.done:,} of its {self.node.plan.steps:,} steps: unless you "
-                    "have stopped it early, correct `epochs` and `steps_per_epoch`"
+                    f"have stopped it early or skipped steps, correct {self.steps.length_options}"
                 )
             if self._logger:
                 self._logger.close("finished", None, self.steps.warnings)
-            self._hooks.close()
+            self.hooks.close()
             self.steps.close()
             self.node.links.close()
         self._pause.close()
@@ -275,30 +294,40 @@ class Worker:
     # ---- checkpoints
 
     def state(self) -> checkpoint.State:
-        steps, per_epoch = self.steps, self.node.steps_per_epoch
-        if steps.done % per_epoch or steps.under_way:
-            raise UserError(
-                f"run.state_dict() works at the end of an epoch, but rank {self.node.rank} has taken "
-                f"{steps.done % per_epoch:,} of its {per_epoch:,} steps: call it later, or correct `steps_per_epoch`"
-            )
-        if self._moved_at == steps.done:
-            raise UserError(
-                "run.state_dict() is too late, because run.model(…) has begun the next epoch: evaluate under "
-                "torch.no_grad(), and call the model itself in the loss of another model"
-            )
-        with self._together("run.state_dict()"):
+        """That of this worker; at rank 0, those of all workers."""
+        call = "run.state_dict()"
+        self._prepare_state(call)
+        with self._together(call):
             self._warn_of_copies()
-            own = checkpoint.state_of(steps, self._own or self.weights.copy())
-            others = [checkpoint.sharing(other, own) for other in self.job.collect(own)]
-        return {
-            "format": FORMAT,
-            "run": self._logger.name if self._logger else "",
-            "settings": {key: value for key, value in self._settings.items() if key != "epochs"},
-            "workers": dict(enumerate([own, *others], self.node.rank)),
-        }
+            own = checkpoint.state_of(self.steps, self._own or self.weights.copy())
+            return self._labelled([own, *(checkpoint.sharing(other, own) for other in self.job.collect(own))])
+
+    def save(self, folder: Path, objects: Mapping[str, Any]) -> None:
+        self._prepare_state("run.save()")
+        with self._together("run.save()"):
+            own = checkpoint.state_of(self.steps, self._own or self.weights.copy())
+            self._files_in(folder).write({"run": self._labelled([own]), "objects": checkpoint.states_of(objects)})
+
+    def _prepare_state(self, call: str) -> None:
+        self._notice_loading()
+        self._await_messages(call, checkpoint.obstacle(self.steps))
+
+    def _await_messages(self, call: str, obstacle: str = "") -> None:
+        """Wait for a mean that is on its way. Raises UserError at all ranks if one has an ``obstacle``."""
+        with self._call():
+            told = self.job.gather(call, (obstacle, self.node.has_sent))
+            obstacles, have_sent = zip(*told, strict=True)
+            if any(obstacles):
+                raise UserError(next(filter(None, obstacles)))
+            if len(set(have_sent)) > 1:
+                raise UserError(
+                    f"only some ranks have begun the next step before {call}, by calling run.model(…): "
+                    "evaluate under torch.no_grad()"
+                )
+            self.node.await_mean()
 
     def _warn_of_copies(self) -> None:
-        if self._has_sought_copies or not self.steps.done or len(self.node.workers) == 1:
+        if self._has_sought_copies or not self.may_differ:
             return
         self._has_sought_copies = True
         trained = [part.weights.model for part in self.job.parts if isinstance(part, Worker)]
@@ -307,31 +336,73 @@ class Worker:
         if self.node.rank == 0 and any(len(other) == len(first) and other != first for other in others):
             self.steps.warn(
                 "a copy of the model, such as a moving average, differs between the ranks, and run.state_dict() lacks "
-                "it: to resume exactly, save it at each rank"
+                "it: to resume exactly, save it at each rank, as run.save(folder, {'ema': ema}) does"
             )
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def _labelled(self, states: list[checkpoint.State]) -> checkpoint.State:
+        """``states``: of this worker, and perhaps the following ones."""
+        return {
+            "format": FORMAT,
+            "run": self._logger.name if self._logger else "",
+            "settings": {key: value for key, value in self._settings.items() if key not in ("epochs", "steps")},
+            "workers": dict(enumerate(states, self.node.rank)),
+        }
+
+    def _files_in(self, folder: Path) -> RankFiles:
+        if any(folder in part._files for part in self.job.parts if isinstance(part, Worker) and part is not self):
+            raise UserError(f"{folder} has the checkpoints of another model: give each run its own folder")
+        return self._files.setdefault(folder, RankFiles(folder, self.job))
+
+    def load(self, folder: Path, objects: MutableMapping[str, Any]) -> bool:
+        """Returns whether the folder has a checkpoint."""
+        with self._call(), self.job.off_the_clock():
+            saved = self._files_in(folder).read(self.steps.warn if self.node.rank == 0 else lambda _: None)
+        if saved is None:
+            return False
+        own = self._own_part(saved.get("run"), "run.load()")
+        checkpoint.restore_objects(objects, saved["objects"])
+        self._restore(own, saved["run"]["run"], "run.load()")
+        return True
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        call = "run.load_state_dict()"
+        self._restore(self._own_part(state, call), state["run"], call)
+
+    def _own_part(self, state: Any, call: str) -> checkpoint.State:
+        """Raises UserError unless this run can continue from the state now."""
         if not isinstance(state, Mapping) or not {"format", "run", "settings", "workers"} <= state.keys():
             raise UserError("run.load_state_dict() takes what run.state_dict() has returned")
         if state["format"] > FORMAT:
             raise UserError("the checkpoint is from a newer version of manyhands: upgrade it")
-        if self._started or self._own is not None:
-            raise UserError("call run.load_state_dict() before the first step, and not in `with run.averaged():`")
+        if self.is_averaged:
+            raise UserError(f"call {call} after `with run.averaged():`, not in it")
         advice = "use the same, or load only your model and optimizer"
         check_alike([state["settings"], self._settings], ["the checkpoint", "this run"], advice)
-        if not (own := state["workers"].get(self.node.rank)):
+        if self.node.rank not in state["workers"]:
             raise UserError(
                 f"the checkpoint lacks rank {self.node.rank}: load the state of rank 0, which has all ranks"
             )
-        epochs = [{"completed": one} for one in self.job.gather("run.load_state_dict()", own["numbers"]["completed"])]
-        names = [f"the checkpoint of rank {rank}" for rank in self.node.workers]
-        check_alike(epochs, names, "load checkpoints of the same epoch")
-        self.start_clock()
-        checkpoint.restore(self.steps, own)
-        self._set_clock()
+        return dict(state["workers"][self.node.rank])
+
+    def _restore(self, own: checkpoint.State, run: str, call: str) -> None:
+        """``run``: the name of the run that has saved this state."""
+        self._await_messages(call)
+        with self._call():
+            steps = [{"steps": done} for done in self.job.gather(call, own["numbers"]["sampler"]["drawn"])]
+            names = [f"the checkpoint of rank {rank}" for rank in self.node.workers]
+            check_alike(steps, names, "load checkpoints of the same step")
+            self.steps.take_back_start()
+            self.node.timer.catch_up()
+            self.node.timer.settle(None, 1)
+            if not self._started or self.steps.done >= self.node.plan.steps:
+                self.start_clock()
+            self._started = False
+            checkpoint.restore(self.steps, own)
+            self._set_clock()
+            checkpoint.start_again(self.steps, own)
         self._loaded = {buffers: checkpoint.fingerprint(self.steps, buffers=buffers) for buffers in (False, True)}
         if self._logger:
-            self._logger.resume(state["run"], self.steps.done)
+            self._logger.resume(run, self.steps.done)
 
 
 def finite_only(values: Mapping[str, float]) -> Row:

@@ -115,7 +115,7 @@ def waiting(
         if in_nccl:
             _queued.add(in_nccl)
     finally:
-        del _waits[thread]
+        _waits.pop(thread, None)  # a later wait may have replaced that of a backward pass which has failed
 
 
 def beat_of(thread: int) -> Beat:

@@ -1,0 +1,43 @@
+"""Weights that a script loads during the training, as in a rollback. A strategy must not take them for progress."""
+
+import json
+from itertools import compress
+
+from manyhands.own_loop.steps import ScriptSteps
+from manyhands.own_loop.weights import crc_of
+
+
+def notice_loading(steps: ScriptSteps) -> None:
+    """If all ranks have loaded the same weights since the last call, let the strategy measure from those."""
+    if not steps.probes:
+        return
+    steps.weights.read()
+    if not (changed := steps.probes.replaced()):
+        return
+    is_start = not (steps.done or steps.under_way or steps.has_more or steps.node.has_sent)
+    loaded = [True] * len(changed) if is_start else _loaded_by_all(steps, changed)
+    if any(loaded):
+        steps.take_back_start()
+        steps.node.rebase(list(compress(steps.weights.places(), loaded)))
+    is_routine = [has_changed and not is_loaded for has_changed, is_loaded in zip(changed, loaded, strict=True)]
+    if any(is_routine):
+        steps.probes.accept(is_routine)
+        steps.warn(
+            "the script has changed weights outside of optimizer.step(), but not to the same values at all ranks, so "
+            "the change counts as progress: to load weights, load the same at all ranks after the same step"
+        )
+
+
+def _loaded_by_all(steps: ScriptSteps, changed: list[bool]) -> list[bool]:
+    """For each parameter, whether all ranks have replaced it by the same values."""
+    own = json.dumps([changed, list(map(crc_of, steps.weights.parameters))])
+    steps.node.timer.lap("compute", "between steps")
+    told = steps.job.gather_if_all_come("the loading of weights", own)
+    steps.node.timer.lap("waiting", "for all")
+    if told is None:
+        return [False] * len(changed)
+    changes, sums = zip(*map(json.loads, told), strict=True)
+    is_same = [len(set(by_rank)) == 1 for by_rank in zip(*sums, strict=True)]
+    if all(is_same):  # the probes may have missed a change
+        return is_same
+    return [same and any(by_rank) for same, *by_rank in zip(is_same, *changes, strict=True)]

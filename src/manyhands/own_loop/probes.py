@@ -1,0 +1,56 @@
+"""A cheap look at whether a script has changed its weights outside of the optimizer."""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.own_loop.weights import SharedWeights
+
+PROBES = 16
+"""numbers of each parameter that are compared"""
+UNUSUAL = 10
+"""how much larger than the script's routine changes a change must be to count as loading"""
+
+
+class WeightProbes:
+    """A few numbers of each parameter, which show what the script has changed since `remember`.
+
+    Loading changes all numbers of a tensor, and is rare. Clamping and pruning change only some. Noise and weight decay
+    change all, but by a similar amount in each step. ``optimized``: the parameters that no second optimizer changes.
+    """
+
+    def __init__(self, weights: SharedWeights, optimized: Sequence[Tensor]) -> None:
+        self._vector = weights.vector
+        sizes = torch.tensor([parameter.numel() for parameter in weights.parameters], device="cpu")
+        shares = torch.rand(PROBES, dtype=torch.float64, generator=torch.Generator().manual_seed(0), device="cpu")
+        places = (sizes.cumsum(0) - sizes)[:, None] + (sizes[:, None] * shares).long()
+        self._places = places.clamp(max=len(self._vector) - 1).to(self._vector.device)
+        self._is_large = sizes >= PROBES
+        own = set(optimized)
+        self._is_optimized = torch.tensor([parameter in own for parameter in weights.parameters], device="cpu")
+        self.usual = self._change = torch.zeros(len(sizes), device="cpu")
+        """for each parameter, the largest change that was part of the training, float32 [parameters]"""
+        self.remember()
+
+    def remember(self) -> None:
+        """Take the weights as they are now."""
+        self._values = self._vector[self._places].nan_to_num_(torch.finfo().max)
+
+    def replaced(self) -> list[bool] | None:
+        """If the script seems to have loaded weights: for each parameter, whether it has changed."""
+        before = self._values
+        self.remember()
+        if self._values.equal(before):
+            return None
+        distances = (self._values - before).abs().cpu()
+        self._change = distances.amax(1)
+        is_suspect = (distances.all(1) & (self._change > UNUSUAL * self.usual))[self._is_optimized]
+        if (is_suspect & self._is_large[self._is_optimized]).any() or is_suspect.all():
+            return self._change.bool().tolist()
+        self.usual = self.usual.maximum(self._change)
+        return None
+
+    def accept(self, is_routine: Sequence[bool]) -> None:
+        """For these parameters, what `replaced` has found is part of the training."""
+        self.usual = self.usual.maximum(self._change.where(torch.tensor(is_routine, device="cpu"), 0))

@@ -1,0 +1,62 @@
+"""What a strategy does before it asks for a gradient, as gossip sends its weights.
+
+A checkpoint within a step has the state from before that. The strategy does it again when the script resumes.
+"""
+
+from torch import Tensor
+
+from manyhands.nodes.node import Node
+
+WEIGHTS = "weights"
+
+
+class StepStart:
+    """Copies only the tensors that the start of the last step has changed, so most strategies pay nothing for it."""
+
+    def __init__(self) -> None:
+        self._steady: set[str] = set()
+        """the names of the tensors that the start of the last step has left alone"""
+        self._versions: dict[str, tuple[Tensor, int]] | None = None
+        self._messages = 0
+        self.clear()
+
+    def clear(self) -> None:
+        """The step is over."""
+        self.has_sent = False
+        self.changed: set[str] = set()
+        """the names of the kept tensors that the strategy has changed or made, and perhaps `WEIGHTS`"""
+        self.made: set[str] = set()
+        self.before: dict[str, Tensor] = {}
+        """the earlier values of those that have changed, as far as they were copied"""
+        self.buffers: Tensor | None = None
+        """as they were before the step's first forward pass"""
+
+    def open(self, node: Node) -> None:
+        """The strategy begins a step."""
+        tensors = _tensors(node)
+        self._versions = {name: (tensor, tensor._version) for name, tensor in tensors.items()}
+        self._messages = node.account.ledger.messages_sent
+        self.before = {name: tensor.clone() for name, tensor in tensors.items() if name not in self._steady}
+        self.buffers = node.buffers.clone()
+
+    def close(self, node: Node) -> None:
+        """The strategy has asked for the gradient."""
+        if (versions := self._versions) is None:
+            return
+        tensors, self._versions = _tensors(node), None
+        self.has_sent = node.account.ledger.messages_sent > self._messages
+        same = {
+            name for name, (old, version) in versions.items() if tensors.get(name) is old and old._version == version
+        }
+        self.changed, self.made = tensors.keys() - same, tensors.keys() - versions.keys()
+        self.before = {name: value for name, value in self.before.items() if name in self.changed}
+        self._steady = same
+
+    @property
+    def can_be_undone(self) -> bool:
+        return self.changed <= self.before.keys() | self.made
+
+
+def _tensors(node: Node) -> dict[str, Tensor]:
+    """By their names in `Node.saved_tensors`."""
+    return {WEIGHTS: node.weights} | {f"state/{name}": tensor for name, tensor in node.state.items()}
