@@ -1,0 +1,72 @@
+"""Loops that skip, drop, load and save at any time, under the real torchrun."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch.testing import assert_close
+
+from .test_ranks import launch
+
+pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share one launch
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("irregular")
+    names = "habits", "lbfgs", "constant_loss", "resumed", "interrupted_save", "small_moves", "remarks"
+    done = launch(2, folder, *names, script=Path(__file__).with_name("irregular.py"))
+    assert done.returncode == 0, done.stderr
+    return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
+
+
+def test_a_loop_gives_what_it_gives_by_hand(ranks):
+    for rank in ranks:
+        ours, by_hand = ({case: both[side] for case, both in rank["habits"].items()} for side in (0, 1))
+        assert_close(ours, by_hand, atol=1e-6, rtol=0)
+
+
+@pytest.mark.parametrize("name", ["lbfgs", "constant_loss"])
+def test_all_reduce_averages_every_gradient(name, ranks):
+    for rank in ranks:
+        assert_close(*rank[name], atol=1e-6, rtol=0)
+
+
+@pytest.mark.parametrize("way", [1, 2], ids=["saved within a step", "loaded within a step"])
+def test_loading_gives_the_same_bits(way, ranks):
+    for rank in ranks:
+        whole, loaded = ({name: ends[place] for name, ends in rank["resumed"].items()} for place in (0, way))
+        assert_close(loaded, whole, atol=0, rtol=0)
+
+
+def test_ranks_load_the_newest_checkpoint_that_all_have(ranks):
+    for rank in ranks:
+        step, refusal = rank["interrupted_save"]
+        assert step == 2
+        assert refusal.startswith("rank 1 lacks its file")
+
+
+def test_compressed_gossip_mixes_weights_of_16_bits(ranks):
+    assert ranks[0]["small_moves"] < 0.2
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("ddp before", "still trains through DistributedDataParallel"),
+        ("ddp after", "still trains through DistributedDataParallel"),
+        ("one epoch", "give a shorter period, as in 'diloco:period=50'"),
+        ("moving average", "such as a moving average"),
+        ("metrics", "20 collective operations of its own in 20 steps"),
+        ("scaler", "give it to distribute as `scaler`"),
+        ("reentrant", "use_reentrant=False"),
+    ],
+)
+def test_what_would_spoil_a_run_is_named(name, words, ranks):
+    assert words in ranks[0]["remarks"][name]
+
+
+def test_what_does_no_harm_is_not(ranks):
+    remarks = ranks[0]["remarks"]
+    assert remarks["all-reduce"] == remarks["not reentrant"] == remarks["reentrant with messages"] == ""
+    assert "collective" not in remarks["moving average"]

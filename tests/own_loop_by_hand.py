@@ -1,0 +1,50 @@
+"""Strategies for two ranks with nothing but torch.distributed, to compare `distribute` and the integrations with."""
+
+from contextlib import contextmanager
+
+import torch
+import torch.distributed as dist
+
+
+def average(tensors):
+    for tensor in tensors:
+        dist.all_reduce(tensor.data)
+        tensor.data /= dist.get_world_size()
+
+
+class ByHand:
+    """``steps``: the last one, which ends a period too."""
+
+    def __init__(self, model, strategy, steps=None):
+        self.name, _, period = strategy.partition(":period=")
+        self.period, self.steps, self.done = int(period or 0), steps, 0
+        self.parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self.anchors = {parameter: parameter.detach().clone() for parameter in self.parameters}
+        self.outer = torch.optim.SGD(self.anchors.values(), lr=0.7, momentum=0.9, nesterov=True)
+
+    def after_backward(self):
+        if self.name in ("all-reduce", "peer-gradients"):
+            average(parameter.grad for parameter in self.parameters)
+
+    @contextmanager
+    def step(self):
+        if self.name == "gossip":
+            average(self.parameters)
+        yield
+        self.done += 1
+        if self.period and (self.done % self.period == 0 or self.done == self.steps):
+            average(self.parameters)
+            if self.name == "diloco":
+                self._outer_step()
+
+    def _outer_step(self):
+        for parameter, anchor in self.anchors.items():
+            anchor.grad = anchor - parameter.data
+        self.outer.step()
+        for parameter, anchor in self.anchors.items():
+            parameter.data.copy_(anchor)
+
+    def rebase(self, parameters):
+        """The script has loaded these."""
+        for parameter in parameters:
+            self.anchors[parameter].copy_(parameter.data)
