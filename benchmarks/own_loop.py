@@ -41,18 +41,18 @@ def training(strategy: str, count: int) -> Iterator[Callable[[], float]]:
     """Yields a function that takes a step, and returns its seconds. "plain" and "ddp" use only torch."""
     torch.manual_seed(dist.get_rank())
     model, inputs, targets = resnet18(), torch.randn(BATCH, 3, 32, 32), torch.randint(10, (BATCH,))
-    optimizer, backward, run = torch.optim.SGD(model.parameters(), LR, momentum=0.9), torch.Tensor.backward, None
+    optimizer, run = torch.optim.SGD(model.parameters(), LR, momentum=0.9), None
     if strategy == "ddp":
         model = torch.nn.parallel.DistributedDataParallel(model)
     elif strategy != "plain":
-        run = distribute(model, optimizer, strategy, epochs=1, steps_per_epoch=count)
-        model, backward = run.model, run.backward
+        run = distribute(model, optimizer, strategy, steps=count)
+        model = run.model
 
     def step() -> float:
         dist.barrier()
         start = time.perf_counter()
         optimizer.zero_grad()
-        backward(F.cross_entropy(model(inputs), targets))
+        F.cross_entropy(model(inputs), targets).backward()
         optimizer.step()
         return time.perf_counter() - start
 
@@ -62,14 +62,15 @@ def training(strategy: str, count: int) -> Iterator[Callable[[], float]]:
 
 
 def steps(place: ProcessRank, repeats: int) -> None:
-    count = 2 + repeats + 1
-    for strategy, other in (("diloco", "plain"), ("all-reduce", "ddp")):
+    count = 2 + repeats + 2
+    for strategy, other in ((f"diloco:period={count - 1}", "plain"), ("all-reduce", "ddp")):
         output = io.StringIO() if place.rank else sys.stdout
         with training(strategy, count) as ours, training(other, count) as theirs, contextlib.redirect_stdout(output):
             for step in (ours, theirs) * 2:
                 step()
             compare(f"{strategy} against {other}", ours, theirs, repeats, "s")
-            ours()  # the last step of a training always has an exchange
+            ours()  # the first exchange
+            ours()
     sys.stdout.flush()
 
 
