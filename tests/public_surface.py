@@ -96,7 +96,7 @@ def _describe(key: str) -> Iterator[str]:
     if name not in NOT_MADE_BY_USERS and getattr(found, "__module__", "").startswith("manyhands"):
         yield signature(found)
     yield from (f"[{one}]" for one in registered(found))
-    if name in WITH_MEMBERS:
+    if name in WITH_MEMBERS and ".integrations." not in key:  # their members are those of other libraries
         inherited = [members(base) for base in found.__mro__[1:] if base.__name__ in WITH_MEMBERS]
         for member in sorted(members(found).difference(*inherited)):
             value = inspect.getattr_static(found, member, None)

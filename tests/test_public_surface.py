@@ -28,6 +28,7 @@ def test_routes() -> None:
     assert set(PINNED["route"]) <= set(routes())
 
 
+@pytest.mark.fast_cases(*(module for module in MODULES if ".integrations." not in module))
 @pytest.mark.parametrize("module", MODULES)
 def test_names(module: str) -> None:
     for key in (key for key in PINNED if key.startswith(f"{module}:")):

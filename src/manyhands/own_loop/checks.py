@@ -25,6 +25,7 @@ from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system.tensors import trainable
 
+LIBRARIES = "for Trainer, Accelerate or Lightning, use manyhands.integrations"
 ENDLESS = 10**15
 """the steps of a run whose script has not said how many it takes"""
 NEAREST = {
@@ -141,11 +142,13 @@ def check_model(model: object, optimizer: object) -> None:
         given = f"{type(model).__name__} and {type(optimizer).__name__}"
         raise UserError(f"distribute takes one torch.nn.Module and one torch.optim.Optimizer, not {given}")
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
-        raise UserError(f"{type(optimizer).__name__} has no step hooks: give distribute the optimizer that it wraps")
+        raise UserError(
+            f"{type(optimizer).__name__} has no step hooks: give distribute the optimizer that it wraps; {LIBRARIES}"
+        )
     if any(isinstance(layer, DistributedDataParallel) for layer in model.modules()):
         raise UserError(
             "the model is wrapped in DistributedDataParallel already: remove the wrapper, and call run.model(…) in "
-            "its place"
+            f"its place; {LIBRARIES}"
         )
     if any(is_lazy(one) or one.is_meta for one in chain(model.parameters(), model.buffers())):
         raise UserError("some weights of the model have no values yet: load them, or run a batch through lazy layers")

@@ -303,3 +303,8 @@ class DistributedRun:
         if self._worker:
             self._worker.finish()
             self._worker = self.model._hooks = None
+
+
+def hooks_of(run: DistributedRun) -> LoopHooks:
+    """For the integrations, whose libraries say where their passes are instead of calling ``run.model``."""
+    return run._hooks

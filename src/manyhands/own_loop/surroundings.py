@@ -16,6 +16,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.learner.state import checksum
+from manyhands.own_loop.checks import LIBRARIES
 from manyhands.own_loop.ddp import StandIn
 from manyhands.utils.errors import UserError
 
@@ -34,7 +35,7 @@ def _refuse_training(*_: object) -> None:
     if torch.is_grad_enabled():
         raise UserError(
             "the script still trains through DistributedDataParallel, which averages the gradients whatever the "
-            "strategy: call run.model(…) instead"
+            f"strategy: call run.model(…) instead; {LIBRARIES}"
         )
 
 

@@ -53,6 +53,8 @@ class Worker:
         self._has_sought_copies = False
         self._taken = self._collectives = 0
         """steps in this process, and the script's own collective operations until the first of them"""
+        self.may_end_early = False
+        """whether fewer steps than planned are no sign of a mistake"""
         self.hooks = ExitStack()
         """on the script's objects, until the run finishes"""
         self._refuse_ddp()
@@ -276,7 +278,7 @@ class Worker:
             raise UserError("call run.finish() after `with run.averaged():`, not in it")
         with self._together("run.finish()"):
             self._record(self._average(), traced=True)
-            if self.node.rank == 0 and 0 < self.steps.done < self.node.plan.steps < ENDLESS:
+            if self.node.rank == 0 and not self.may_end_early and 0 < self.steps.done < self.node.plan.steps < ENDLESS:
                 self.steps.warn(
                     f"the run has finished after {self.steps.done:,} of its {self.node.plan.steps:,} steps: unless you "
                     f"have stopped it early or skipped steps, correct {self.steps.length_options}"

@@ -1,0 +1,1 @@
+"""`distribute` in libraries that own the training loop. Each module imports its library; this package imports none."""

@@ -1,0 +1,175 @@
+"""A strategy in a loop that uses Accelerate."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import accelerate
+from torch import Tensor, nn
+
+from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_strategy, refuse
+from manyhands.own_loop.checks import parameters_of
+from manyhands.own_loop.run import DistributedRun
+from manyhands.strategies import Strategy
+from manyhands.utils.errors import UserError
+
+__all__ = ["Accelerator"]
+
+RANKS = "ranks"
+"""the folder of the workers' own states, in each checkpoint"""
+WITHOUT_SHARDING = ("NO", "MULTI_")
+"""how the names of Accelerate's distributed types begin if each process has the whole model"""
+
+
+class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
+    """``accelerate.Accelerator`` with a ``strategy`` in the place of DDP. The run begins in ``prepare``.
+
+    It takes Accelerate's own arguments, and ``strategy``, ``steps``, ``out`` and ``timeout`` as in
+    `manyhands.distribute`. By default, the run folder is ``manyhands-run`` in ``project_dir``, or else in the current
+    folder. Raises UserError for what cannot work.
+    """
+
+    def __init__(
+        self,
+        *arguments: Any,
+        strategy: Strategy | str = "all-reduce",
+        steps: int | None = None,
+        out: Path | str | None = None,
+        timeout: float = 120.0,
+        **named: Any,
+    ) -> None:
+        self._strategy, self._steps, self._out, self._timeout = read_strategy(strategy), steps, out, timeout
+        self._run: LibraryRun | None = None
+        self._modules: list[nn.Module] = []
+        self._optimizer: Any = None
+        self._accumulates = self._may_have_saved_own_weights = False
+        super().__init__(*arguments, **named)
+        kind = self.distributed_type.value
+        refuse({kind: not kind.startswith(WITHOUT_SHARDING), "`parallelism_config`": self.parallelism_config})
+
+    @property
+    def run(self) -> DistributedRun:
+        """Evaluate in ``with accelerator.run.averaged():``, and call ``accelerator.run.finish()`` at the end."""
+        return self._begun.run
+
+    @property
+    def _begun(self) -> LibraryRun:
+        if not self._run:
+            raise UserError("give accelerator.prepare() the optimizer and all models that it trains first")
+        return self._run
+
+    @property
+    def _unfinished(self) -> LibraryRun | None:
+        return self._run if self._run and not self._run.is_finished else None
+
+    # ---- the life of the run
+
+    def prepare_model(self, model: nn.Module, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
+        """With the device, autocast and compilation, but without DDP."""
+        prepared = super().prepare_model(model, device_placement, evaluation_mode=True)
+        if not evaluation_mode and prepared not in self._modules:
+            self._modules.append(prepared)
+            self._begin_if_ready()
+        return prepared
+
+    def prepare_optimizer(self, optimizer: Any, device_placement: Any = None) -> Any:
+        prepared = super().prepare_optimizer(optimizer, device_placement)
+        if prepared is not self._optimizer:
+            refuse({"a second optimizer": self._unfinished or (self._optimizer and not self._run)})
+            self._optimizer, self._run = prepared, None
+            self._begin_if_ready()
+        return prepared
+
+    def _begin_if_ready(self) -> None:
+        if self._run or not self._optimizer:
+            return
+        trained = {parameter for parameter in parameters_of(self._optimizer) if parameter.requires_grad}
+        models = [model for model in self._modules if not trained.isdisjoint(model.parameters())]
+        if models and trained <= {parameter for model in models for parameter in model.parameters()}:
+            self._run = LibraryRun(
+                models[0] if len(models) == 1 else nn.ModuleList(models),
+                self._optimizer,
+                self._strategy,
+                steps=self._steps,
+                out=self._out or Path(self.project_dir or ".", RUN_FOLDER),
+                scaler=self.scaler,
+                batch_size=None,
+                timeout=self._timeout,
+            )
+
+    def end_training(self) -> None:
+        if run := self._unfinished:
+            if self._may_have_saved_own_weights:
+                run.warn(
+                    "accelerator.unwrap_model() has given one worker's weights after the last step, not the workers' "
+                    "mean: call accelerator.run.finish() before you save the model"
+                )
+            run.run.finish()
+        super().end_training()
+
+    # ---- steps
+
+    @contextmanager
+    def accumulate(self, *models: nn.Module) -> Iterator[None]:
+        if run := self._unfinished:
+            run.before_forward()
+        with super().accumulate(*models):
+            yield
+
+    @contextmanager
+    def no_sync(self, model: nn.Module) -> Iterator[None]:
+        before, self._accumulates = self._accumulates, True
+        try:
+            yield
+        finally:
+            self._accumulates = before
+
+    def backward(self, loss: Tensor, **options: Any) -> None:
+        if self._begun.is_finished:
+            raise UserError("accelerator.backward() must come before accelerator.run.finish()")
+        self._may_have_saved_own_weights = False
+        with self._begun.backward_pass(is_last=not self._accumulates) as note_loss:
+            note_loss(loss / self.gradient_accumulation_steps)
+            super().backward(loss, **options)
+
+    def join_uneven_inputs(self, *arguments: Any, **named: Any) -> None:
+        refuse({"`join_uneven_inputs`": True})
+
+    # ---- evaluations and saved models need the workers' mean
+
+    def _averaged(self) -> AbstractContextManager[None]:
+        return self._run.averaged() if self._run else nullcontext()
+
+    def unwrap_model(self, *arguments: Any, **named: Any) -> Any:
+        self._may_have_saved_own_weights = bool((run := self._unfinished) and run.has_own_weights)
+        return super().unwrap_model(*arguments, **named)
+
+    def gather_for_metrics(self, *arguments: Any, **named: Any) -> Any:
+        run = self._unfinished
+        if run and run.has_own_weights and not any(model.training for model in self._modules):
+            run.warn(
+                "each rank evaluates its own weights, not the workers' mean: "
+                "evaluate in `with accelerator.run.averaged():`"
+            )
+        return super().gather_for_metrics(*arguments, **named)
+
+    def save_model(self, *arguments: Any, **named: Any) -> None:
+        """All ranks must call it."""
+        with self._averaged():
+            super().save_model(*arguments, **named)
+
+    def save_state(self, *arguments: Any, **named: Any) -> Any:
+        """All ranks must call it."""
+        with self._averaged():
+            folder = super().save_state(*arguments, **named)
+        if run := self._unfinished:
+            run.save(Path(folder, RANKS), self.step)
+        return folder
+
+    def load_state(self, *arguments: Any, **named: Any) -> None:
+        folders: list[str] = []  # Accelerate may choose it
+        with self.register_load_state_pre_hook(lambda _, folder: folders.append(folder)):
+            super().load_state(*arguments, **named)
+        if run := self._unfinished:
+            run.load(Path(folders[0], RANKS), self.step)

@@ -1,0 +1,114 @@
+"""What the integrations have in common."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from manyhands.own_loop import checks
+from manyhands.own_loop.job import in_script, watch_exit
+from manyhands.own_loop.run import distribute, hooks_of
+from manyhands.strategies import Strategy
+from manyhands.utils.errors import UserError
+
+RUN_FOLDER = "manyhands-run"
+"""in the library's own folder, unless the user chooses one"""
+
+
+def read_strategy(given: Strategy | str) -> Strategy:
+    """Raises UserError unless it can run in a library's loop, which counts steps."""
+    watch_exit()
+    try:
+        strategy = checks.read_strategy(given)
+        checks.check_period(strategy)
+    except UserError as error:
+        raise UserError(in_script(str(error))) from None
+    return strategy
+
+
+def refuse(features: Mapping[str, object]) -> None:
+    """Raise UserError if one of a library's features, by name, is switched on."""
+    for name, is_on in features.items():
+        if is_on:
+            raise UserError(f"manyhands cannot train with {name}: switch it off, or use the library without manyhands")
+
+
+class LibraryRun:
+    """A run in which the library calls the model itself, and says where its passes are."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer,
+        strategy: Strategy,
+        *,
+        steps: int | None,
+        out: Path | str,
+        scaler: GradScaler | None,
+        batch_size: int | None,
+        timeout: float,
+    ) -> None:
+        while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):  # the library's wrappers
+            optimizer = inner
+        self.run = distribute(
+            model, optimizer, strategy, steps=steps, out=out, scaler=scaler, batch_size=batch_size, timeout=timeout
+        )
+        self._hooks = hooks_of(self.run)
+        self._worker = self._hooks.worker
+        self._worker.may_end_early = True  # the library has counted the steps
+
+    @property
+    def is_finished(self) -> bool:
+        return self._worker not in self._worker.job.parts
+
+    def before_forward(self) -> None:
+        """A forward pass of the training follows."""
+        if not self._worker.is_averaged:
+            self._worker.prepare_step(in_time=True)
+
+    @contextmanager
+    def backward_pass(self, *, is_last: bool) -> Iterator[Callable[[Tensor], None]]:
+        """The library runs one in this block. Yields a function to call with its loss, without a scaler's factor."""
+        steps = self._worker.steps
+
+        def note_loss(loss: Tensor) -> None:
+            steps.note_loss(steps.scaler.scale(loss.detach()) if steps.scaler else loss.detach())
+
+        with self._hooks.announced_pass(is_last=is_last):
+            yield note_loss
+
+    def averaged(self) -> AbstractContextManager[None]:
+        return self.run.averaged()
+
+    @property
+    def has_own_weights(self) -> bool:
+        """Whether the model may differ from those of the other workers now."""
+        return self._worker.may_differ and not self._worker.is_averaged
+
+    def warn(self, warning: str) -> None:
+        if self.run.rank == 0:
+            self._worker.steps.warn(warning)
+
+    def log_scores(self, scores: Mapping[str, Any], *, loss: str, accuracy: str) -> None:
+        """Record an evaluation. ``loss`` and ``accuracy``: the library's names for them."""
+        if loss in scores:
+            self.run.log(test_loss=scores[loss])
+        if accuracy in scores and 0 <= scores[accuracy] <= 1:
+            self.run.log(test_accuracy=scores[accuracy])
+
+    def save(self, folder: Path, step: int) -> None:
+        """Write this worker's state beside a checkpoint of the library. ``step``: as the library counts."""
+        self.run.save(folder, {"step": step})
+
+    def load(self, folder: Path, step: int) -> None:
+        """Continue from what `save` has written. The library must have loaded its checkpoint already."""
+        saved = {"step": step}
+        if not self._worker.load(folder.absolute(), saved) or saved["step"] != step:
+            raise UserError(
+                f"{folder} lacks the workers' own states of this checkpoint: resume from another one, or load only "
+                "its weights and start a new training"
+            )

@@ -1,0 +1,160 @@
+"""A strategy in Lightning's Trainer."""
+
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from math import inf
+from pathlib import Path
+from typing import Any
+
+from lightning.pytorch import Callback
+from lightning.pytorch.strategies import DDPStrategy
+from torch import Tensor
+
+from manyhands import strategies
+from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_strategy, refuse
+
+__all__ = ["Strategy"]
+
+
+class Strategy(DDPStrategy):  # type: ignore[misc]
+    """For ``lightning.Trainer(strategy=…)``. It has the launcher and the samplers of DDP, but not its wrapper.
+
+    ``strategy``, ``out`` and ``timeout`` are as in `manyhands.distribute`. By default, the run folder is
+    ``manyhands-run`` in the trainer's ``default_root_dir``. Raises UserError for what cannot work.
+    """
+
+    def __init__(
+        self,
+        strategy: strategies.Strategy | str = "all-reduce",
+        *,
+        out: Path | str | None = None,
+        timeout: float = 120.0,
+    ) -> None:
+        super().__init__()
+        self._strategy, self._out, self._patience = read_strategy(strategy), out, timeout
+        self._run: LibraryRun | None = None
+        self._accumulates = False
+        self._validation = _Validation()
+        self._last_read: Path | None = None
+        self._resumed: tuple[Path, int] | None = None
+        """the folder of the workers' states, and the step of their checkpoint"""
+
+    # ---- the life of the run
+
+    def setup(self, trainer: Any) -> None:
+        super().setup(trainer)
+        # Lightning tells a strategy last. Callbacks, such as one that swaps in a moving average, must see the mean.
+        trainer.callbacks[:] = [self._validation, *(one for one in trainer.callbacks if one is not self._validation)]
+
+    def configure_ddp(self) -> None:
+        """Leave the model as it is."""
+
+    def on_train_start(self) -> None:
+        """Only now are the optimizer, the length of the loader and the checkpoint all there."""
+        module, trainer = self.lightning_module, self.lightning_module.trainer
+        refuse(
+            {
+                "manual optimization": not module.automatic_optimization,
+                "a module that has no optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer",
+            }
+        )
+        steps = trainer.estimated_stepping_batches
+        self._run = self._validation.run = LibraryRun(
+            module,
+            self.optimizers[0],
+            self._strategy,
+            steps=int(steps) if 0 < steps < inf else None,
+            out=self._out or Path(trainer.default_root_dir, RUN_FOLDER),
+            scaler=getattr(self.precision_plugin, "scaler", None),
+            batch_size=None,
+            timeout=self._patience,
+        )
+        resumed, self._resumed = self._resumed, None
+        if resumed:
+            self._run.load(*resumed)
+
+    def on_train_end(self) -> None:
+        assert self._run
+        self._run.run.finish()
+        self._run = self._validation.run = None
+
+    # ---- steps
+
+    def training_step(self, *arguments: Any, **named: Any) -> Any:
+        if self._run:
+            self._run.before_forward()
+        return super().training_step(*arguments, **named)
+
+    @contextmanager
+    def block_backward_sync(self) -> Iterator[None]:
+        self._accumulates = True
+        try:
+            yield
+        finally:
+            self._accumulates = False
+
+    def backward(self, closure_loss: Tensor, *arguments: Any, **named: Any) -> Any:
+        """In the place of `DDPStrategy.backward`, with the exchange before ``on_after_backward``."""
+        assert self._run, "only fit() takes steps"
+        precision, module = self.precision_plugin, self.lightning_module
+        scaled = precision.pre_backward(closure_loss, module)
+        with self._run.backward_pass(is_last=not self._accumulates) as note_loss:
+            note_loss(closure_loss)
+            precision.backward(scaled, module, *arguments, **named)
+        return precision.post_backward(scaled, module)
+
+    # ---- validation and checkpoints have the workers' mean
+
+    def on_validation_end(self) -> None:
+        if self._run:
+            scores = self.lightning_module.trainer.callback_metrics
+            self._run.log_scores(scores, loss="val_loss", accuracy="val_acc")
+        self._validation.averaged.close()
+
+    def lightning_module_state_dict(self) -> Any:
+        if not self._run:
+            return super().lightning_module_state_dict()
+        with self._run.averaged():
+            state = super().lightning_module_state_dict()
+            # The tensors themselves get this worker's weights back at the end of this block.
+            state.update({name: one.to("cpu", copy=True) for name, one in state.items() if isinstance(one, Tensor)})
+        return state
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Path | str, storage_options: Any = None) -> None:
+        if self._run and "optimizer_states" in checkpoint:
+            refuse({"checkpoints at a URL": "://" in str(filepath)})
+            self._run.save(_ranks_of(filepath), checkpoint["global_step"])
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+
+    def remove_checkpoint(self, filepath: Path | str) -> None:
+        if self.local_rank == 0 and not Path(filepath).is_symlink():
+            shutil.rmtree(_ranks_of(filepath), ignore_errors=True)  # hosts may share a disk
+        super().remove_checkpoint(filepath)
+
+    def load_checkpoint(self, checkpoint_path: Path | str, *arguments: Any, **named: Any) -> Any:
+        self._last_read = _ranks_of(Path(checkpoint_path).resolve())  # last.ckpt may be a link
+        return super().load_checkpoint(checkpoint_path, *arguments, **named)
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Lightning calls this only if it resumes a training."""
+        assert self._last_read
+        self._resumed = self._last_read, checkpoint["global_step"]
+        super().load_optimizer_state_dict(checkpoint)
+
+
+class _Validation(Callback):  # type: ignore[misc]
+    """Gives the model the workers' mean when a validation begins."""
+
+    def __init__(self) -> None:
+        self.run: LibraryRun | None = None
+        self.averaged = ExitStack()
+
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        if self.run:
+            self.averaged.enter_context(self.run.averaged())
+
+
+def _ranks_of(checkpoint: Path | str) -> Path:
+    """The folder of the workers' own states, beside the file of a checkpoint."""
+    return Path(f"{checkpoint}.ranks")

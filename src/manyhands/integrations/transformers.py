@@ -1,0 +1,150 @@
+"""A strategy in the Trainer of transformers, and in trainers that derive from it, such as those of TRL."""
+
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import transformers
+from torch import Tensor, nn
+from transformers.trainer_utils import get_last_checkpoint
+
+from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_strategy, refuse
+from manyhands.own_loop.checks import keeps_replicas_equal
+from manyhands.strategies import Strategy
+
+__all__ = ["Trainer", "TrainerMixin"]
+
+RANKS = "ranks"
+"""the folder of the workers' own states, in each checkpoint"""
+
+
+class TrainerMixin:
+    """Replaces DDP with a strategy. Put it first: ``class Mine(TrainerMixin, SFTTrainer)``.
+
+    It takes the trainer's own arguments, and ``strategy``, ``out`` and ``timeout`` as in `manyhands.distribute`. By
+    default, the run folder is ``manyhands-run`` in ``output_dir``. Raises UserError for what cannot work.
+    """
+
+    args: Any
+    accelerator: Any
+    state: Any
+    model: nn.Module
+    is_fsdp_enabled: bool
+    is_deepspeed_enabled: bool
+
+    def __init__(
+        self,
+        *arguments: Any,
+        strategy: Strategy | str = "all-reduce",
+        out: Path | str | None = None,
+        timeout: float = 120.0,
+        **named: Any,
+    ) -> None:
+        self._training = _Training(read_strategy(strategy), out, timeout)
+        super().__init__(*arguments, **named)
+        refuse(
+            {
+                "`fsdp`": self.is_fsdp_enabled,
+                "`deepspeed`": self.is_deepspeed_enabled,
+                "`parallelism_config`": self.accelerator.parallelism_config,
+                "`torch_compile`": self.args.torch_compile,
+                "`auto_find_batch_size`": self.args.auto_find_batch_size,
+                "an `optim` that steps in the backward pass": any(map(self.args.optim.endswith, ("lomo", "layerwise"))),
+                "DataParallel, which Trainer uses for several GPUs without torchrun": self.args.n_gpu > 1,
+            }
+        )
+        self._base.add_callback(self._training)
+
+    @property
+    def _base(self) -> Any:
+        """The trainer that this is mixed into."""
+        return super()
+
+    def create_optimizer(self, *arguments: Any, **named: Any) -> Any:
+        """Trainer prepares the model right after this call. If that is done already, it adds no DDP."""
+        self.accelerator.prepare_model(self.model, evaluation_mode=True)
+        return self._base.create_optimizer(*arguments, **named)
+
+    def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **named: Any) -> Any:
+        checkpoint = resume_from_checkpoint
+        if checkpoint is True:
+            checkpoint = get_last_checkpoint(self.args.output_dir)
+        self._training.checkpoint = Path(str(checkpoint)) if checkpoint else None
+        self._training.scaler = self.accelerator.scaler
+        counts_together = self.args.average_tokens_across_devices
+        if not keeps_replicas_equal(self._training.strategy):  # or the workers would wait for each other in every step
+            self.args.average_tokens_across_devices = False
+        try:
+            return self._base.train(resume_from_checkpoint, *arguments, **named)
+        finally:
+            self.args.average_tokens_across_devices = counts_together
+
+    def training_step(self, model: nn.Module, *arguments: Any, **named: Any) -> Tensor:
+        run = self._training.run
+        assert run, "only train() takes steps"
+        run.before_forward()
+        with run.backward_pass(is_last=self.accelerator.sync_gradients) as note_loss:
+            loss: Tensor = self._base.training_step(model, *arguments, **named)
+            note_loss(loss)
+        return loss
+
+    def _averaged(self) -> AbstractContextManager[None]:
+        return self._training.run.averaged() if self._training.run else nullcontext()
+
+    def evaluate(self, *arguments: Any, **named: Any) -> Any:
+        with self._averaged():
+            scores = self._base.evaluate(*arguments, **named)
+            self._training.log(scores)
+        return scores
+
+    def predict(self, *arguments: Any, **named: Any) -> Any:
+        with self._averaged():
+            return self._base.predict(*arguments, **named)
+
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """Writes the workers' states too, because ``on_save`` comes after Trainer has deleted older checkpoints."""
+        if self._training.run and output_dir and _internal_call and not self.args.save_only_model:
+            self._training.run.save(Path(output_dir, RANKS), self.state.global_step)
+        with self._averaged():
+            self._base.save_model(output_dir, _internal_call)
+
+
+class Trainer(TrainerMixin, transformers.Trainer):  # type: ignore[misc]
+    """``transformers.Trainer`` with a ``strategy`` in the place of DDP. `TrainerMixin` has its other arguments."""
+
+
+class _Training(transformers.TrainerCallback):  # type: ignore[misc]
+    """Begins the run when Trainer has made and loaded everything, and finishes it with the best model in place."""
+
+    def __init__(self, strategy: Strategy, out: Path | str | None, timeout: float) -> None:
+        self.strategy, self._out, self._timeout = strategy, out, timeout
+        self.checkpoint: Path | None = None
+        self.scaler: Any = None
+        self.run: LibraryRun | None = None
+        self._finished: LibraryRun | None = None
+        """the last run, until it has its final score"""
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self.run = LibraryRun(
+            objects["model"],
+            objects["optimizer"],
+            self.strategy,
+            steps=state.max_steps,
+            out=self._out or Path(args.output_dir, RUN_FOLDER),
+            scaler=self.scaler,
+            batch_size=args.train_batch_size * args.gradient_accumulation_steps,
+            timeout=self._timeout,
+        )
+        if self.checkpoint:
+            self.run.load(self.checkpoint / RANKS, state.global_step)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        assert self.run
+        self._finished, self.run = self.run, None
+        self._finished.run.finish()
+
+    def log(self, scores: dict[str, float]) -> None:
+        """Record an evaluation. The first one after the training gives the run its final score."""
+        if run := self.run or self._finished:
+            run.log_scores(scores, loss="eval_loss", accuracy="eval_accuracy")
+        self._finished = None

@@ -1,0 +1,269 @@
+"""Trainings in each library with a strategy, with its DDP, and by hand: ``torchrun … programs.py FOLDER PART``.
+
+Each has two epochs of five batches, accumulates two, clips, and is evaluated and saved within a period. The part
+``first`` ends with a training that is killed, and ``second`` resumes.
+"""
+
+import io
+import os
+import signal
+import sys
+from contextlib import nullcontext, redirect_stderr
+from pathlib import Path
+
+import accelerate
+import lightning
+import peft
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+import transformers
+from safetensors.torch import load_file
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader, TensorDataset
+
+from manyhands import UserError
+from manyhands.integrations.accelerate import Accelerator
+from manyhands.integrations.lightning import Strategy
+from manyhands.integrations.transformers import TrainerMixin
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from own_loop_by_hand import ByHand, average
+
+STEPS, SAVED_AT, CLIP = 6, 3, 0.3
+STRATEGIES = ("local-sgd:period=2", "diloco:period=2", "gossip")
+RESUMED = "diloco:period=2"
+
+
+def flat(model):
+    return parameters_to_vector(one for one in model.parameters() if one.requires_grad).detach().clone()
+
+
+def sgd(model):
+    return torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.2, momentum=0.5)
+
+
+def by_hand(library, strategy, batches):
+    """The workers' mean at the end and at the checkpoint, and the loss of the latter."""
+    model, mean = library.model(), library.model()
+    optimizer, hand = sgd(model), ByHand(model, strategy, STEPS)
+    groups = [batches[first : first + 5][at : at + 2] for first in (0, 5) for at in (0, 2, 4)]
+    for step, group in enumerate(groups, 1):
+        optimizer.zero_grad()
+        library.loss(model, group).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), CLIP)
+        with hand.step():
+            optimizer.step()
+        if step == SAVED_AT:
+            mean.load_state_dict(model.state_dict())
+            average(mean.parameters())
+    average(model.parameters())
+    return {"end": flat(model), "saved": flat(mean), "score": library.score(mean)}
+
+
+class Classifier:
+    inputs = torch.randn(56, 6, generator=torch.Generator().manual_seed(1))
+    labels = inputs[:, :3].argmax(1)
+    train, test = TensorDataset(inputs[:40], labels[:40]), TensorDataset(inputs[40:], labels[40:])
+
+    def model(self):
+        torch.manual_seed(0)
+        return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
+
+    def loss(self, model, group):
+        return sum(F.cross_entropy(model(x), y) for x, y in group) / 2
+
+    def score(self, model):
+        return F.cross_entropy(model(self.inputs[40:]), self.labels[40:]).item()
+
+    def with_weights(self, state):
+        (model := self.model()).load_state_dict({name.removeprefix("net."): one for name, one in state.items()})
+        return model
+
+
+class WithLightning(Classifier):
+    def fit(self, strategy, folder, *, resume=None, mixed=False, manual=False):
+        net, self.batches, scores = self.model(), [], {}
+        batches = self.batches
+
+        class Module(lightning.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.net, self.automatic_optimization = net, not manual
+
+            def training_step(self, batch, _):
+                batches.append(batch)
+                return F.cross_entropy(self.net(batch[0]), batch[1])
+
+            def validation_step(self, batch, _):
+                self.log("val_loss", F.cross_entropy(self.net(batch[0]), batch[1]), sync_dist=True)
+
+            def on_validation_end(self):
+                scores[self.global_step] = self.trainer.callback_metrics["val_loss"].item()
+
+            def configure_optimizers(self):
+                return sgd(self)
+
+        lightning.Trainer(
+            strategy=Strategy(strategy) if strategy else "ddp",
+            accelerator="cpu",
+            devices=2,
+            max_epochs=2,
+            precision="bf16-mixed" if mixed else 32,
+            callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1)],
+            default_root_dir=folder,
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            **({} if manual else {"accumulate_grad_batches": 2, "gradient_clip_val": CLIP}),
+        ).fit(
+            Module(),
+            DataLoader(self.train, 4, shuffle=True),
+            DataLoader(self.test, 8),
+            ckpt_path=resume and resume / f"step={SAVED_AT}.ckpt",
+        )
+        saved = torch.load((resume or folder) / f"step={SAVED_AT}.ckpt")["state_dict"]
+        return {"end": flat(net), "saved": flat(self.with_weights(saved)), "score": scores.get(SAVED_AT)}
+
+
+class WithAccelerate(Classifier):
+    def fit(self, strategy, folder, *, resume=None, mixed=False, careless=False):
+        accelerate.state.AcceleratorState._reset_state()  # or the precision could not change
+        options = {"cpu": True, "gradient_accumulation_steps": 2, "mixed_precision": "bf16" if mixed else "no"}
+        if strategy:
+            accelerator = Accelerator(strategy=strategy, steps=STEPS, project_dir=folder, **options)
+        else:
+            accelerator = accelerate.Accelerator(**options)
+        model, self.batches, score = self.model(), [], None
+        model, optimizer, loader = accelerator.prepare(model, sgd(model), DataLoader(self.train, 4))
+        if resume:
+            accelerator.load_state(resume / "saved")
+        for epoch in range(1 if resume else 0, 2):
+            for x, y in loader:
+                self.batches.append((x, y))
+                with accelerator.accumulate(model.train()):
+                    accelerator.backward(F.cross_entropy(model(x), y))
+                    if accelerator.sync_gradients:
+                        accelerator.clip_grad_norm_(model.parameters(), CLIP)
+                    optimizer.step()
+                    optimizer.zero_grad()
+            if epoch == 0:
+                with accelerator.run.averaged() if strategy and not careless else nullcontext(), torch.no_grad():
+                    score = accelerator.gather_for_metrics(torch.tensor([self.score(model.eval())])).mean().item()
+                accelerator.save_state(folder / "saved")
+        if strategy:
+            accelerator.run.finish()
+        saved = load_file((resume or folder) / "saved" / "model.safetensors")
+        return {"end": flat(model), "saved": flat(self.with_weights(saved)), "score": score}
+
+
+class Noting(transformers.Trainer):
+    """Stands for the trainers of TRL, which derive from Trainer too."""
+
+    def training_step(self, model, inputs, *rest):
+        self.batches.append(dict(inputs))
+        return super().training_step(model, inputs, *rest)
+
+
+class Mixed(TrainerMixin, Noting):
+    pass
+
+
+class WithTrainer:
+    """LoRA on a Llama, with texts of different lengths."""
+
+    tokens = torch.randint(2, 16, (56, 8), generator=torch.Generator().manual_seed(1))
+
+    def base(self):
+        torch.manual_seed(0)
+        sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+        return transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=16, initializer_range=0.3, **sizes))
+
+    def model(self):
+        return peft.get_peft_model(self.base(), peft.LoraConfig(r=2, task_type="CAUSAL_LM"))
+
+    def loss(self, model, group):
+        logits = torch.cat([model(input_ids=batch["input_ids"]).logits[:, :-1] for batch in group])
+        return F.cross_entropy(logits.flatten(0, 1), torch.cat([batch["labels"][:, 1:] for batch in group]).flatten())
+
+    def score(self, model):
+        return model(input_ids=self.tokens[40:], labels=self.tokens[40:]).loss.item()
+
+    def saved(self, folder):
+        return flat(peft.PeftModel.from_pretrained(self.base(), folder, is_trainable=True))
+
+    def fit(self, strategy, folder, *, resume=None, mixed=False, callbacks=None, **options):
+        rows = [{"input_ids": row, "labels": row.clone()} for row in self.tokens]
+        for number, row in enumerate(rows[:40]):
+            row["labels"][3 + number % 5 :] = -100
+        usual = {"num_train_epochs": 2, "per_device_train_batch_size": 4, "gradient_accumulation_steps": 2}
+        usual |= {"max_grad_norm": CLIP, "lr_scheduler_type": "constant", "bf16": mixed}
+        usual |= {"eval_strategy": "steps", "eval_steps": SAVED_AT, "save_steps": SAVED_AT}
+        usual |= {"use_cpu": True, "ddp_backend": "gloo", "report_to": "none", "disable_tqdm": True}
+        model, args = self.model(), transformers.TrainingArguments(str(folder), **usual | options)
+        named = {"train_dataset": rows[:40], "eval_dataset": rows[40:], "callbacks": callbacks}
+        named |= {"model": model, "args": args, "optimizers": (sgd(model), None)}
+        self.trainer = trainer = Mixed(**named, strategy=strategy) if strategy else Noting(**named)
+        self.batches = trainer.batches = []
+        trainer.train(resume)
+        scores = {row["step"]: row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row}
+        return {"end": flat(model), "saved": self.saved(folder / f"checkpoint-{SAVED_AT}"), "score": scores[SAVED_AT]}
+
+
+class Kill(transformers.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 5:
+            dist.barrier()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def said(call, *arguments, **named):
+    with redirect_stderr(io.StringIO()) as printed:
+        try:
+            call(*arguments, **named)
+        except UserError as error:
+            return str(error)
+    return printed.getvalue()
+
+
+LIBRARIES = {"trainer": WithTrainer(), "lightning": WithLightning(), "accelerate": WithAccelerate()}
+
+
+def first(folder):
+    results, trainer = {}, LIBRARIES["trainer"]
+    for name, library in LIBRARIES.items():
+        for strategy in STRATEGIES:
+            ours = library.fit(strategy, folder / name / strategy.partition(":")[0])
+            results[name, strategy] = ours, by_hand(library, strategy, library.batches)
+        ways = ("all-reduce", folder / name / "all-reduce"), (None, folder / f"{name}-ddp")
+        results[name, "all-reduce"] = [library.fit(*way, mixed=True) for way in ways]
+
+    options = {"load_best_model_at_end": True, "greater_is_better": True, "metric_for_best_model": "loss"}
+    options |= {"eval_steps": 1, "save_steps": 1, "callbacks": [transformers.EarlyStoppingCallback(2, 10.0)]}
+    end, state = trainer.fit("gossip", folder / "best", **options)["end"], trainer.trainer.state
+    results["best"] = end, trainer.saved(state.best_model_checkpoint), state.global_step
+
+    results["said"] = {
+        "epoch": said(trainer.fit, "diloco", folder / "unused"),
+        "batch size": said(trainer.fit, RESUMED, folder / "unused", auto_find_batch_size=True),
+        "manual": said(LIBRARIES["lightning"].fit, RESUMED, folder / "unused", manual=True),
+        "careless": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "careless", careless=True),
+        "of ddp": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "unused", resume=folder / "accelerate-ddp"),
+    }
+    torch.save(results, folder / f"first-{dist.get_rank()}.pt")
+    trainer.fit(RESUMED, folder / "killed", callbacks=[Kill()])
+
+
+def second(folder):
+    results = {"trainer": LIBRARIES["trainer"].fit(RESUMED, folder / "killed", resume=True)["end"]}
+    for name in ("lightning", "accelerate"):
+        results[name] = LIBRARIES[name].fit(RESUMED, folder / f"{name}-resumed", resume=folder / name / "diloco")["end"]
+    assert [len(library.batches) for library in LIBRARIES.values()] == [5, 5, 5]
+    torch.save(results, folder / f"second-{dist.get_rank()}.pt")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    globals()[sys.argv[2]](Path(sys.argv[1]))

@@ -1,0 +1,101 @@
+"""Trainer, Lightning and Accelerate under the real torchrun, compared with their own DDP and with a loop by hand."""
+
+import os
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from torch.testing import assert_close
+
+import forked
+from manyhands import RunView
+from manyhands.utils.system.network import loopback_interface
+
+pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share their trainings
+LIBRARIES = ("trainer", "lightning", "accelerate")
+ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "GLOO_SOCKET_IFNAME": loopback_interface(),
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "WANDB_MODE": "offline",
+}
+
+
+def torchrun(folder, part):
+    """The results of each rank."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={server.getsockname()[1]}"
+    program = Path(__file__).with_name("programs.py")
+    command = [*forked.python(), "-m", "torch.distributed.run", *options, program, folder, part]
+    done = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
+    assert "SIGKILL" in done.stderr if part == "first" else done.returncode == 0, done.stderr
+    return [torch.load(folder / f"{part}-{rank}.pt") for rank in range(2)]
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    return tmp_path_factory.mktemp("libraries")
+
+
+@pytest.fixture(scope="module")
+def first(folder):
+    return torchrun(folder, "first")
+
+
+@pytest.fixture(scope="module")
+def second(folder, first):
+    return torchrun(folder, "second")
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_all_reduce_equals_the_ddp_of_the_library_in_mixed_precision(library, first):
+    for rank in first:
+        assert_close(*rank[library, "all-reduce"], atol=1e-6, rtol=0)
+
+
+@pytest.mark.parametrize("strategy", ["local-sgd:period=2", "diloco:period=2", "gossip"])
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_weights_checkpoints_and_evaluations_equal_a_loop_by_hand(library, strategy, first):
+    for rank in first:
+        assert_close(*rank[library, strategy], atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_killed_job_resumes_to_the_same_weights(library, first, second):
+    for whole, resumed in zip(first, second, strict=True):
+        assert resumed[library].equal(whole[library, "diloco:period=2"][0]["end"])
+
+
+def test_a_trainer_that_stops_early_ends_with_the_best_model(first, folder):
+    for rank in first:
+        end, best, step = rank["best"]
+        assert end.equal(best)
+        assert step == 3
+    assert not RunView.read(folder / "best" / "manyhands-run").warnings
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_the_run_folder_has_losses_and_bytes(library, first, folder):
+    run = RunView.read(folder / library / "diloco" / "manyhands-run")
+    assert (run.status, run.strategy, run.problems, tuple(run.warnings)) == ("finished", "diloco", (), ())
+    row = next(row for row in run.history if row["step"] == 3)
+    assert row["train_loss"] > 0 < row["bytes"]
+    if library != "accelerate":  # whose script logs its scores itself
+        assert row["test_loss"] == pytest.approx(first[0][library, "diloco:period=2"][1]["score"], abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("epoch", "give the period in steps"),
+        ("batch size", "cannot train with `auto_find_batch_size`"),
+        ("manual", "cannot train with manual optimization"),
+        ("careless", "evaluate in `with accelerator.run.averaged():`"),
+        ("of ddp", "lacks the workers' own states"),
+    ],
+)
+def test_what_cannot_work_is_named(name, words, first):
+    assert words in first[0]["said"][name]
