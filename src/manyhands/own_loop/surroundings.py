@@ -1,8 +1,4 @@
-"""What a script has besides the model that it gives to `distribute`, and that would spoil the run without a sign.
-
-Nothing leads from a model to its wrappers and copies, so the garbage collector finds them. That takes some hundredths
-of a second, and a run does it only a few times.
-"""
+"""What else a script has or does that would spoil its run without a sign."""
 
 import gc
 from collections.abc import Sequence
@@ -11,24 +7,88 @@ from typing import TypeVar
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.learner.state import checksum
 from manyhands.own_loop.checks import LIBRARIES
 from manyhands.own_loop.ddp import StandIn
+from manyhands.own_loop.steps import UNTOLD_SCALER, ScriptSteps
+from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import UserError
 
 T = TypeVar("T")
+WATCHED = 20
+"""the steps in which the script's own collective operations are counted"""
 
 
-def refuse_ddp(parameters: Sequence[Tensor], hooks: ExitStack) -> None:
-    """Until ``hooks`` closes, training through a DDP around these parameters raises UserError. An idle one may stay."""
-    for wrapper in _instances(DistributedDataParallel):
-        module = getattr(wrapper, "module", None)  # its construction may have failed
-        if module is not None and not isinstance(module, StandIn) and set(parameters) & set(module.parameters()):
-            hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
+class Surroundings:
+    """Looks for a DDP around the model, a scaler that the run lacks, copies of the model, and collective operations.
+
+    Nothing leads from a model to its wrappers and copies, so the garbage collector finds them. That takes some
+    hundredths of a second, and a run does it only a few times. ``hooks``: closes when the run finishes.
+    """
+
+    def __init__(self, steps: ScriptSteps, hooks: ExitStack) -> None:
+        self._steps, self._node, self._hooks = steps, steps.node, hooks
+        self._has_partners = len(steps.node.workers) > 1
+        self._has_sought_copies = False
+        self._taken = 0
+        """steps in this process"""
+        self._collectives = 0
+        """those of the script until the end of the first step"""
+        self._refuse_ddp()
+
+    def after_step(self) -> None:
+        self._taken += 1
+        if self._taken == 1:
+            with self._steps.job.off_the_clock():
+                self._refuse_ddp()  # the script may have made one after the run
+                self._warn_of_scaler()
+            self._collectives = _count_collectives()
+        elif self._taken == 1 + WATCHED:
+            self._warn_of_collectives(_count_collectives() - self._collectives)
+
+    def _refuse_ddp(self) -> None:
+        """Let training through a DDP around the model raise UserError. One that is never called may stay."""
+        if not self._has_partners:
+            return
+        parameters = set(self._steps.weights.parameters)
+        for wrapper in _instances(DistributedDataParallel):
+            module = getattr(wrapper, "module", None)  # its construction may have failed
+            if module is not None and not isinstance(module, StandIn) and parameters & set(module.parameters()):
+                self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
+
+    def _warn_of_scaler(self) -> None:
+        node = self._node
+        remembers_gradients = node.strategy.sends_gradients and not isinstance(node.compression, Uncompressed)
+        if node.rank or self._steps.scaler or not remembers_gradients:
+            return
+        if any(getattr(scaler, "_scale", None) is not None for scaler in _instances(GradScaler)):
+            self._steps.warn(UNTOLD_SCALER)
+
+    def _warn_of_collectives(self, count: int) -> None:
+        strategy = self._node.strategy
+        if count >= WATCHED and self._node.rank == 0 and self._has_partners and not strategy.joint_steps:
+            self._steps.warn(
+                f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "
+                f"round trip and the wait for the slowest rank, which {strategy.name} would save: "
+                "gather metrics less often"
+            )
+
+    def warn_of_copies(self, trained: Sequence[nn.Module]) -> None:
+        """All ranks must call this together. ``trained``: the models of all runs, which are no copies."""
+        if self._has_sought_copies:
+            return
+        self._has_sought_copies = True
+        own = _checksums_of_copies(self._steps.weights.model, trained)
+        first, *others = self._steps.job.gather("run.state_dict()", own, may_take_long=True)
+        if self._node.rank == 0 and any(len(other) == len(first) and other != first for other in others):
+            self._steps.warn(
+                "a copy of the model, such as a moving average, differs between the ranks, and run.state_dict() lacks "
+                "it: to resume exactly, save it at each rank, as run.save(folder, {'ema': ema}) does"
+            )
 
 
 def _refuse_training(*_: object) -> None:
@@ -39,27 +99,22 @@ def _refuse_training(*_: object) -> None:
         )
 
 
-def checksums_of_copies(model: nn.Module, trained: Sequence[nn.Module]) -> list[str]:
-    """One for each other module of the model's class and shapes, such as a moving average, unless it is ``trained``."""
+def _checksums_of_copies(model: nn.Module, trained: Sequence[nn.Module]) -> list[str]:
+    """One for each module of the model's class and shapes that is not ``trained``."""
     gc.collect()  # or the models of earlier trainings would count
     model = getattr(model, "_orig_mod", model)
     shapes = [parameter.shape for parameter in model.parameters()]
     taken = {parameter for module in trained for parameter in module.parameters()}
+    candidates = [list(other.parameters()) for other in _instances(type(model)) if hasattr(other, "_modules")]
     return sorted(
-        str([checksum(parameter) for parameter in other.parameters()])
-        for other in _instances(type(model))
-        if hasattr(other, "_modules")
-        if [parameter.shape for parameter in other.parameters()] == shapes and taken.isdisjoint(other.parameters())
+        str(list(map(checksum, parameters)))
+        for parameters in candidates
+        if [parameter.shape for parameter in parameters] == shapes and taken.isdisjoint(parameters)
     )
 
 
-def has_active_scaler() -> bool:
-    """Whether a GradScaler has scaled a loss."""
-    return any(getattr(scaler, "_scale", None) is not None for scaler in _instances(GradScaler))
-
-
-def own_collectives() -> int:
-    """The number of collective operations in the script's default group so far; 0 if its backend does not count."""
+def _count_collectives() -> int:
+    """The collective operations in the script's default group so far; 0 if there is none, or it does not count."""
     try:
         return int(dist.distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
     except (AttributeError, RuntimeError, ValueError):

@@ -15,23 +15,21 @@ from manyhands.clusters.processes.wire import add_up, expecting
 from manyhands.learner.state import checksum
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import NodeTrace
-from manyhands.own_loop import checkpoint, surroundings
+from manyhands.own_loop import checkpoint
 from manyhands.own_loop.checks import ENDLESS, check_alike, keeps_replicas_equal
 from manyhands.own_loop.files import RankFiles
 from manyhands.own_loop.loading import notice_loading
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.steps import UNTOLD_SCALER, ScriptSteps
+from manyhands.own_loop.steps import ScriptSteps
+from manyhands.own_loop.surroundings import Surroundings
 from manyhands.runs.format import FORMAT
 from manyhands.trainer.callback import Row
-from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.tensors import to_float64
 
 PIECE = 2**20
 """numbers that are averaged at a time, so that the mean needs little memory"""
-WATCHED = 20
-"""the steps in which the script's own collective operations are counted"""
 
 
 class Worker:
@@ -50,14 +48,11 @@ class Worker:
         self._loaded: dict[bool, list[object]] = {}
         """the fingerprints of a checkpoint, with and without buffers"""
         self._files: dict[Path, RankFiles] = {}
-        self._has_sought_copies = False
-        self._taken = self._collectives = 0
-        """steps in this process, and the script's own collective operations until the first of them"""
         self.may_end_early = False
         """whether fewer steps than planned are no sign of a mistake"""
         self.hooks = ExitStack()
         """on the script's objects, until the run finishes"""
-        self._refuse_ddp()
+        self._surroundings = Surroundings(steps, self.hooks)
         self._set_clock()
         self.job.parts.append(self)
 
@@ -125,42 +120,14 @@ class Worker:
         with self._call():
             yield
         if before < self.steps.done:
-            self._watch_script()
+            self._surroundings.after_step()
             if self.steps.done == self.node.plan.steps:
                 self.stop_clock()
-
-    def _watch_script(self) -> None:
-        """After a step: look for what takes away the strategy's gain."""
-        self._taken += 1
-        if self._taken == 1:
-            self._refuse_ddp()  # the script may have made one after the run
-            self._collectives = surroundings.own_collectives()
-            if self.node.rank == 0:
-                self._warn_of_scaler()
-        elif self._taken == 1 + WATCHED and self.node.rank == 0:
-            self._warn_of_collectives(surroundings.own_collectives() - self._collectives)
-
-    def _warn_of_scaler(self) -> None:
-        is_at_risk = not self.steps.scaler and not isinstance(self.node.compression, Uncompressed)
-        if is_at_risk and self.node.strategy.sends_gradients and surroundings.has_active_scaler():
-            self.steps.warn(UNTOLD_SCALER)
-
-    def _warn_of_collectives(self, count: int) -> None:
-        if count >= WATCHED and len(self.node.workers) > 1 and not self.node.strategy.joint_steps:
-            self.steps.warn(
-                f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "
-                f"round trip and the wait for the slowest rank, which {self.node.strategy.name} would save: "
-                "gather metrics less often"
-            )
 
     def _notice_loading(self) -> None:
         if self._started and not self.is_averaged:
             with self._call():
                 notice_loading(self.steps)
-
-    def _refuse_ddp(self) -> None:
-        if len(self.node.workers) > 1:
-            surroundings.refuse_ddp(self.weights.parameters, self.hooks)
 
     def _start(self, in_time: bool) -> None:
         if self._loaded and self._loaded[in_time] != checkpoint.fingerprint(self.steps, buffers=in_time):
@@ -300,7 +267,8 @@ class Worker:
         call = "run.state_dict()"
         self._prepare_state(call)
         with self._together(call):
-            self._warn_of_copies()
+            if self.may_differ:
+                self._surroundings.warn_of_copies([worker.weights.model for worker in self._all_workers])
             own = checkpoint.state_of(self.steps, self._own or self.weights.copy())
             return self._labelled([own, *(checkpoint.sharing(other, own) for other in self.job.collect(own))])
 
@@ -328,18 +296,10 @@ class Worker:
                 )
             self.node.await_mean()
 
-    def _warn_of_copies(self) -> None:
-        if self._has_sought_copies or not self.may_differ:
-            return
-        self._has_sought_copies = True
-        trained = [part.weights.model for part in self.job.parts if isinstance(part, Worker)]
-        own = surroundings.checksums_of_copies(self.weights.model, trained)
-        first, *others = self.job.gather("run.state_dict()", own)
-        if self.node.rank == 0 and any(len(other) == len(first) and other != first for other in others):
-            self.steps.warn(
-                "a copy of the model, such as a moving average, differs between the ranks, and run.state_dict() lacks "
-                "it: to resume exactly, save it at each rank, as run.save(folder, {'ema': ema}) does"
-            )
+    @property
+    def _all_workers(self) -> list["Worker"]:
+        """One for each model that this process trains."""
+        return [part for part in self.job.parts if isinstance(part, Worker)]
 
     def _labelled(self, states: list[checkpoint.State]) -> checkpoint.State:
         """``states``: of this worker, and perhaps the following ones."""
@@ -351,7 +311,7 @@ class Worker:
         }
 
     def _files_in(self, folder: Path) -> RankFiles:
-        if any(folder in part._files for part in self.job.parts if isinstance(part, Worker) and part is not self):
+        if any(folder in worker._files for worker in self._all_workers if worker is not self):
             raise UserError(f"{folder} has the checkpoints of another model: give each run its own folder")
         return self._files.setdefault(folder, RankFiles(folder, self.job))
 
