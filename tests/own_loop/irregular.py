@@ -283,6 +283,20 @@ def interrupted_save(folder):
     return step, refusal
 
 
+def late_partner(_):
+    """Rank 1 waits until rank 0 has taken two steps with a mean on its way. It hangs if an epoch waits for that."""
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    run = distribute(model, optimizer, "eager-diloco:period=6", epochs=12, steps_per_epoch=1)
+    for number in range(12):
+        if number == (6 if RANK else 8):
+            dist.barrier()
+        run.model(batch(number)[0]).sum().backward()
+        optimizer.step()
+    run.finish()
+    return "finished"
+
+
 def small_moves(_):
     """The share of their distance that is left after the ranks have only mixed their weights of 16 bits."""
     torch.manual_seed(0)

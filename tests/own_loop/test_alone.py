@@ -16,9 +16,7 @@ from torch.testing import assert_close
 
 from manyhands import RunView, Strategy, distribute
 from manyhands.cli.main import main
-from manyhands.clusters.processes.peers import Ending
 from manyhands.own_loop import job as job_module
-from manyhands.own_loop import run as run_module
 from manyhands.own_loop.checks import obstacle
 from manyhands.own_loop.job import ScriptJob
 from manyhands.report.live.index import Index
@@ -28,17 +26,8 @@ from manyhands.utils.errors import RunError, UserError
 
 from .scripts import STEPS, Lookahead, OwnSteps, batch, loop, normed, sgd, start, step
 
+pytestmark = pytest.mark.usefixtures("nothing_stays")
 BY_STEPS = {"epochs": None, "steps_per_epoch": None}
-
-
-@pytest.fixture(autouse=True)
-def nothing_stays(monkeypatch):
-    monkeypatch.setattr(run_module, "watch_exit", lambda: None)
-    yield
-    if job := ScriptJob.current:
-        for part in job.parts:
-            part.steps.close()
-        job.end(Ending("the test is over"))
 
 
 def train(run, optimizer, steps=STEPS):

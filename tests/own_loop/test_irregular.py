@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the
 def ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("irregular")
     names = "habits", "lbfgs", "constant_loss", "resumed", "interrupted_save", "small_moves", "remarks"
+    names += ("late_partner",)
     done = launch(2, folder, *names, script=Path(__file__).with_name("irregular.py"))
     assert done.returncode == 0, done.stderr
     return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
@@ -44,6 +45,10 @@ def test_ranks_load_the_newest_checkpoint_that_all_have(ranks):
         step, refusal = rank["interrupted_save"]
         assert step == 2
         assert refusal.startswith("rank 1 lacks its file")
+
+
+def test_an_overlapped_exchange_does_not_wait_at_the_end_of_an_epoch(ranks):
+    assert ranks[0]["late_partner"] == "finished"
 
 
 def test_compressed_gossip_mixes_weights_of_16_bits(ranks):
