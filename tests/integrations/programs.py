@@ -170,6 +170,16 @@ class Mixed(TrainerMixin, Noting):
     pass
 
 
+class OwnEvaluation(Mixed):
+    """As in the example of transformers for question answering."""
+
+    def evaluate(self, *_, **__):
+        scores = self.evaluation_loop(self.get_eval_dataloader(), "Evaluation", prediction_loss_only=True).metrics
+        self.log(scores)
+        self.control = self.callback_handler.on_evaluate(self.args, self.state, self.control, scores)
+        return scores
+
+
 class WithTrainer:
     """LoRA on a Llama, with texts of different lengths."""
 
@@ -193,7 +203,7 @@ class WithTrainer:
     def saved(self, folder):
         return flat(peft.PeftModel.from_pretrained(self.base(), folder, is_trainable=True))
 
-    def fit(self, strategy, folder, *, resume=None, mixed=False, callbacks=None, **options):
+    def fit(self, strategy, folder, *, resume=None, mixed=False, callbacks=None, kind=Mixed, **options):
         rows = [{"input_ids": row, "labels": row.clone()} for row in self.tokens]
         for number, row in enumerate(rows[:40]):
             row["labels"][3 + number % 5 :] = -100
@@ -204,7 +214,7 @@ class WithTrainer:
         model, args = self.model(), transformers.TrainingArguments(str(folder), **usual | options)
         named = {"train_dataset": rows[:40], "eval_dataset": rows[40:], "callbacks": callbacks}
         named |= {"model": model, "args": args, "optimizers": (sgd(model), None)}
-        self.trainer = trainer = Mixed(**named, strategy=strategy) if strategy else Noting(**named)
+        self.trainer = trainer = kind(**named, strategy=strategy) if strategy else Noting(**named)
         self.batches = trainer.batches = []
         trainer.train(resume)
         scores = {row["step"]: row["eval_loss"] for row in trainer.state.log_history if "eval_loss" in row}
@@ -243,6 +253,8 @@ def first(folder):
     options |= {"eval_steps": 1, "save_steps": 1, "callbacks": [transformers.EarlyStoppingCallback(2, 10.0)]}
     end, state = trainer.fit("gossip", folder / "best", **options)["end"], trainer.trainer.state
     results["best"] = end, trainer.saved(state.best_model_checkpoint), state.global_step
+
+    results["own evaluate"] = trainer.fit(RESUMED, folder / "own-evaluate", kind=OwnEvaluation)
 
     results["said"] = {
         "epoch": said(trainer.fit, "diloco", folder / "unused"),

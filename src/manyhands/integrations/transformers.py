@@ -97,6 +97,14 @@ class TrainerMixin:
             self._training.log(scores)
         return scores
 
+    def evaluation_loop(self, *arguments: Any, **named: Any) -> Any:
+        """A subclass may call it from an ``evaluate`` of its own."""
+        with self._averaged():
+            output = self._base.evaluation_loop(*arguments, **named)
+            if self._training.run:
+                self._training.log(output.metrics or {})
+        return output
+
     def predict(self, *arguments: Any, **named: Any) -> Any:
         with self._averaged():
             return self._base.predict(*arguments, **named)
