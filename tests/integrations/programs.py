@@ -83,7 +83,7 @@ class Classifier:
 
 
 class WithLightning(Classifier):
-    def fit(self, strategy, folder, *, resume=None, mixed=False, manual=False):
+    def fit(self, strategy, folder, *, resume=None, mixed=False, manual=False, callbacks=(), **options):
         net, self.batches, scores = self.model(), [], {}
         batches = self.batches
 
@@ -105,19 +105,21 @@ class WithLightning(Classifier):
             def configure_optimizers(self):
                 return sgd(self)
 
-        lightning.Trainer(
+        self.trainer = lightning.Trainer(
             strategy=Strategy(strategy) if strategy else "ddp",
             accelerator="cpu",
             devices=2,
             max_epochs=2,
             precision="bf16-mixed" if mixed else 32,
-            callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1)],
+            callbacks=[lightning.pytorch.callbacks.ModelCheckpoint(folder, "{step}", save_top_k=-1), *callbacks],
             default_root_dir=folder,
             logger=False,
             enable_progress_bar=False,
             enable_model_summary=False,
             **({} if manual else {"accumulate_grad_batches": 2, "gradient_clip_val": CLIP}),
-        ).fit(
+            **options,
+        )
+        self.trainer.fit(
             Module(),
             DataLoader(self.train, 4, shuffle=True),
             DataLoader(self.test, 8),
@@ -221,6 +223,25 @@ class WithTrainer:
         return {"end": flat(model), "saved": self.saved(folder / f"checkpoint-{SAVED_AT}"), "score": scores[SAVED_AT]}
 
 
+class Export(transformers.TrainerCallback):
+    def __init__(self):
+        self.seen = {}
+
+    def on_save(self, args, state, control, model, **_):
+        self.seen[state.global_step] = flat(model)
+
+    def on_train_end(self, args, state, control, model, **_):
+        self.seen["end"] = flat(model)
+
+
+class StopAndExport(lightning.Callback):
+    def on_train_epoch_end(self, trainer, module):
+        trainer.should_stop = True
+
+    def on_train_end(self, trainer, module):
+        self.seen = flat(module)
+
+
 class Kill(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         if state.global_step == 5:
@@ -255,6 +276,12 @@ def first(folder):
     results["best"] = end, trainer.saved(state.best_model_checkpoint), state.global_step
 
     results["own evaluate"] = trainer.fit(RESUMED, folder / "own-evaluate", kind=OwnEvaluation)
+
+    ours = trainer.fit("gossip", folder / "export", callbacks=[export := Export()])
+    results["on_save"] = export.seen[SAVED_AT], ours["saved"]
+    results["on_train_end"] = export.seen["end"], ours["end"]
+    ours = LIBRARIES["lightning"].fit(RESUMED, folder / "stopped", callbacks=[export := StopAndExport()])
+    results["on_train_end of lightning"] = export.seen, ours["saved"]
 
     results["said"] = {
         "epoch": said(trainer.fit, "diloco", folder / "unused"),

@@ -83,6 +83,12 @@ def test_a_trainer_may_have_its_own(method, first):
         assert_close(rank[f"own {method}"], rank["trainer", "diloco:period=2"][1], atol=1e-5, rtol=0)
 
 
+@pytest.mark.parametrize("hook", ["on_save", "on_train_end", "on_train_end of lightning"])
+def test_callbacks_see_the_mean(hook, first):
+    for rank in first:
+        assert_close(*rank[hook], atol=1e-6, rtol=0)
+
+
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_run_folder_has_losses_and_bytes(library, first, folder):
     run = RunView.read(folder / library / "diloco" / "manyhands-run")

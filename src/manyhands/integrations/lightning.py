@@ -33,19 +33,22 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
     ) -> None:
         super().__init__()
         self._strategy, self._out, self._patience = read_strategy(strategy), out, timeout
-        self._run: LibraryRun | None = None
         self._accumulates = False
-        self._validation = _Validation()
+        self._mean = _Mean()
         self._last_read: Path | None = None
         self._resumed: tuple[Path, int] | None = None
         """the folder of the workers' states, and the step of their checkpoint"""
+
+    @property
+    def _run(self) -> LibraryRun | None:
+        return self._mean.run
 
     # ---- the life of the run
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
         # Lightning tells a strategy last. Callbacks, such as one that swaps in a moving average, must see the mean.
-        trainer.callbacks[:] = [self._validation, *(one for one in trainer.callbacks if one is not self._validation)]
+        trainer.callbacks[:] = [self._mean, *(one for one in trainer.callbacks if one is not self._mean)]
 
     def configure_ddp(self) -> None:
         """Leave the model as it is."""
@@ -60,7 +63,7 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
             }
         )
         steps = trainer.estimated_stepping_batches
-        self._run = self._validation.run = LibraryRun(
+        self._mean.run = run = LibraryRun(
             module,
             self.optimizers[0],
             self._strategy,
@@ -72,12 +75,10 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
         )
         resumed, self._resumed = self._resumed, None
         if resumed:
-            self._run.load(*resumed)
+            run.load(*resumed)
 
     def on_train_end(self) -> None:
-        assert self._run
-        self._run.run.finish()
-        self._run = self._validation.run = None
+        self._mean.finish()  # for LearningRateFinder, which trains without the callbacks
 
     # ---- steps
 
@@ -110,7 +111,7 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
         if self._run:
             scores = self.lightning_module.trainer.callback_metrics
             self._run.log_scores(scores, loss="val_loss", accuracy="val_acc")
-        self._validation.averaged.close()
+        self._mean.averaged.close()
 
     def lightning_module_state_dict(self) -> Any:
         if not self._run:
@@ -143,8 +144,8 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
         super().load_optimizer_state_dict(checkpoint)
 
 
-class _Validation(Callback):  # type: ignore[misc]
-    """Gives the model the workers' mean when a validation begins."""
+class _Mean(Callback):  # type: ignore[misc]
+    """Holds the run, and gives the model the workers' mean when a validation begins and when the training ends."""
 
     def __init__(self) -> None:
         self.run: LibraryRun | None = None
@@ -153,6 +154,14 @@ class _Validation(Callback):  # type: ignore[misc]
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         if self.run:
             self.averaged.enter_context(self.run.averaged())
+
+    def on_train_end(self, trainer: Any, module: Any) -> None:
+        self.finish()
+
+    def finish(self) -> None:
+        if self.run:
+            self.run.run.finish()
+            self.run = None
 
 
 def _ranks_of(checkpoint: Path | str) -> Path:

@@ -1,6 +1,6 @@
 """A strategy in the Trainer of transformers, and in trainers that derive from it, such as those of TRL."""
 
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,8 @@ class TrainerMixin:
     args: Any
     accelerator: Any
     state: Any
+    control: Any
+    callback_handler: Any
     model: nn.Module
     is_fsdp_enabled: bool
     is_deepspeed_enabled: bool
@@ -54,6 +56,7 @@ class TrainerMixin:
             }
         )
         self._base.add_callback(self._training)
+        self.callback_handler.callbacks.insert(0, _Finish(self._training))
 
     @property
     def _base(self) -> Any:
@@ -75,7 +78,8 @@ class TrainerMixin:
         if not keeps_replicas_equal(self._training.strategy):  # or the workers would wait for each other in every step
             self.args.average_tokens_across_devices = False
         try:
-            return self._base.train(resume_from_checkpoint, *arguments, **named)
+            with self._training.saving:
+                return self._base.train(resume_from_checkpoint, *arguments, **named)
         finally:
             self.args.average_tokens_across_devices = counts_together
 
@@ -113,6 +117,10 @@ class TrainerMixin:
         """Writes the workers' states too, because ``on_save`` comes after Trainer has deleted older checkpoints."""
         if self._training.run and output_dir and _internal_call and not self.args.save_only_model:
             self._training.run.save(Path(output_dir, RANKS), self.state.global_step)
+        if _internal_call and self.control.should_save:  # on_save follows, and all callbacks must see the mean
+            self._training.saving.enter_context(self._averaged())
+            self._base.remove_callback(self._training)
+            self._base.add_callback(self._training)
         with self._averaged():
             self._base.save_model(output_dir, _internal_call)
 
@@ -122,13 +130,15 @@ class Trainer(TrainerMixin, transformers.Trainer):  # type: ignore[misc]
 
 
 class _Training(transformers.TrainerCallback):  # type: ignore[misc]
-    """Begins the run when Trainer has made and loaded everything, and finishes it with the best model in place."""
+    """Begins the run when Trainer has made and loaded everything. It comes after the other callbacks."""
 
     def __init__(self, strategy: Strategy, out: Path | str | None, timeout: float) -> None:
         self.strategy, self._out, self._timeout = strategy, out, timeout
         self.checkpoint: Path | None = None
         self.scaler: Any = None
         self.run: LibraryRun | None = None
+        self.saving = ExitStack()
+        """keeps the mean in the model from the start of a checkpoint to the end of ``on_save``"""
         self._finished: LibraryRun | None = None
         """the last run, until it has its final score"""
 
@@ -146,7 +156,10 @@ class _Training(transformers.TrainerCallback):  # type: ignore[misc]
         if self.checkpoint:
             self.run.load(self.checkpoint / RANKS, state.global_step)
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+    def on_save(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self.saving.close()
+
+    def finish(self) -> None:
         assert self.run
         self._finished, self.run = self.run, None
         self._finished.run.finish()
@@ -156,3 +169,13 @@ class _Training(transformers.TrainerCallback):  # type: ignore[misc]
         if run := self.run or self._finished:
             run.log_scores(scores, loss="eval_loss", accuracy="eval_accuracy")
         self._finished = None
+
+
+class _Finish(transformers.TrainerCallback):  # type: ignore[misc]
+    """Finishes the run before other callbacks see the final model. Trainer has loaded the best one by then."""
+
+    def __init__(self, training: _Training) -> None:
+        self._training = training
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._training.finish()
