@@ -4,6 +4,7 @@ Each has two epochs of five batches, accumulates two, clips, and is evaluated an
 ``first`` ends with a training that is killed, and ``second`` resumes.
 """
 
+import copy
 import io
 import os
 import signal
@@ -152,7 +153,10 @@ class WithAccelerate(Classifier):
                     optimizer.zero_grad()
             if epoch == 0:
                 with accelerator.run.averaged() if strategy and not careless else nullcontext(), torch.no_grad():
-                    score = accelerator.gather_for_metrics(torch.tensor([self.score(model.eval())])).mean().item()
+                    score = accelerator.gather(torch.tensor([self.score(model.eval())])).mean().item()
+                    self.exported = flat(self.with_weights(copy.deepcopy(accelerator.get_state_dict(model))))
+                if strategy:
+                    self.score(copy.deepcopy(model))  # as for a moving average, which needs no warning
                 accelerator.save_state(folder / "saved")
         if strategy:
             accelerator.run.finish()
@@ -282,6 +286,10 @@ def first(folder):
     results["on_train_end"] = export.seen["end"], ours["end"]
     ours = LIBRARIES["lightning"].fit(RESUMED, folder / "stopped", callbacks=[export := StopAndExport()])
     results["on_train_end of lightning"] = export.seen, ours["saved"]
+
+    ours = LIBRARIES["accelerate"].fit(RESUMED, folder / "careful")
+    results["get_state_dict"] = LIBRARIES["accelerate"].exported, ours["saved"]
+    LIBRARIES["accelerate"].fit("all-reduce", folder / "equal", careless=True)
 
     results["said"] = {
         "epoch": said(trainer.fit, "diloco", folder / "unused"),

@@ -89,6 +89,16 @@ def test_callbacks_see_the_mean(hook, first):
         assert_close(*rank[hook], atol=1e-6, rtol=0)
 
 
+def test_accelerate_warns_of_own_weights_with_advice_that_works(first, folder):
+    evaluation, export = RunView.read(folder / "careless" / "manyhands-run").warnings
+    assert "each rank evaluates its own weights" in evaluation
+    assert "get_state_dict() gives one worker's weights" in export
+    for name in ("careful", "equal"):
+        assert not RunView.read(folder / name / "manyhands-run").warnings
+    for rank in first:
+        assert_close(*rank["get_state_dict"], atol=0, rtol=0)
+
+
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_run_folder_has_losses_and_bytes(library, first, folder):
     run = RunView.read(folder / library / "diloco" / "manyhands-run")

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import accelerate
+import torch
 from torch import Tensor, nn
 
 from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_strategy, refuse
@@ -20,6 +21,10 @@ RANKS = "ranks"
 """the folder of the workers' own states, in each checkpoint"""
 WITHOUT_SHARDING = ("NO", "MULTI_")
 """how the names of Accelerate's distributed types begin if each process has the whole model"""
+OWN_EVALUATION = (
+    "each rank evaluates its own weights, not the workers' mean: evaluate in `with accelerator.run.averaged():`, "
+    "which all ranks must enter"
+)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
@@ -42,6 +47,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._strategy, self._steps, self._out, self._timeout = read_strategy(strategy), steps, out, timeout
         self._run: LibraryRun | None = None
         self._modules: list[nn.Module] = []
+        self._watches: dict[nn.Module, _EvaluationWatch] = {}
         self._optimizer: Any = None
         self._accumulates = self._may_have_saved_own_weights = False
         super().__init__(*arguments, **named)
@@ -97,6 +103,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
                 batch_size=None,
                 timeout=self._timeout,
             )
+            self._watches = {model: _EvaluationWatch(self._run) for model in models}
+            for model, watch in self._watches.items():
+                self._run.watch_forward(model, watch)
 
     def end_training(self) -> None:
         if run := self._unfinished:
@@ -129,6 +138,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if self._begun.is_finished:
             raise UserError("accelerator.backward() must come before accelerator.run.finish()")
         self._may_have_saved_own_weights = False
+        for model, watch in self._watches.items():
+            watch.trains_in_eval_mode = not model.training
         with self._begun.backward_pass(is_last=not self._accumulates) as note_loss:
             note_loss(loss / self.gradient_accumulation_steps)
             super().backward(loss, **options)
@@ -145,13 +156,19 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self._may_have_saved_own_weights = bool((run := self._unfinished) and run.has_own_weights)
         return super().unwrap_model(*arguments, **named)
 
+    def get_state_dict(self, *arguments: Any, **named: Any) -> Any:
+        """It cannot average, because scripts often call it only at rank 0."""
+        if (run := self._unfinished) and run.has_own_weights:
+            run.warn(
+                "accelerator.get_state_dict() gives one worker's weights, not the workers' mean: call it in "
+                "`with accelerator.run.averaged():`, which all ranks must enter, and save or deep-copy its result there"
+            )
+        return super().get_state_dict(*arguments, **named)
+
     def gather_for_metrics(self, *arguments: Any, **named: Any) -> Any:
         run = self._unfinished
         if run and run.has_own_weights and not any(model.training for model in self._modules):
-            run.warn(
-                "each rank evaluates its own weights, not the workers' mean: "
-                "evaluate in `with accelerator.run.averaged():`"
-            )
+            run.warn(OWN_EVALUATION)
         return super().gather_for_metrics(*arguments, **named)
 
     def save_model(self, *arguments: Any, **named: Any) -> None:
@@ -173,3 +190,23 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             super().load_state(*arguments, **named)
         if run := self._unfinished:
             run.load(Path(folders[0], RANKS), self.step)
+
+
+class _EvaluationWatch:
+    """A forward hook that warns if a worker evaluates its own weights."""
+
+    def __init__(self, run: LibraryRun) -> None:
+        self._run: LibraryRun | None = run
+        self.trains_in_eval_mode = False
+        """whether the model was in eval mode in the last backward pass"""
+
+    def __call__(self, model: nn.Module, inputs: object) -> None:
+        if model.training or torch.compiler.is_compiling() or not self._run:
+            return
+        is_training_pass = self.trains_in_eval_mode and torch.is_grad_enabled()
+        if self._run.has_own_weights and not is_training_pass:
+            self._run.warn(OWN_EVALUATION)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy of the model, such as one for a moving average, is no part of the run."""
+        return vars(self) | {"_run": None}

@@ -89,6 +89,10 @@ class LibraryRun:
         """Whether the model may differ from those of the other workers now."""
         return self._worker.may_differ and not self._worker.is_averaged
 
+    def watch_forward(self, model: nn.Module, hook: Callable[..., None]) -> None:
+        """Call ``hook`` before each forward pass of the model, until the run finishes."""
+        self._worker.hooks.enter_context(model.register_forward_pre_hook(hook))
+
     def warn(self, warning: str) -> None:
         if self.run.rank == 0:
             self._worker.steps.warn(warning)
