@@ -186,6 +186,14 @@ class OwnEvaluation(Mixed):
         return scores
 
 
+class ScheduleFree(torch.optim.SGD):
+    def train(self):
+        pass
+
+    def eval(self):
+        pass
+
+
 class WithTrainer:
     """LoRA on a Llama, with texts of different lengths."""
 
@@ -209,7 +217,7 @@ class WithTrainer:
     def saved(self, folder):
         return flat(peft.PeftModel.from_pretrained(self.base(), folder, is_trainable=True))
 
-    def fit(self, strategy, folder, *, resume=None, mixed=False, callbacks=None, kind=Mixed, **options):
+    def fit(self, strategy, folder, *, resume=None, mixed=False, callbacks=None, kind=Mixed, optimizer=sgd, **options):
         rows = [{"input_ids": row, "labels": row.clone()} for row in self.tokens]
         for number, row in enumerate(rows[:40]):
             row["labels"][3 + number % 5 :] = -100
@@ -219,7 +227,7 @@ class WithTrainer:
         usual |= {"use_cpu": True, "ddp_backend": "gloo", "report_to": "none", "disable_tqdm": True}
         model, args = self.model(), transformers.TrainingArguments(str(folder), **usual | options)
         named = {"train_dataset": rows[:40], "eval_dataset": rows[40:], "callbacks": callbacks}
-        named |= {"model": model, "args": args, "optimizers": (sgd(model), None)}
+        named |= {"model": model, "args": args, "optimizers": (optimizer(model), None)}
         self.trainer = trainer = kind(**named, strategy=strategy) if strategy else Noting(**named)
         self.batches = trainer.batches = []
         trainer.train(resume)
@@ -296,6 +304,8 @@ def first(folder):
         "batch size": said(trainer.fit, RESUMED, folder / "unused", auto_find_batch_size=True),
         "manual": said(LIBRARIES["lightning"].fit, RESUMED, folder / "unused", manual=True),
         "careless": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "careless", careless=True),
+        "optim": said(trainer.fit, "all-reduce", folder / "unused", optim="schedule_free_adamw"),
+        "modes": said(trainer.fit, RESUMED, folder / "unused", optimizer=lambda net: ScheduleFree(net.parameters())),
         "of ddp": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "unused", resume=folder / "accelerate-ddp"),
     }
     torch.save(results, folder / f"first-{dist.get_rank()}.pt")

@@ -116,6 +116,8 @@ def test_the_run_folder_has_losses_and_bytes(library, first, folder):
         ("batch size", "cannot train with `auto_find_batch_size`"),
         ("manual", "cannot train with manual optimization"),
         ("careless", "evaluate in `with accelerator.run.averaged():`"),
+        ("optim", "cannot train with a `schedule_free_*` optimizer"),
+        ("modes", "cannot train with ScheduleFree, an optimizer with train() or eval()"),
         ("of ddp", "lacks the workers' own states"),
     ],
 )

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import transformers
+from accelerate.optimizer import AcceleratedOptimizer
 from torch import Tensor, nn
 from transformers.trainer_utils import get_last_checkpoint
 
@@ -52,6 +53,7 @@ class TrainerMixin:
                 "`torch_compile`": self.args.torch_compile,
                 "`auto_find_batch_size`": self.args.auto_find_batch_size,
                 "an `optim` that steps in the backward pass": any(map(self.args.optim.endswith, ("lomo", "layerwise"))),
+                "a `schedule_free_*` optimizer": self.args.optim.startswith("schedule_free"),
                 "DataParallel, which Trainer uses for several GPUs without torchrun": self.args.n_gpu > 1,
             }
         )
@@ -143,9 +145,15 @@ class _Training(transformers.TrainerCallback):  # type: ignore[misc]
         """the last run, until it has its final score"""
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        optimizer = objects["optimizer"]
+        while isinstance(optimizer, AcceleratedOptimizer):  # which always has train() and eval()
+            optimizer = optimizer.optimizer
+        # Trainer calls eval() while the model has the mean, so the weights that it sets would be lost.
+        has_modes = any(callable(getattr(optimizer, mode, None)) for mode in ("train", "eval"))
+        refuse({f"{type(optimizer).__name__}, an optimizer with train() or eval()": has_modes})
         self.run = LibraryRun(
             objects["model"],
-            objects["optimizer"],
+            optimizer,
             self.strategy,
             steps=state.max_steps,
             out=self._out or Path(args.output_dir, RUN_FOLDER),
