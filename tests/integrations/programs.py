@@ -186,6 +186,12 @@ class OwnEvaluation(Mixed):
         return scores
 
 
+class OwnOptimizer(Mixed):
+    def create_optimizer(self, *_):
+        self.optimizer = sgd(self.model)
+        return self.optimizer
+
+
 class ScheduleFree(torch.optim.SGD):
     def train(self):
         pass
@@ -288,6 +294,7 @@ def first(folder):
     results["best"] = end, trainer.saved(state.best_model_checkpoint), state.global_step
 
     results["own evaluate"] = trainer.fit(RESUMED, folder / "own-evaluate", kind=OwnEvaluation)
+    results["own create_optimizer"] = trainer.fit(RESUMED, folder / "own-optimizer", kind=OwnOptimizer)
 
     ours = trainer.fit("gossip", folder / "export", callbacks=[export := Export()])
     results["on_save"] = export.seen[SAVED_AT], ours["saved"]

@@ -77,7 +77,7 @@ def test_a_trainer_that_stops_early_ends_with_the_best_model(first, folder):
     assert not RunView.read(folder / "best" / "manyhands-run").warnings
 
 
-@pytest.mark.parametrize("method", ["evaluate"])
+@pytest.mark.parametrize("method", ["evaluate", "create_optimizer"])
 def test_a_trainer_may_have_its_own(method, first):
     for rank in first:
         assert_close(rank[f"own {method}"], rank["trainer", "diloco:period=2"][1], atol=1e-5, rtol=0)

@@ -65,10 +65,13 @@ class TrainerMixin:
         """The trainer that this is mixed into."""
         return super()
 
-    def create_optimizer(self, *arguments: Any, **named: Any) -> Any:
-        """Trainer prepares the model right after this call. If that is done already, it adds no DDP."""
+    def set_initial_training_values(self, *arguments: Any, **named: Any) -> Any:
+        """Trainer prepares the model after this call. If that is done already, it adds no DDP.
+
+        Subclasses often replace ``create_optimizer``, and ``train`` comes before ``model_init``.
+        """
         self.accelerator.prepare_model(self.model, evaluation_mode=True)
-        return self._base.create_optimizer(*arguments, **named)
+        return self._base.set_initial_training_values(*arguments, **named)
 
     def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **named: Any) -> Any:
         checkpoint = resume_from_checkpoint
