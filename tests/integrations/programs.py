@@ -306,6 +306,16 @@ def first(folder):
     results["get_state_dict"] = LIBRARIES["accelerate"].exported, ours["saved"]
     LIBRARIES["accelerate"].fit("all-reduce", folder / "equal", careless=True)
 
+    library = LIBRARIES["lightning"]
+    for name, strategy in (("ours", "all-reduce"), ("ddp", None)):
+        library.fit(strategy, folder / f"short-{name}", callbacks=[StopAndExport()])
+        library.trainer.save_checkpoint(folder / f"after-{name}" / f"step={SAVED_AT}.ckpt")
+        resumed = library.fit(strategy, folder / f"longer-{name}", resume=folder / f"after-{name}")
+        results["saved after fit", name] = resumed["end"], library.trainer.global_step
+        finder = lightning.pytorch.callbacks.LearningRateFinder(num_training_steps=4, update_attr=False)
+        found = library.fit(strategy, folder / f"finder-{name}", callbacks=[finder])
+        results["learning rate finder", name] = found["end"], library.trainer.global_step
+
     results["said"] = {
         "epoch": said(trainer.fit, "diloco", folder / "unused"),
         "batch size": said(trainer.fit, RESUMED, folder / "unused", auto_find_batch_size=True),

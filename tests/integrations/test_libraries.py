@@ -99,6 +99,13 @@ def test_accelerate_warns_of_own_weights_with_advice_that_works(first, folder):
         assert_close(*rank["get_state_dict"], atol=0, rtol=0)
 
 
+@pytest.mark.parametrize("case", ["saved after fit", "learning rate finder"])
+def test_lightning_goes_on_as_with_ddp(case, first):
+    for rank in first:
+        assert_close(rank[case, "ours"], rank[case, "ddp"], atol=1e-6, rtol=0)
+        assert rank[case, "ours"][1] >= 6
+
+
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_run_folder_has_losses_and_bytes(library, first, folder):
     run = RunView.read(folder / library / "diloco" / "manyhands-run")

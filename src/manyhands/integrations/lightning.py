@@ -16,6 +16,9 @@ from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_stra
 
 __all__ = ["Strategy"]
 
+OUTSIDE_RUN = "manyhands_outside_run"
+"""marks a checkpoint from before or after a training, when workers have no states of their own"""
+
 
 class Strategy(DDPStrategy):  # type: ignore[misc]
     """For ``lightning.Trainer(strategy=…)``. It has the launcher and the samplers of DDP, but not its wrapper.
@@ -123,7 +126,9 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
         return state
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Path | str, storage_options: Any = None) -> None:
-        if self._run and "optimizer_states" in checkpoint:
+        if not self._run:
+            checkpoint = checkpoint | {OUTSIDE_RUN: True}
+        elif "optimizer_states" in checkpoint:
             refuse({"checkpoints at a URL": "://" in str(filepath)})
             self._run.save(_ranks_of(filepath), checkpoint["global_step"])
         super().save_checkpoint(checkpoint, filepath, storage_options)
@@ -140,7 +145,7 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Lightning calls this only if it resumes a training."""
         assert self._last_read
-        self._resumed = self._last_read, checkpoint["global_step"]
+        self._resumed = None if checkpoint.get(OUTSIDE_RUN) else (self._last_read, checkpoint["global_step"])
         super().load_optimizer_state_dict(checkpoint)
 
 
