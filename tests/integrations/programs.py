@@ -84,9 +84,9 @@ class Classifier:
 
 
 class WithLightning(Classifier):
-    def fit(self, strategy, folder, *, resume=None, mixed=False, manual=False, callbacks=(), **options):
+    def fit(self, strategy, folder, *, resume=None, mixed=False, manual=False, callbacks=(), grows=False):
         net, self.batches, scores = self.model(), [], {}
-        batches = self.batches
+        batches, train = self.batches, self.train
 
         class Module(lightning.LightningModule):
             def __init__(self):
@@ -103,6 +103,9 @@ class WithLightning(Classifier):
             def on_validation_end(self):
                 scores[self.global_step] = self.trainer.callback_metrics["val_loss"].item()
 
+            def train_dataloader(self):
+                return DataLoader(train, 2 if grows and self.current_epoch else 4, shuffle=True)
+
             def configure_optimizers(self):
                 return sgd(self)
 
@@ -118,12 +121,11 @@ class WithLightning(Classifier):
             enable_progress_bar=False,
             enable_model_summary=False,
             **({} if manual else {"accumulate_grad_batches": 2, "gradient_clip_val": CLIP}),
-            **options,
+            reload_dataloaders_every_n_epochs=int(grows),
         )
         self.trainer.fit(
             Module(),
-            DataLoader(self.train, 4, shuffle=True),
-            DataLoader(self.test, 8),
+            val_dataloaders=DataLoader(self.test, 8),
             ckpt_path=resume and resume / f"step={SAVED_AT}.ckpt",
         )
         saved = torch.load((resume or folder) / f"step={SAVED_AT}.ckpt")["state_dict"]
@@ -315,6 +317,8 @@ def first(folder):
         finder = lightning.pytorch.callbacks.LearningRateFinder(num_training_steps=4, update_attr=False)
         found = library.fit(strategy, folder / f"finder-{name}", callbacks=[finder])
         results["learning rate finder", name] = found["end"], library.trainer.global_step
+        grown = library.fit(strategy, folder / f"grown-{name}", grows=True)
+        results["growing loader", name] = grown["end"], library.trainer.global_step
 
     results["said"] = {
         "epoch": said(trainer.fit, "diloco", folder / "unused"),
@@ -323,6 +327,7 @@ def first(folder):
         "careless": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "careless", careless=True),
         "optim": said(trainer.fit, "all-reduce", folder / "unused", optim="schedule_free_adamw"),
         "modes": said(trainer.fit, RESUMED, folder / "unused", optimizer=lambda net: ScheduleFree(net.parameters())),
+        "length": said(library.fit, "post-local-sgd:period=2", folder / "unused", grows=True),
         "of ddp": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "unused", resume=folder / "accelerate-ddp"),
     }
     torch.save(results, folder / f"first-{dist.get_rank()}.pt")

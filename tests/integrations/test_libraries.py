@@ -99,7 +99,7 @@ def test_accelerate_warns_of_own_weights_with_advice_that_works(first, folder):
         assert_close(*rank["get_state_dict"], atol=0, rtol=0)
 
 
-@pytest.mark.parametrize("case", ["saved after fit", "learning rate finder"])
+@pytest.mark.parametrize("case", ["saved after fit", "learning rate finder", "growing loader"])
 def test_lightning_goes_on_as_with_ddp(case, first):
     for rank in first:
         assert_close(rank[case, "ours"], rank[case, "ddp"], atol=1e-6, rtol=0)
@@ -125,6 +125,7 @@ def test_the_run_folder_has_losses_and_bytes(library, first, folder):
         ("careless", "evaluate in `with accelerator.run.averaged():`"),
         ("optim", "cannot train with a `schedule_free_*` optimizer"),
         ("modes", "cannot train with ScheduleFree, an optimizer with train() or eval()"),
+        ("length", "give Trainer `max_steps`"),
         ("of ddp", "lacks the workers' own states"),
     ],
 )

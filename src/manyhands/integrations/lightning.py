@@ -13,6 +13,7 @@ from torch import Tensor
 
 from manyhands import strategies
 from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_strategy, refuse
+from manyhands.utils.errors import UserError
 
 __all__ = ["Strategy"]
 
@@ -65,17 +66,21 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
                 "a module that has no optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer",
             }
         )
-        steps = trainer.estimated_stepping_batches
-        self._mean.run = run = LibraryRun(
-            module,
-            self.optimizers[0],
-            self._strategy,
-            steps=int(steps) if 0 < steps < inf else None,
-            out=self._out or Path(trainer.default_root_dir, RUN_FOLDER),
-            scaler=getattr(self.precision_plugin, "scaler", None),
-            batch_size=None,
-            timeout=self._patience,
-        )
+        may_grow = trainer.reload_dataloaders_every_n_epochs > 0
+        steps = trainer.max_steps if may_grow else trainer.estimated_stepping_batches
+        try:
+            self._mean.run = run = LibraryRun(
+                module,
+                self.optimizers[0],
+                self._strategy,
+                steps=int(steps) if 0 < steps < inf else None,
+                out=self._out or Path(trainer.default_root_dir, RUN_FOLDER),
+                scaler=getattr(self.precision_plugin, "scaler", None),
+                batch_size=None,
+                timeout=self._patience,
+            )
+        except UserError as error:
+            raise type(error)(str(error).replace("give distribute `steps`", "give Trainer `max_steps`")) from None
         resumed, self._resumed = self._resumed, None
         if resumed:
             run.load(*resumed)
