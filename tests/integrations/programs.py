@@ -320,6 +320,8 @@ def first(folder):
         grown = library.fit(strategy, folder / f"grown-{name}", grows=True)
         results["growing loader", name] = grown["end"], library.trainer.global_step
 
+    average_over_time = lightning.pytorch.callbacks.StochasticWeightAveraging(0.1)
+    moving_average = lightning.pytorch.callbacks.EMAWeightAveraging()
     results["said"] = {
         "epoch": said(trainer.fit, "diloco", folder / "unused"),
         "batch size": said(trainer.fit, RESUMED, folder / "unused", auto_find_batch_size=True),
@@ -328,6 +330,8 @@ def first(folder):
         "optim": said(trainer.fit, "all-reduce", folder / "unused", optim="schedule_free_adamw"),
         "modes": said(trainer.fit, RESUMED, folder / "unused", optimizer=lambda net: ScheduleFree(net.parameters())),
         "length": said(library.fit, "post-local-sgd:period=2", folder / "unused", grows=True),
+        "ema": said(library.fit, RESUMED, folder / "unused", callbacks=[moving_average]),
+        "swa": said(library.fit, RESUMED, folder / "unused", callbacks=[average_over_time]),
         "of ddp": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "unused", resume=folder / "accelerate-ddp"),
     }
     torch.save(results, folder / f"first-{dist.get_rank()}.pt")

@@ -126,6 +126,8 @@ def test_the_run_folder_has_losses_and_bytes(library, first, folder):
         ("optim", "cannot train with a `schedule_free_*` optimizer"),
         ("modes", "cannot train with ScheduleFree, an optimizer with train() or eval()"),
         ("length", "give Trainer `max_steps`"),
+        ("ema", "cannot train with EMAWeightAveraging"),
+        ("swa", "cannot train with StochasticWeightAveraging"),
         ("of ddp", "lacks the workers' own states"),
     ],
 )

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from manyhands import strategies
 from manyhands.integrations.library_run import RUN_FOLDER, LibraryRun, read_strategy, refuse
+from manyhands.own_loop.checks import keeps_replicas_equal
 from manyhands.utils.errors import UserError
 
 __all__ = ["Strategy"]
@@ -66,6 +67,9 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
                 "a module that has no optimizer": type(self.optimizers[0]).__name__ == "_MockOptimizer",
             }
         )
+        if self.world_size > 1 and not keeps_replicas_equal(self._strategy):
+            for callback in trainer.callbacks:
+                refuse({f"{type(callback).__name__} if the workers' weights differ": _averages_weights(callback)})
         may_grow = trainer.reload_dataloaders_every_n_epochs > 0
         steps = trainer.max_steps if may_grow else trainer.estimated_stepping_batches
         try:
@@ -172,6 +176,11 @@ class _Mean(Callback):  # type: ignore[misc]
         if self.run:
             self.run.run.finish()
             self.run = None
+
+
+def _averages_weights(callback: Callback) -> bool:
+    """By name, because older versions of Lightning lack ``WeightAveraging``."""
+    return any(kind.__name__ in ("WeightAveraging", "StochasticWeightAveraging") for kind in type(callback).__mro__)
 
 
 def _ranks_of(checkpoint: Path | str) -> Path:
