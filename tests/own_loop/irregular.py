@@ -23,6 +23,7 @@ from own_loop_by_hand import ByHand, average
 
 STEPS = 8
 OF_WEIGHTS = ("diloco:period=3", "gossip")
+OF_GRADIENTS = ("all-reduce", "demo", "all-reduce:compression=top-k:0.2")
 STRATEGIES = ("all-reduce", "peer-gradients", *OF_WEIGHTS)
 RESUMED = (
     *("all-reduce", "demo", "gossip", "gossip:compression=top-k:0.3", "push-sum", "post-local-sgd:period=3"),
@@ -179,11 +180,17 @@ def changes_one_rank(loop, number):
     loop.step()
 
 
+def shrinks(loop, number):
+    loop.train(number)
+    for parameter in loop.model.parameters() if number % 3 == 2 else ():
+        parameter.data.mul_(0.9)
+
+
 HABITS = {
     **dict.fromkeys([accumulates, drops_steps, has_leftovers, overflows, has_a_closure], STRATEGIES),
     **dict.fromkeys([skips_batches, has_a_penalty], STRATEGIES[:2]),
     **dict.fromkeys([rolls_back, loads_one_layer], OF_WEIGHTS),
-    **dict.fromkeys([clamps, adds_noise, changes_one_rank], OF_WEIGHTS[:1]),
+    **dict.fromkeys([clamps, shrinks, adds_noise, changes_one_rank], OF_WEIGHTS[:1]),
 }
 
 
@@ -313,6 +320,37 @@ def small_moves(_):
             distances.append((mean - model.weight).norm().item())
     run.finish()
     return distances[1] / distances[0]
+
+
+def with_epochs(_):
+    """Plain passes before ``run.backward``, and only plain passes. Each is compared with a run that has `no_sync`."""
+
+    def train(strategy, kind, by_epochs):
+        model = network()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        length = {"epochs": 1, "steps_per_epoch": 3} if by_epochs else {"steps": 3}
+        run = distribute(model, optimizer, strategy, **length)
+        for number in range(3):
+            x, y = batch(number)
+            optimizer.zero_grad()
+            with nullcontext() if by_epochs or kind == "plain" else run.no_sync():
+                F.cross_entropy(run.model(x.requires_grad_()), y).backward()
+            if kind == "adversarial":
+                optimizer.zero_grad()
+            if kind != "plain":
+                run.backward(F.cross_entropy(run.model(x.detach() + 0.1 * x.grad.sign()), y))
+            optimizer.step()
+        run.finish()
+        return model.state_dict()
+
+    return [
+        {
+            (name, kind): train(name, kind, by_epochs)
+            for name in OF_GRADIENTS
+            for kind in ("plain", "sum", "adversarial")
+        }
+        for by_epochs in (True, False)
+    ]
 
 
 def said(call, *arguments):

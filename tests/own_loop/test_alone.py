@@ -262,6 +262,17 @@ def test_a_step_with_gradients_that_were_not_exchanged(strategy, passes):
     train(run, optimizer, 1)
 
 
+def test_with_epochs_a_plain_pass_is_not_exchanged_after_clipping():
+    def clipped_step(run, optimizer):
+        loss_of(run.model).backward()
+        nn.utils.clip_grad_norm_(run.model.parameters(), 100.0)
+        optimizer.step()
+
+    with pytest.raises(UserError, match="give distribute `steps` instead of `epochs`"):
+        clipped_step(*start())
+    clipped_step(*start(steps=1, **BY_STEPS))
+
+
 def test_a_step_needs_no_exchange_only_if_it_has_no_gradient():
     run, optimizer = start("all-reduce")
     optimizer.step()
@@ -341,7 +352,7 @@ def test_weights_that_are_loaded_into_the_mean_get_a_warning(capsys):
 
 
 def test_a_backward_pass_that_fails_does_not_spoil_the_next():
-    (run, optimizer), model = start("peer-gradients"), normed()
+    (run, optimizer), model = start("peer-gradients", **BY_STEPS), normed()
     with run.model.module[0].weight.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
         loss_of(run.model).backward()
     for net, stepper in ((run.model, optimizer), (model, sgd(model))):

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands.own_loop.autograd import BackwardEnd, before_backward
+from manyhands.own_loop.weights import crc_of
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.errors import UserError
 
@@ -18,7 +19,11 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class LoopHooks:
-    """As with DDP, a plain ``backward()`` counts if the script has called ``run.model`` since its last step."""
+    """As with DDP, a plain ``backward()`` counts if the script has called ``run.model`` since its last step.
+
+    A script that gives ``epochs`` may mix plain passes with ``run.backward``, and then they only accumulate. So its
+    plain passes count only once it has reached ``optimizer.step()`` without ``run.backward``.
+    """
 
     def __init__(self, worker: Worker) -> None:
         self.worker, self._steps = worker, worker.steps
@@ -28,6 +33,10 @@ class LoopHooks:
         self._pass: ExitStack | None = None
         """the plain backward pass, from its first gradient to its end"""
         self._awaits_closure = False
+        self._counted: Literal["all", "announced", "undecided"] = "undecided" if worker.node.has_epochs else "all"
+        """the backward passes that can complete a gradient"""
+        self._marks: dict[Tensor, tuple[int, int]] = {}
+        """of each parameter's gradient after its last pass, while that is undecided"""
         hooks, optimizer = worker.hooks, worker.steps.optimizer
         hooks.callback(self._drop_failed_pass)
         hooks.enter_context(optimizer.register_step_pre_hook(uncompiled(self._before_step)))
@@ -41,6 +50,8 @@ class LoopHooks:
         self._is_last = is_last
         if not self.worker.is_averaged:
             self.worker.prepare_step(in_time=True)
+        if self._counted == "undecided" and self._steps.scaler and not self._steps.exchanges_gradient:
+            self._counted = "all"  # they exchange nothing, and an overflow must end the step
 
     def after_forward(self, outputs: object) -> None:
         # The first gradient can be too late: a reentrant activation checkpoint has a pass of its own, which ends first.
@@ -50,6 +61,8 @@ class LoopHooks:
     def announced_pass(self, *, is_last: bool, loss: Tensor | None = None) -> Iterator[None]:
         """The block runs one backward pass, of this ``loss`` if it is known."""
         job = self.worker.job
+        if self.worker.node.has_epochs:
+            self._counted = "announced"
         self._drop_failed_pass()
         self.worker.prepare_step(in_time=False)
         self._steps.look_at_overflow()
@@ -64,7 +77,9 @@ class LoopHooks:
 
     @property
     def _counts_plain_pass(self) -> bool:
-        return self._is_last is not None and not self.worker.job.in_backward and not self.worker.is_averaged
+        if self._counted != "all" or self._is_last is None:
+            return False
+        return not self.worker.job.in_backward and not self.worker.is_averaged
 
     def _expect_end(self) -> None:
         if not self._counts_plain_pass or self._end.is_expected:
@@ -77,7 +92,27 @@ class LoopHooks:
         if self._counts_plain_pass:
             self._expect_end()
             self._pass = self._pass or self._begin_pass()
+        elif self._may_exchange_late and parameter.grad is not None:
+            self._marks[parameter] = _mark(parameter.grad)
         self._steps.note_gradient(parameter)
+
+    @property
+    def _may_exchange_late(self) -> bool:
+        return self._counted == "undecided" and self._is_last is not None and self._steps.exchanges_gradient
+
+    def _exchange_late(self) -> None:
+        """The script steps without ``run.backward``. Complete its gradient with a pass that adds zeros."""
+        gradients = {parameter: parameter.grad for parameter in self._marks if parameter.grad is not None}
+        if not gradients:
+            return
+        if self._steps.scaler or any(_mark(gradients[parameter]) != self._marks[parameter] for parameter in gradients):
+            raise UserError(
+                f"{self.worker.node.strategy.name} must exchange the gradients before you clip or unscale them: call "
+                "run.backward(loss) instead of loss.backward(), or give distribute `steps` instead of `epochs`"
+            )
+        with torch.enable_grad(), self.announced_pass(is_last=True):
+            torch.autograd.backward([0 * parameter.sum() for parameter in gradients])
+        self._counted = "all"
 
     def _begin_pass(self) -> ExitStack:
         self._steps.start(in_time=False)
@@ -122,6 +157,8 @@ class LoopHooks:
         return wrapped
 
     def _hand_over_gradient(self) -> None:
+        if self._may_exchange_late and self._is_last:
+            self._exchange_late()
         if not self._steps.has_given_gradient:
             self.worker.prepare_step(in_time=False)
             with self.worker.stepping():
@@ -134,3 +171,8 @@ class LoopHooks:
         self._is_last = None
         with self.worker.stepping():
             self._steps.after_step()
+
+
+def _mark(gradient: Tensor) -> tuple[int, int]:
+    """A value that changes if the script clips the gradient. The version misses changes through ``.data``."""
+    return gradient._version, crc_of(gradient.detach().to_dense())

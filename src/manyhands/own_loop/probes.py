@@ -11,6 +11,8 @@ PROBES = 16
 """numbers of each parameter that are compared"""
 UNUSUAL = 10
 """how much larger than the script's routine changes a change must be to count as loading"""
+ROUNDING = 0.05
+"""the share of a change by which it may differ from a multiple of the weights, and still count as scaling"""
 
 
 class WeightProbes:
@@ -41,7 +43,7 @@ class WeightProbes:
         """If the script seems to have loaded weights: for each parameter, whether it has changed."""
         before = self._values
         self.remember()
-        if self._values.equal(before):
+        if self._values.equal(before) or _is_scaled(before, self._values):
             return None
         distances = (self._values - before).abs().cpu()
         self._change = distances.amax(1)
@@ -54,3 +56,15 @@ class WeightProbes:
     def accept(self, is_routine: Sequence[bool]) -> None:
         """For these parameters, what `replaced` has found is part of the training."""
         self.usual = self.usual.maximum(self._change.where(torch.tensor(is_routine, device="cpu"), 0))
+
+
+def _is_scaled(before: Tensor, after: Tensor) -> bool:
+    """Whether each changed parameter is a positive multiple of what it was. Both are float32 [parameters, PROBES]."""
+    has_changed = (before != after).any(1)
+    before, after = before[has_changed], after[has_changed]
+    if (before == before[:, :1]).all():  # any constant is a multiple of another
+        return False
+    change = after - before
+    growth = (change * before).sum(1, keepdim=True) / before.square().sum(1, keepdim=True)
+    is_multiple = (change - growth * before).norm(dim=1) <= ROUNDING * change.norm(dim=1)
+    return bool(is_multiple.all() and (growth > -1).all())

@@ -91,6 +91,11 @@ class ScriptSteps:
         """Whether a step has had a backward pass, and has not ended."""
         return self.phase in ("accumulating", "complete")
 
+    @property
+    def exchanges_gradient(self) -> bool:
+        """Whether the strategy must have the gradient of this step before the optimizer does."""
+        return self.node.request.reads or self.node.request.kind != "gradient"
+
     # ---- the start of a step
 
     def start(self, *, in_time: bool) -> None:
@@ -282,8 +287,7 @@ class ScriptSteps:
         node = self.node
         if node.request.kind == "nothing":
             raise self._no_step_left()
-        exchanges = node.request.reads or node.request.kind != "gradient"
-        if exchanges and (self.phase != "complete" or self.has_more):
+        if self.exchanges_gradient and (self.phase != "complete" or self.has_more):
             if any(one.grad is not None and _values(one.grad).any() for one in self.weights.parameters):
                 raise UserError(
                     f"{node.strategy.name} must exchange the gradients before optimizer.step(): compute the last loss "
