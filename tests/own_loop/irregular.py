@@ -186,8 +186,26 @@ def shrinks(loop, number):
         parameter.data.mul_(0.9)
 
 
+def guards_against_nan(loop, number):
+    if number in (1, 2):
+        loop.optimizer.zero_grad()
+        loop.backward(loop.loss(100) * (torch.nan if RANK else 1))
+        dist.all_reduce(torch.ones(1))  # the ranks agree to skip it
+    loop.train(number)
+
+
+def repairs_nan(loop, number):
+    loop.optimizer.zero_grad()
+    loop.backward(loop.loss(number))
+    if number == 2:
+        loop.backward(loop.net(batch(0)[0]).sum() * 0 + loop.model[2].bias[0] * (torch.nan if RANK else 0))
+        loop.model[2].bias.grad.nan_to_num_()
+    loop.step()
+
+
 HABITS = {
     **dict.fromkeys([accumulates, drops_steps, has_leftovers, overflows, has_a_closure], STRATEGIES),
+    **dict.fromkeys([guards_against_nan, repairs_nan], STRATEGIES[:3]),
     **dict.fromkeys([skips_batches, has_a_penalty], STRATEGIES[:2]),
     **dict.fromkeys([rolls_back, loads_one_layer], OF_WEIGHTS),
     **dict.fromkeys([clamps, shrinks, adds_noise, changes_one_rank], OF_WEIGHTS[:1]),

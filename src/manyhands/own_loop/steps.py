@@ -15,6 +15,7 @@ from manyhands.clusters.processes.heartbeat import notify
 from manyhands.clusters.processes.wire import add_up
 from manyhands.own_loop.checks import keeps_replicas_equal, looks_scaled, parameters_of, rate_of
 from manyhands.own_loop.ddp import AveragingBackward
+from manyhands.own_loop.instances import has_active_scaler
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import UNREAD, ScriptNode
 from manyhands.own_loop.probes import WeightProbes
@@ -37,7 +38,7 @@ class ScriptSteps:
 
     A strategy that reads the gradient gets it at the end of a backward pass, so before the script clips it. Others go
     on only when the optimizer steps. If a gradient is not finite, a GradScaler may never call the optimizer, and the
-    other ranks would wait. So such a step ends with its backward pass.
+    other ranks would wait. So if the script has a scaler, such a step ends with its backward pass.
     """
 
     def __init__(
@@ -64,6 +65,8 @@ class ScriptSteps:
         """whether DDP has averaged the gradient that the optimizer has"""
         self._keeps_overflow = False
         """whether the model had the gradient of a skipped step when the current backward pass began"""
+        self._has_untold_scaler: bool | None = None
+        """None until a gradient is not finite"""
         self._thread = threading.current_thread()
         self.loss: Tensor | None = None
         """the sum of this step's losses, as far as the script has told them"""
@@ -207,7 +210,7 @@ class ScriptSteps:
         self.phase, self.has_more, self.node.rate = "complete", False, rate_of(self.optimizer)
         if self.node.request.reads:
             self._exchange()
-        elif not self._is_finite():
+        elif self._scaler_will_skip():
             self._give(UNREAD)
             self._skip()
 
@@ -240,8 +243,20 @@ class ScriptSteps:
             self.phase = "skipped"
             return
         self.weights.set_gradient(node.request.gradient if scale == 1 else node.request.gradient * scale)
-        if not self._is_finite():
+        cannot_repeat = node.loops_over_epochs  # and the script may drop a gradient that is not finite
+        if self._scaler_will_skip() or (cannot_repeat and not self._is_finite()):
             self._skip()
+
+    def _scaler_will_skip(self) -> bool:
+        """Without a scaler, the script decides whether it steps with a gradient that is not finite."""
+        if self._is_finite():
+            return False
+        if self.scaler:
+            return True
+        if self._has_untold_scaler is None:
+            self._has_untold_scaler = has_active_scaler()
+            self.warn(self._overflow())
+        return self._has_untold_scaler
 
     def _must_skip(self) -> bool:
         """Whether the scaled gradient of any rank has overflowed. It would ruin whatever the strategy remembers."""
@@ -258,8 +273,6 @@ class ScriptSteps:
         return bool(overflows)
 
     def _skip(self) -> None:
-        if not self.scaler and not self.node.account.figures.get("overflows"):
-            self.warn(self._overflow())
         self.node.count(overflows=1)
         self._end_step()
         self.phase = "skipped"

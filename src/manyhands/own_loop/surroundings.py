@@ -3,22 +3,20 @@
 import gc
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.learner.state import checksum
 from manyhands.own_loop.checks import LIBRARIES
 from manyhands.own_loop.ddp import StandIn
+from manyhands.own_loop.instances import has_active_scaler, instances
 from manyhands.own_loop.steps import UNTOLD_SCALER, ScriptSteps
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import UserError
 
-T = TypeVar("T")
 WATCHED = 20
 """the steps in which the script's own collective operations are counted"""
 
@@ -55,7 +53,7 @@ class Surroundings:
         if not self._has_partners:
             return
         parameters = set(self._steps.weights.parameters)
-        for wrapper in _instances(DistributedDataParallel):
+        for wrapper in instances(DistributedDataParallel):
             module = getattr(wrapper, "module", None)  # its construction may have failed
             if module is not None and not isinstance(module, StandIn) and parameters & set(module.parameters()):
                 self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
@@ -65,7 +63,7 @@ class Surroundings:
         remembers_gradients = node.strategy.sends_gradients and not isinstance(node.compression, Uncompressed)
         if node.rank or self._steps.scaler or not remembers_gradients:
             return
-        if any(getattr(scaler, "_scale", None) is not None for scaler in _instances(GradScaler)):
+        if has_active_scaler():
             self._steps.warn(UNTOLD_SCALER)
 
     def _warn_of_collectives(self, count: int) -> None:
@@ -105,7 +103,7 @@ def _checksums_of_copies(model: nn.Module, trained: Sequence[nn.Module]) -> list
     model = getattr(model, "_orig_mod", model)
     shapes = [parameter.shape for parameter in model.parameters()]
     taken = {parameter for module in trained for parameter in module.parameters()}
-    candidates = [list(other.parameters()) for other in _instances(type(model)) if hasattr(other, "_modules")]
+    candidates = [list(other.parameters()) for other in instances(type(model)) if hasattr(other, "_modules")]
     return sorted(
         str(list(map(checksum, parameters)))
         for parameters in candidates
@@ -119,11 +117,3 @@ def _count_collectives() -> int:
         return int(dist.distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
     except (AttributeError, RuntimeError, ValueError):
         return 0
-
-
-def _instances(kind: type[T]) -> list[T]:
-    """The objects of this class or a subclass."""
-    kinds = [kind]
-    for known in kinds:
-        kinds.extend(known.__subclasses__())
-    return [found for found in gc.get_referrers(*kinds) if type(found) in kinds]
