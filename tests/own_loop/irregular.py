@@ -203,12 +203,21 @@ def repairs_nan(loop, number):
     loop.step()
 
 
+def loads_one_row(loop, number):
+    if number == 3:
+        state = deepcopy(loop.model[0].state_dict())
+        state["weight"][1, 0] = 0.5
+        loop.model[0].load_state_dict(state)
+        loop.loaded(loop.model[0])
+    loop.train(number)
+
+
 HABITS = {
     **dict.fromkeys([accumulates, drops_steps, has_leftovers, overflows, has_a_closure], STRATEGIES),
     **dict.fromkeys([guards_against_nan, repairs_nan], STRATEGIES[:3]),
     **dict.fromkeys([skips_batches, has_a_penalty], STRATEGIES[:2]),
     **dict.fromkeys([rolls_back, loads_one_layer], OF_WEIGHTS),
-    **dict.fromkeys([clamps, shrinks, adds_noise, changes_one_rank], OF_WEIGHTS[:1]),
+    **dict.fromkeys([loads_one_row, clamps, shrinks, adds_noise, changes_one_rank], OF_WEIGHTS[:1]),
 }
 
 

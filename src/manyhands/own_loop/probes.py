@@ -1,11 +1,12 @@
 """A cheap look at whether a script has changed its weights outside of the optimizer."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from manyhands.own_loop.weights import SharedWeights
+from manyhands.own_loop.weights import SharedWeights, crc_of
 
 PROBES = 16
 """numbers of each parameter that are compared"""
@@ -13,6 +14,8 @@ UNUSUAL = 10
 """how much larger than the script's routine changes a change must be to count as loading"""
 ROUNDING = 0.05
 """the share of a change by which it may differ from a multiple of the weights, and still count as scaling"""
+_WATCHERS: dict[nn.Module, Callable[[], None]] = {}
+"""Copies of a model have its hooks too, so these must not refer to the run."""
 
 
 class WeightProbes:
@@ -20,10 +23,12 @@ class WeightProbes:
 
     Loading changes all numbers of a tensor, and is rare. Clamping and pruning change only some. Noise and weight decay
     change all, but by a similar amount in each step. ``optimized``: the parameters that no second optimizer changes.
+
+    Sparse or rounded steps leave many numbers as they are, so after ``load_state_dict`` any change counts.
     """
 
     def __init__(self, weights: SharedWeights, optimized: Sequence[Tensor]) -> None:
-        self._vector = weights.vector
+        self._weights, self._vector = weights, weights.vector
         sizes = torch.tensor([parameter.numel() for parameter in weights.parameters], device="cpu")
         shares = torch.rand(PROBES, dtype=torch.float64, generator=torch.Generator().manual_seed(0), device="cpu")
         places = (sizes.cumsum(0) - sizes)[:, None] + (sizes[:, None] * shares).long()
@@ -37,12 +42,46 @@ class WeightProbes:
 
     def remember(self) -> None:
         """Take the weights as they are now."""
-        self._values = self._vector[self._places].nan_to_num_(torch.finfo().max)
+        self._values = self._look()
+        self._has_loaded = False
+        self._sums: list[int] | None = None
+        """of the parameters before ``load_state_dict``, unless the script had changed them already"""
+
+    def _look(self) -> Tensor:
+        return self._vector[self._places].nan_to_num_(torch.finfo().max)
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """In this block, notice ``load_state_dict`` of the model and of its layers."""
+        shared = set(self._weights.parameters)
+        with ExitStack() as hooks:
+            for layer in self._weights.model.modules():
+                if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
+                    _WATCHERS[layer] = self._before_loading
+                    hooks.callback(_WATCHERS.pop, layer, None)
+                    hooks.enter_context(layer.register_load_state_dict_pre_hook(_tell_watcher))  # type: ignore[no-untyped-call]
+            yield
+
+    def _before_loading(self) -> None:
+        if self._has_loaded:
+            return
+        self._has_loaded = True
+        self._weights.read()
+        if self._look().equal(self._values):
+            self._sums = list(map(crc_of, self._weights.parameters))
 
     def replaced(self) -> list[bool] | None:
         """If the script seems to have loaded weights: for each parameter, whether it has changed."""
-        before = self._values
+        before, has_loaded, sums = self._values, self._has_loaded, self._sums
         self.remember()
+        if has_loaded:
+            self._change = torch.zeros_like(self.usual)  # loading never makes a change usual
+            changed = (self._values != before).any(1).tolist()
+            if sums:
+                changed = [
+                    crc_of(parameter) != crc for parameter, crc in zip(self._weights.parameters, sums, strict=True)
+                ]
+            return changed if any(changed) else None
         if self._values.equal(before) or _is_scaled(before, self._values):
             return None
         distances = (self._values - before).abs().cpu()
@@ -56,6 +95,11 @@ class WeightProbes:
     def accept(self, is_routine: Sequence[bool]) -> None:
         """For these parameters, what `replaced` has found is part of the training."""
         self.usual = self.usual.maximum(self._change.where(torch.tensor(is_routine, device="cpu"), 0))
+
+
+def _tell_watcher(layer: nn.Module, *_: object) -> None:
+    if watcher := _WATCHERS.get(layer):
+        watcher()
 
 
 def _is_scaled(before: Tensor, after: Tensor) -> bool:

@@ -52,6 +52,8 @@ class Worker:
         """whether fewer steps than planned are no sign of a mistake"""
         self.hooks = ExitStack()
         """on the script's objects, until the run finishes"""
+        if steps.probes:
+            self.hooks.enter_context(steps.probes.watching())
         self._surroundings = Surroundings(steps, self.hooks)
         self._set_clock()
         self.job.parts.append(self)
