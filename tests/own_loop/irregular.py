@@ -380,6 +380,22 @@ def with_epochs(_):
     ]
 
 
+def dropped_spike(folder):
+    def train(strategy, how):
+        loop = Loop(strategy)
+        for number in range(4):
+            if how != "none" and number in (0, 2):
+                loop.optimizer.zero_grad()
+                loop.backward(1e3 * loop.loss(100))
+                if how == "resumed":
+                    loop.run.save(folder / "spike" / str(OF_GRADIENTS.index(strategy)))
+                    loop.run.load(folder / "spike" / str(OF_GRADIENTS.index(strategy)))
+            loop.train(number)
+        return loop.finish()
+
+    return [{name: train(name, how) for name in OF_GRADIENTS[1:]} for how in ("none", "dropped", "resumed")]
+
+
 def said(call, *arguments):
     with redirect_stderr(io.StringIO()) as printed:
         try:

@@ -307,6 +307,7 @@ def in_averaged(run, optimizer):
         ("diloco", lambda run, _: run.save(3), "the path of a folder"),
         ("diloco", lambda run, _: run.save("unused", [run.model]), "takes a dict"),
         ("diloco", lambda run, _: run.load("unused", {"ema": run.model.state_dict()}), "the object that has this"),
+        ("demo", lambda run, _: [run.backward(loss_of(run.model)) for _ in range(2)], "but the last into `with run"),
         (Twice(), train, "two gradients of one batch"),
     ],
 )

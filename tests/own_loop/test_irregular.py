@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the
 def ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("irregular")
     names = "habits", "lbfgs", "constant_loss", "resumed", "interrupted_save", "small_moves", "remarks"
-    names += ("late_partner", "with_epochs")
+    names += ("late_partner", "with_epochs", "dropped_spike")
     done = launch(2, folder, *names, script=Path(__file__).with_name("irregular.py"))
     assert done.returncode == 0, done.stderr
     return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
@@ -80,3 +80,9 @@ def test_what_does_no_harm_is_not(ranks):
 def test_with_epochs_plain_passes_count_only_without_run_backward(ranks):
     for rank in ranks:
         assert_close(*rank["with_epochs"], atol=0, rtol=0)
+
+
+def test_compression_forgets_a_dropped_gradient(ranks):
+    for rank in ranks:
+        without, dropped, resumed = rank["dropped_spike"]
+        assert_close([dropped, resumed], [without, without], atol=0, rtol=0)

@@ -25,6 +25,8 @@ def state_of(steps: ScriptSteps, weights: list[Tensor]) -> State:
     """A copy of a worker's state. ``weights``: its own, from `SharedWeights.copy`."""
     node = steps.node
     kept = {name: tensor for name, tensor in node.saved_tensors().items() if name != WEIGHTS}
+    if steps.state_before_exchange is not None:  # the step has not ended, and a resumed script takes it again
+        kept = {f"state/{name}": tensor for name, tensor in steps.state_before_exchange.items()}
     start = None
     if _must_start_again(steps):
         before = kept | node.start.before
@@ -121,6 +123,7 @@ def start_again(steps: ScriptSteps, state: Mapping[str, Any]) -> None:
 
 def _restore_accumulated(steps: ScriptSteps, saved: Mapping[str, Any] | None) -> None:
     steps.phase, steps.loss, steps.has_more = "between", None, False
+    steps.state_before_exchange = None
     if saved is None:
         steps.optimizer.zero_grad()
         return

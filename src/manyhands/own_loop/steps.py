@@ -21,6 +21,7 @@ from manyhands.own_loop.node import UNREAD, ScriptNode
 from manyhands.own_loop.probes import WeightProbes
 from manyhands.own_loop.weights import SharedWeights, crc_of
 from manyhands.updates.compression import Uncompressed
+from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError, UserError
 
 COMPARED = 20
@@ -65,6 +66,10 @@ class ScriptSteps:
         """whether DDP has averaged the gradient that the optimizer has"""
         self._keeps_overflow = False
         """whether the model had the gradient of a skipped step when the current backward pass began"""
+        self._has_dropped = False
+        """whether the script had cleared an exchanged gradient when the current backward pass began"""
+        self.state_before_exchange: dict[str, Tensor] | None = None
+        """what the strategy and its compression kept before they got the gradient of this step"""
         self._has_untold_scaler: bool | None = None
         """None until a gradient is not finite"""
         self._thread = threading.current_thread()
@@ -145,6 +150,7 @@ class ScriptSteps:
     def look_at_overflow(self) -> None:
         """Call this before a backward pass has added to any gradient."""
         self._keeps_overflow = self.phase == "skipped" and not self._is_finite()
+        self._has_dropped = self.node.request.kind == "step" and self._is_zero()
 
     @contextmanager
     def backward_pass(self, *, is_last: bool) -> Iterator[None]:
@@ -198,13 +204,27 @@ class ScriptSteps:
         return self._was_averaged
 
     def _repeat_step(self) -> None:
-        if self.node.loops_over_epochs:
+        node = self.node
+        # Only after an exact mean can further passes add to the exchanged gradient.
+        is_exact = isinstance(node.compression, Uncompressed) and is_of_package(type(node.strategy))
+        if node.loops_over_epochs or not (is_exact or self._has_dropped):
             raise UserError(
-                f"{self.node.strategy.name} has exchanged this step's gradient already: call optimizer.step(), or put "
+                f"{node.strategy.name} has exchanged this step's gradient already: call optimizer.step(), or put "
                 "all backward passes of a step but the last into `with run.no_sync():`"
             )
         self._answer("gradient")
+        self._forget_exchange()
         self.start(in_time=False)
+
+    def _forget_exchange(self) -> None:
+        """In place, because the strategy may hold its tensors."""
+        before, self.state_before_exchange = self.state_before_exchange, None
+        if before is None:
+            return
+        for name in self.node.state.keys() - before.keys():
+            del self.node.state[name]
+        for name, value in before.items():
+            self.node.state.setdefault(name, value).copy_(value)
 
     def _complete(self) -> None:
         self.phase, self.has_more, self.node.rate = "complete", False, rate_of(self.optimizer)
@@ -225,6 +245,9 @@ class ScriptSteps:
     def _has_gradient(self) -> bool:
         return any(parameter.grad is not None for parameter in self.weights.parameters)
 
+    def _is_zero(self) -> bool:
+        return not any(one.grad is not None and _values(one.grad).any() for one in self.weights.parameters)
+
     def _exchange(self) -> None:
         """Give the strategy the gradient without the scaler's factor, and the model what it returns for the step."""
         node, scale = self.node, self._scale()
@@ -236,6 +259,7 @@ class ScriptSteps:
             node.void = None
             return
         gradient = self.weights.gradient()
+        self.state_before_exchange = {name: tensor.clone() for name, tensor in node.state.items()}
         self._give(gradient if scale == 1 else gradient.div_(scale))
         if node.request.kind != "step":  # the strategy has changed the weights by itself
             self.optimizer.zero_grad()
@@ -301,7 +325,7 @@ class ScriptSteps:
         if node.request.kind == "nothing":
             raise self._no_step_left()
         if self.exchanges_gradient and (self.phase != "complete" or self.has_more):
-            if any(one.grad is not None and _values(one.grad).any() for one in self.weights.parameters):
+            if not self._is_zero():
                 raise UserError(
                     f"{node.strategy.name} must exchange the gradients before optimizer.step(): compute the last loss "
                     "of a step with run.model(…), outside of run.no_sync(), or call run.backward(loss)"
@@ -357,7 +381,7 @@ class ScriptSteps:
             node.account.loss_sum += loss
             node.account.loss_samples += 1
         node.account.samples += self._batch_size
-        self.loss = None
+        self.loss = self.state_before_exchange = None
         node.done += 1
         if node.request.kind == "step":
             self._answer("step")
