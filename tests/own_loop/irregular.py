@@ -212,11 +212,25 @@ def loads_one_row(loop, number):
     loop.train(number)
 
 
+def evaluates_other_weights(loop, number):
+    loop.train(number)
+    if number in (1, 3):
+        own = deepcopy(loop.model.state_dict())
+        loop.model.load_state_dict(network(1 + RANK * (number == 3)).state_dict())
+        with loop.run.averaged() if loop.run else nullcontext():
+            pass
+        loop.model.load_state_dict(own)
+    if number == 4:
+        for parameter, value in zip(loop.model.parameters(), network().parameters(), strict=True):
+            parameter.data.copy_(value)
+        loop.loaded()
+
+
 HABITS = {
     **dict.fromkeys([accumulates, drops_steps, has_leftovers, overflows, has_a_closure], STRATEGIES),
     **dict.fromkeys([guards_against_nan, repairs_nan], STRATEGIES[:3]),
     **dict.fromkeys([skips_batches, has_a_penalty], STRATEGIES[:2]),
-    **dict.fromkeys([rolls_back, loads_one_layer], OF_WEIGHTS),
+    **dict.fromkeys([rolls_back, loads_one_layer, evaluates_other_weights], OF_WEIGHTS),
     **dict.fromkeys([loads_one_row, clamps, shrinks, adds_noise, changes_one_rank], OF_WEIGHTS[:1]),
 }
 

@@ -170,7 +170,6 @@ class Worker:
         if self._own is not None:
             yield
             return
-        self._notice_loading()
         with self._together("run.averaged()"):
             self.weights.read()
             self._own = self.weights.copy()
