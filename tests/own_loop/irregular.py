@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
@@ -462,7 +463,14 @@ def remarks(_):
         finally:
             loop.finish()
 
+    def sharded(strategy):
+        loop = Loop(strategy, optimizer=partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.SGD, lr=0.1))
+        loop.train(0)
+        loop.finish()
+
     return {
+        "sharded": said(sharded, "local-sgd:period=4"),
+        "sharded with all-reduce": said(sharded, "all-reduce"),
         "ddp before": said(under_ddp, True),
         "ddp after": said(under_ddp, False),
         "one epoch": said(one_epoch),

@@ -60,6 +60,7 @@ def test_compressed_gossip_mixes_weights_of_16_bits(ranks):
     [
         ("ddp before", "still trains through DistributedDataParallel"),
         ("ddp after", "still trains through DistributedDataParallel"),
+        ("sharded", "ZeroRedundancyOptimizer gives all ranks the same weights"),
         ("one epoch", "give a shorter period, as in 'diloco:period=50'"),
         ("moving average", "such as a moving average"),
         ("metrics", "20 collective operations of its own in 20 steps"),
@@ -74,6 +75,7 @@ def test_what_would_spoil_a_run_is_named(name, words, ranks):
 def test_what_does_no_harm_is_not(ranks):
     remarks = ranks[0]["remarks"]
     assert remarks["all-reduce"] == remarks["not reentrant"] == remarks["reentrant with messages"] == ""
+    assert remarks["sharded with all-reduce"] == ""
     assert "collective" not in remarks["moving average"]
 
 

@@ -165,6 +165,17 @@ def check_model(model: object, optimizer: object) -> None:
         )
 
 
+def check_sharding(optimizer: Optimizer, strategy: Strategy) -> None:
+    """Raise UserError if the optimizer mixes the weights of workers that must differ."""
+    # By name, because importing torch.distributed.optim is slow.
+    is_sharded = any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__)
+    if is_sharded and not keeps_replicas_equal(strategy):
+        raise UserError(
+            f"ZeroRedundancyOptimizer gives all ranks the same weights in each step, but with {strategy.name} each "
+            "worker has its own: use an ordinary optimizer, or all-reduce"
+        )
+
+
 def not_optimized(model: nn.Module, optimizer: Optimizer) -> list[str]:
     """The names of the trainable parameters that the optimizer lacks."""
     optimized = set(parameters_of(optimizer))

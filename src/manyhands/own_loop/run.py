@@ -86,6 +86,8 @@ def distribute(
             ranks = [f"rank {rank}" for rank in range(job.place.world)]
             checks.check_alike(job.gather("distribute()", settings), ranks, "all ranks need the same")
             chosen.check(job.place.world)
+            if job.place.world > 1:
+                checks.check_sharding(optimizer, chosen)
             weights = _share(job, model, chosen)
             chosen.check_model(weights.layout)
             node = _node(job, chosen, weights, plan, seed, has_epochs=has_epochs)
