@@ -411,6 +411,30 @@ def dropped_spike(folder):
     return [{name: train(name, how) for name in OF_GRADIENTS[1:]} for how in ("none", "dropped", "resumed")]
 
 
+def saved_overflow(folder):
+    """It saves and loads after a pass that has overflowed at one rank, within an accumulation."""
+
+    def train(strategy, *, saves, syncs):
+        loop = Loop(strategy, scales=True)
+        try:
+            for number in range(4):
+                loop.optimizer.zero_grad()
+                with nullcontext() if syncs else loop.run.no_sync():
+                    loop.backward(loop.loss(100 + number) * (1e38 if RANK and number == 2 else 1))
+                if saves and number in (1, 2):
+                    loop.run.save(folder / "overflow" / strategy[:3])
+                    loop.run.load(folder / "overflow" / strategy[:3])
+                loop.backward(loop.loss(number))
+                loop.step()
+        finally:
+            weights = loop.finish()
+        return weights
+
+    cases = {"all-reduce": True, "diloco:period=3": False}
+    ends = [{name: train(name, saves=saves, syncs=syncs) for name, syncs in cases.items()} for saves in (True, False)]
+    return ends, said(partial(train, "diloco:period=3", saves=True, syncs=True))
+
+
 def said(call, *arguments):
     with redirect_stderr(io.StringIO()) as printed:
         try:

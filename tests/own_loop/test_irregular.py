@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the
 def ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("irregular")
     names = "habits", "lbfgs", "constant_loss", "resumed", "interrupted_save", "small_moves", "remarks"
-    names += ("late_partner", "with_epochs", "dropped_spike")
+    names += ("late_partner", "with_epochs", "dropped_spike", "saved_overflow")
     done = launch(2, folder, *names, script=Path(__file__).with_name("irregular.py"))
     assert done.returncode == 0, done.stderr
     return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
@@ -88,3 +88,10 @@ def test_compression_forgets_a_dropped_gradient(ranks):
     for rank in ranks:
         without, dropped, resumed = rank["dropped_spike"]
         assert_close([dropped, resumed], [without, without], atol=0, rtol=0)
+
+
+def test_an_overflow_within_an_accumulation_is_saved_or_refused(ranks):
+    for rank in ranks:
+        ends, refusal = rank["saved_overflow"]
+        assert_close(*ends, atol=0, rtol=0)
+        assert "save after scaler.update()" in refusal

@@ -64,18 +64,28 @@ def obstacle(steps: ScriptSteps) -> str:
     return ""
 
 
+def check_ranks_can_meet(steps: ScriptSteps) -> None:
+    """Raise UserError if an overflow may have ended this step at another rank, which may wait in an exchange by now."""
+    if steps.scaler and steps.phase == "complete" and not steps.exchanges_gradient and len(steps.node.workers) > 1:
+        raise UserError(
+            f"with a scaler, {steps.node.strategy.name} cannot be saved between a backward pass and its step: save "
+            "after scaler.update(), or put all backward passes of a step but the last into `with run.no_sync():`"
+        )
+
+
 def _must_start_again(steps: ScriptSteps) -> bool:
     """Whether the strategy has begun a step, and waits for its gradient."""
     return steps.node.request.kind in ("gradient", "mean gradient")
 
 
 def _accumulated(steps: ScriptSteps) -> State | None:
-    """The gradient of a step that has not ended."""
-    if not (steps.under_way or steps.has_more):
+    """The gradient of a step that has not ended, or that the scaler has yet to skip."""
+    has_overflowed = steps.has_open_overflow
+    if not (steps.under_way or steps.has_more or has_overflowed):
         return None
     is_complete = steps.phase == "complete" and not steps.has_more and _must_start_again(steps)
     gradients = [parameter.grad for parameter in steps.weights.parameters]
-    return {"gradients": gradients, "loss": steps.loss, "is_complete": is_complete}
+    return {"gradients": gradients, "loss": steps.loss, "is_complete": is_complete, "has_overflowed": has_overflowed}
 
 
 def _without_numpy(state: Any) -> Any:
@@ -130,6 +140,8 @@ def _restore_accumulated(steps: ScriptSteps, saved: Mapping[str, Any] | None) ->
     for parameter, gradient in zip(steps.weights.parameters, saved["gradients"], strict=True):
         parameter.grad = None if gradient is None else gradient.to(parameter.device, copy=True)
     steps.phase = "complete" if saved["is_complete"] else "accumulating"
+    if saved.get("has_overflowed"):
+        steps.resume_overflow()
     if saved["loss"] is not None:
         steps.loss = saved["loss"].to(steps.weights.vector.device)
 

@@ -70,6 +70,7 @@ class ScriptSteps:
         """whether the script had cleared an exchanged gradient when the current backward pass began"""
         self.state_before_exchange: dict[str, Tensor] | None = None
         """what the strategy and its compression kept before they got the gradient of this step"""
+        self._scale_at_overflow = 0.0
         self._has_untold_scaler: bool | None = None
         """None until a gradient is not finite"""
         self._thread = threading.current_thread()
@@ -298,8 +299,18 @@ class ScriptSteps:
 
     def _skip(self) -> None:
         self.node.count(overflows=1)
+        self._scale_at_overflow = self._scale()
         self._end_step()
         self.phase = "skipped"
+
+    @property
+    def has_open_overflow(self) -> bool:
+        """Whether the model has the gradient of a skipped step, and the scaler has not yet backed off."""
+        return self.phase == "skipped" and self._scale() == self._scale_at_overflow and not self._is_finite()
+
+    def resume_overflow(self) -> None:
+        """The model has got such a gradient from a checkpoint."""
+        self.phase, self._scale_at_overflow = "skipped", self._scale()
 
     def _overflow(self) -> str:
         return (

@@ -280,6 +280,8 @@ class Worker:
             self._files_in(folder).write({"run": self._labelled([own]), "objects": checkpoint.states_of(objects)})
 
     def _prepare_state(self, call: str) -> None:
+        with self._call():
+            checkpoint.check_ranks_can_meet(self.steps)
         self._notice_loading()
         self._await_messages(call, checkpoint.obstacle(self.steps))
 
