@@ -62,12 +62,13 @@ Enter = Callable[[str], None]
 
 
 def stopped_runs() -> list[Any]:
-    """All but those at sites, and those on processes whose results depend on time."""
+    """All but those at sites, those on processes whose results depend on time, and one that must begin again."""
     found = []
     for release, archive in ARCHIVES.items():
         with tarfile.open(archive) as tar:
             cases = [name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")]
         found += [(release, case) for case in cases if case not in ("sites", "ad-psgd+real", "fedasync+real")]
+    found.remove((FOURTH, "own+late_buffer"))
     return [pytest.param(*one, marks=[] if one in FAST else [pytest.mark.slow]) for one in found]
 
 
@@ -149,6 +150,16 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     elif not correction and not read_specification(run).strategy.evaluates_while_training:
         assert_same_weights(run.path, whole)
         assert_same_history(run.path, whole)
+
+
+@pytest.mark.slow
+def test_a_run_whose_model_changes_a_buffer_after_the_stop_begins_again_as_in_its_release(stored, enter, capsys):
+    run, whole = stored(FOURTH, "own+late_buffer/stopped"), stored(FOURTH, "own+late_buffer/whole")
+    enter(FOURTH)
+    lab.resume(run, trust=True, quiet=True)
+    assert "begins again, because the model has changed 'shift'" in capsys.readouterr().err
+    assert_same_weights(run, whole)
+    assert_same_history(run, whole)
 
 
 @pytest.mark.slow
