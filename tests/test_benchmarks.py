@@ -38,7 +38,11 @@ def test_every_script_can_be_imported() -> None:
 
 
 if __name__ == "__main__":
+    with_libraries = sorted((BENCHMARKS / "libraries").glob("*.py"))
+    for file in with_libraries:  # first, because benchmarks/kernels.py hides a package that transformers imports
+        load(file)
+        print(file.name)
     sys.path[:1] = [str(BENCHMARKS), str(BENCHMARKS / "peers")]
-    for file in sorted(BENCHMARKS.rglob("*.py")):
+    for file in sorted(set(BENCHMARKS.rglob("*.py")).difference(with_libraries)):
         load(file)
         print(file.name)
