@@ -13,7 +13,7 @@ from manyhands import Processes, Simulated, Task, lab
 from manyhands.learner.fallback import Unsupported
 from manyhands.optim.optimizers import AdamW
 from manyhands.plugins.kernels import native
-from manyhands.plugins.kernels.images.team import Team
+from manyhands.plugins.kernels.team import Team
 from manyhands.plugins.zoo.models.text import gpt
 from manyhands.runs.folder import RunFolder
 from own_loop import DATA, WAYS, assert_same, classify, own_loop, specify, stop_after, trained

@@ -15,7 +15,7 @@ from manyhands.plugins.kernels import native
 from manyhands.plugins.kernels.dense.linear import WholeLinears
 from manyhands.plugins.kernels.dense.mode import DenseKernels, SafeThreads
 from manyhands.plugins.kernels.images.mode import ImageKernels
-from manyhands.plugins.kernels.images.team import Team
+from manyhands.plugins.kernels.team import Team
 from manyhands.utils.system.device import torch_threads
 
 

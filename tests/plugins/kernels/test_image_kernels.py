@@ -12,7 +12,7 @@ from manyhands.learner.fallback import Unsupported
 from manyhands.plugins.kernels import native
 from manyhands.plugins.kernels.images.mode import ImageKernels
 from manyhands.plugins.kernels.images.replay import PATIENCE, Replays
-from manyhands.plugins.kernels.images.team import Team
+from manyhands.plugins.kernels.team import Team
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,6 @@ from manyhands.plugins.kernels import native
 from manyhands.plugins.kernels.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
 from manyhands.plugins.kernels.cuda_graph import WARM_UP
 from manyhands.plugins.kernels.gate import admit, check_features, probe, reason_of
-from manyhands.plugins.kernels.images.team import PANEL, can_use_threads
 from manyhands.plugins.kernels.learners import (
     ChannelsLastLearner,
     CompiledLearner,
@@ -33,6 +32,7 @@ from manyhands.plugins.kernels.learners import (
     learner_for,
     takes_tokens,
 )
+from manyhands.plugins.kernels.team import PANEL, can_use_threads
 from manyhands.tasks.profile import EXAMPLES, FEW
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes, Simulated

@@ -16,9 +16,9 @@ from manyhands.plugins.kernels.choice import has_large_batches
 from manyhands.plugins.kernels.cohorts import cohort_dispatcher, why_no_cohorts
 from manyhands.plugins.kernels.dense.mode import SafeThreads
 from manyhands.plugins.kernels.images import updates
-from manyhands.plugins.kernels.images.team import Team, dismiss_idle_threads
 from manyhands.plugins.kernels.learners import TeamLearner, VectorLearner, WinogradLearner, takes_tokens
 from manyhands.plugins.kernels.native import Descent
+from manyhands.plugins.kernels.team import Team, dismiss_idle_threads
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.system.forks import is_fork
 from manyhands.utils.system.machine_memory import keep_heaps_of_threads

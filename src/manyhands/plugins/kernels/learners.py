@@ -24,9 +24,9 @@ from manyhands.plugins.kernels.images import updates
 from manyhands.plugins.kernels.images.layout import ChannelsLast
 from manyhands.plugins.kernels.images.mode import ImageKernels
 from manyhands.plugins.kernels.images.replay import Replays
-from manyhands.plugins.kernels.images.team import Team
 from manyhands.plugins.kernels.native import NativeGradient, NativeModel
 from manyhands.plugins.kernels.pure_step import SUPPORTED
+from manyhands.plugins.kernels.team import Team
 from manyhands.plugins.kernels.transformer import TransformerGradient
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.profile import FEW, Feature

@@ -5,7 +5,7 @@
 // Activations are matrices with a row for each token. Rows are padded to whole vectors, and no result depends on the
 // padding. The gradient of an activation is called its slope. All slopes are 0 at first: each operation adds to those of
 // its inputs, and then clears that of its outputs, so that another activation can have the same memory.
-#include "images/products.h"
+#include "products.h"
 #include "tokens.h"
 
 namespace {

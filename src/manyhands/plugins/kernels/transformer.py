@@ -7,7 +7,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor, nn
 
-from manyhands.plugins.kernels.images.team import Team, fields
+from manyhands.plugins.kernels.team import Team, fields
 from manyhands.plugins.kernels.transformer_table import NativeNetwork, describe_transformer
 from manyhands.tasks.task import Task
 

@@ -1,5 +1,5 @@
 // Activation functions and their gradients.
-#include "../images/team.h"
+#include "../team.h"
 #include "../tokens.h"
 
 namespace {

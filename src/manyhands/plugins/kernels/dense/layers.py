@@ -13,8 +13,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from manyhands.plugins.kernels.images.layout import is_plain
-from manyhands.plugins.kernels.images.team import Team, fields
+from manyhands.plugins.kernels.operands import is_plain
+from manyhands.plugins.kernels.team import Team, fields
 from manyhands.utils.system.machine_memory import prefer_huge_pages
 
 GELU, TANH_GELU, SILU = range(3)

@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from manyhands.plugins.kernels.dense.layers import multiply
-from manyhands.plugins.kernels.images.layout import Function, is_eager, is_plain, takes_sums
-from manyhands.plugins.kernels.images.team import Team
+from manyhands.plugins.kernels.operands import Function, is_eager, is_plain, takes_sums
+from manyhands.plugins.kernels.team import Team
 
 
 class WholeLinears(TorchFunctionMode):

@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
 
 from manyhands.plugins.kernels.dense.layers import LAYERS
-from manyhands.plugins.kernels.images.layout import is_plain
-from manyhands.plugins.kernels.images.team import Team, on_threads
+from manyhands.plugins.kernels.operands import is_plain
+from manyhands.plugins.kernels.team import Team, on_threads
 
 GRAIN = 32_768
 """PyTorch gives a thread at least so many numbers of an operator on single numbers"""

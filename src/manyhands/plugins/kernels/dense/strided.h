@@ -1,6 +1,6 @@
 // Tensors of PyTorch with any sizes and strides, and their copies in the form that products take.
 #pragma once
-#include "../images/products.h"
+#include "../products.h"
 #include "../tokens.h"
 
 struct Strided {  // as in layers.py: [samples, heads, rows, columns]

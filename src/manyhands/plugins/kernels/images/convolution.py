@@ -7,16 +7,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.plugins.kernels.images.layout import takes_sums
-from manyhands.plugins.kernels.images.team import (
-    PANEL,
-    Team,
-    channels_last,
-    differentiable_gradients,
-    empty_images,
-    fields,
-)
+from manyhands.plugins.kernels.images.layout import channels_last, empty_images
 from manyhands.plugins.kernels.images.updates import clear
+from manyhands.plugins.kernels.operands import differentiable_gradients, takes_sums
+from manyhands.plugins.kernels.team import PANEL, Team, fields
 
 WINOGRAD = {(3, 1): 1, (3, 2): 3, (5, 1): 3}
 """by the side of the weights and the stride: the shortest side of the outputs for which it pays"""

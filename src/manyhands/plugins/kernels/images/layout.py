@@ -1,17 +1,17 @@
 """Stores a model's images pixel by pixel inside a ``with`` block, and hides that from the model's code."""
 
-from collections.abc import Callable
 from typing import Any
 from weakref import ref
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from manyhands.plugins.kernels.images.team import PANEL, channels_last, holds_its_values
+from manyhands.plugins.kernels.operands import Function, holds_its_values, is_eager
+from manyhands.plugins.kernels.team import PANEL
+from manyhands.utils.system.machine_memory import prefer_huge_pages
 
-Function = Callable[..., Any]
 _DRAWS_IN_MEMORY_ORDER = {F.dropout, F.alpha_dropout}
 _KEEPS_LAYOUT = {torch.rand_like, torch.randn_like, torch.empty_like}
 _VIEWS = {Tensor.view, Tensor.view_as}
@@ -90,23 +90,15 @@ def _has_channels_last(x: Tensor) -> bool:
     return x.dim() == 4 and x.stride(1) == 1 and not x.is_contiguous()
 
 
-def is_eager() -> bool:
-    """Whether functions compute just what they say: not under autocast, vmap, torch.compile or checkpointing."""
-    transformed = torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active()
-    recomputed = torch._C._autograd._top_saved_tensors_default_hooks(False)  # later, outside the mode
-    return not (transformed or recomputed or torch.is_autocast_enabled("cpu"))
+def channels_last(images: Tensor) -> Tensor:
+    """Images [b, c, h, w] that are stored pixel by pixel, or contiguous vectors [b, c]."""
+    layout = torch.channels_last if images.dim() == 4 else torch.contiguous_format
+    return images.contiguous(memory_format=layout) if holds_its_values(images) else images.clone(memory_format=layout)
 
 
-def is_plain(x: Any) -> bool:
-    """Whether it is float32 numbers in the processor's memory. The kernels get only its address."""
-    is_real = type(x) in (Tensor, nn.Parameter) and x.dtype == torch.float32
-    is_dense = is_real and x.is_cpu and x.layout == torch.strided and not x.is_nested
-    return bool(is_dense and x.numel() and holds_its_values(x))
-
-
-def takes_sums(weight: Tensor) -> bool:
-    """Whether the running backward pass would do nothing with a weight's gradient but add it to ``.grad``."""
-    if not torch.autograd._is_checkpoint_valid():  # type: ignore[no-untyped-call]
-        return False  # it is that of autograd.grad, or only for some inputs
-    has_hooks = weight._backward_hooks or weight._post_accumulate_grad_hooks
-    return weight.is_leaf and not has_hooks and weight.grad is not None and weight.grad.is_contiguous()
+def empty_images(*shape: int) -> Tensor:
+    """New ones with any values, or vectors [b, c]."""
+    layout = torch.channels_last if len(shape) == 4 else torch.contiguous_format
+    images = torch.empty(shape, dtype=torch.float32, memory_format=layout)
+    prefer_huge_pages(images.data_ptr(), images.nbytes)
+    return images

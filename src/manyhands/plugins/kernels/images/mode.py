@@ -13,11 +13,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.plugins.kernels.images.convolution import convolve, dense
-from manyhands.plugins.kernels.images.layout import ChannelsLast, Function, is_eager, is_plain
+from manyhands.plugins.kernels.images.layout import ChannelsLast, channels_last
 from manyhands.plugins.kernels.images.norm import Norm
 from manyhands.plugins.kernels.images.pooling import max_pool
 from manyhands.plugins.kernels.images.relu import relu
-from manyhands.plugins.kernels.images.team import PANEL, Team, channels_last
+from manyhands.plugins.kernels.operands import Function, is_eager, is_plain
+from manyhands.plugins.kernels.team import PANEL, Team
 
 _READS_NO_VALUES = {Tensor.dim, Tensor.size, Tensor.shape.__get__, Tensor.ndim.__get__}  # type: ignore[attr-defined]
 _IN_PLACE = {torch.relu_, Tensor.relu_, Tensor.add_, Tensor.__iadd__}

@@ -8,14 +8,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.plugins.kernels.images.team import (
-    PANEL,
-    Team,
-    channels_last,
-    differentiable_gradients,
-    empty_images,
-    fields,
-)
+from manyhands.plugins.kernels.images.layout import channels_last, empty_images
+from manyhands.plugins.kernels.operands import differentiable_gradients
+from manyhands.plugins.kernels.team import PANEL, Team, fields
 
 
 class _Arguments(ctypes.Structure):

@@ -6,7 +6,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from manyhands.plugins.kernels.images.team import Team, channels_last, empty_images, fields
+from manyhands.plugins.kernels.images.layout import channels_last, empty_images
+from manyhands.plugins.kernels.team import Team, fields
 
 
 class _Arguments(ctypes.Structure):

@@ -6,7 +6,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from manyhands.plugins.kernels.images.team import Team, channels_last, fields
+from manyhands.plugins.kernels.images.layout import channels_last
+from manyhands.plugins.kernels.team import Team, fields
 
 LEAST = 2**16
 """numbers for which the kernel pays"""

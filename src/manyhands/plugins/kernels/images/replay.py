@@ -19,7 +19,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mod
 
 from manyhands.learner.fallback import Unsupported
 from manyhands.plugins.kernels.images.relu import LEAST
-from manyhands.plugins.kernels.images.team import Team, on_threads
+from manyhands.plugins.kernels.team import Team, on_threads
 from manyhands.tasks.batches import map_tensors, tensors_in
 from manyhands.utils.system.machine_memory import prefer_huge_pages
 from manyhands.utils.system.tensors import same_bits

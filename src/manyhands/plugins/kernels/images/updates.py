@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from manyhands.optim.optimizers import SGD
-from manyhands.plugins.kernels.images.team import PANEL, Team, fields
 from manyhands.plugins.kernels.native import Descent
+from manyhands.plugins.kernels.team import PANEL, Team, fields
 
 
 class _Arguments(ctypes.Structure):

@@ -1,7 +1,7 @@
-"""Calls the kernels with threads and memory, and gives them images in their layout."""
+"""Calls the kernels with threads and memory."""
 
 import ctypes
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from typing import Any, ClassVar, TypeVar
@@ -12,7 +12,6 @@ from torch import Tensor
 
 from manyhands.plugins.kernels.native import chosen_library
 from manyhands.utils.system.forks import is_fork
-from manyhands.utils.system.machine_memory import prefer_huge_pages
 
 T = TypeVar("T")
 
@@ -99,29 +98,3 @@ def _openmp(name: str) -> int | None:
     with suppress(OSError, AttributeError):
         return ctypes.cast(ctypes.CDLL(torch._C.__file__)[name], ctypes.c_void_p).value
     return None
-
-
-def holds_its_values(x: Tensor) -> bool:
-    """Whether its memory has its values. A tensor may have none, like the gradient of ``sgn``, or their negatives."""
-    return torch._C._has_storage(x) and not (x._is_zerotensor() or x.is_neg())
-
-
-def channels_last(images: Tensor) -> Tensor:
-    """Images [b, c, h, w] that are stored pixel by pixel, or contiguous vectors [b, c]."""
-    layout = torch.channels_last if images.dim() == 4 else torch.contiguous_format
-    return images.contiguous(memory_format=layout) if holds_its_values(images) else images.clone(memory_format=layout)
-
-
-def empty_images(*shape: int) -> Tensor:
-    """New ones with any values, or vectors [b, c]."""
-    layout = torch.channels_last if len(shape) == 4 else torch.contiguous_format
-    images = torch.empty(shape, dtype=torch.float32, memory_format=layout)
-    prefer_huge_pages(images.data_ptr(), images.nbytes)
-    return images
-
-
-def differentiable_gradients(y: Tensor, inputs: Sequence[Tensor | None], dy: Tensor) -> list[Tensor | None]:
-    """PyTorch's gradient for each input that needs one. The kernels have no second derivatives."""
-    wanted = [one for one in inputs if one is not None and one.requires_grad]
-    found = iter(torch.autograd.grad(y, wanted, dy, create_graph=True))
-    return [next(found) if one is not None and one.requires_grad else None for one in inputs]

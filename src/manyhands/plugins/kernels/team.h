@@ -3,7 +3,7 @@
 // A kernel divides its work into jobs that write to different places. The order of each sum depends only on the shapes,
 // so any number of threads gives the same bits.
 #pragma once
-#include "../vectors.h"
+#include "vectors.h"
 
 enum { PANEL = 16 };  // floats in a cache line; numbers of channels are multiples of it
 enum { MOST_THREADS = 128 };
