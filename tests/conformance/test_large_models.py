@@ -51,6 +51,7 @@ def both(tmp_path: Path) -> Both:
     def runs(specification: Specification, task: Task) -> tuple[Run, Run]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(simulation, "only_reads_broadcasts", lambda _: False)
+            patch.setattr(simulation, "share_outer_steps", lambda _: False)
             plain = train(specification, task, tmp_path / "plain")
         with pytest.MonkeyPatch.context() as patch:
             save_memory(patch)
@@ -221,3 +222,21 @@ def test_workers_with_your_own_strategy_or_optimizer_never_share(monkeypatch: py
     assert not share(task, strategy=OwnStrategy())
     assert not share(task, optimizer=OwnOptimizer())
     assert not share(replace(task, optimizer=lambda module: OwnAdam(module.parameters())), optimizer=FromTask())
+
+
+# ---- one outer state for the workers of DiLoCo
+
+OUTER = {
+    **{name: identical(f"diloco:period=3,compression={name}") for name in ("none", "bf16", "int8", "sign")},
+    "slices": identical("diloco:period=3,compression=int8:reduce=slices"),
+    "top-k": identical("diloco:period=3,compression=top-k:0.3"),
+    "powersgd": identical("diloco:period=3,compression=powersgd:2"),
+    "first worker returns": identical("diloco:period=2", faults=(Crash("0@step:3", "rejoin@step:5"),)),
+    "crash before any exchange": identical("diloco:period=3", faults=(Crash("1@step:1", "rejoin@step:2"),)),
+}
+
+
+@pytest.mark.parametrize("case", OUTER)
+def test_a_shared_outer_state_changes_nothing(case: str, both: Both) -> None:
+    plain, frugal = both(OUTER[case], toy(Normed, 84))
+    assert content(frugal) == content(plain)

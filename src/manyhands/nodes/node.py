@@ -1250,6 +1250,8 @@ class Node:
     """whether the weights belong to this node and go into checkpoints; a client that only answers a server has none"""
     uses_all: bool = True
     """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
+    takes_outer_steps: bool = True
+    """false for a simulated worker of DiLoCo that shares the first worker's anchor and velocity"""
     scales_loss: bool = False
     """whether the run computes in fp16"""
     synced: SyncedGradient | None = None

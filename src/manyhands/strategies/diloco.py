@@ -50,6 +50,7 @@ class DiLoCo(OuterNesterov):
             if self.ends_period(node, batch):
                 anchor = self.anchor(node)[: len(velocity)]
                 async for at, progress in node.mean_in_chunks(anchor, minus=node.parameters, whole=whole):
-                    self.outer_step(anchor[at], progress, velocity[at])
+                    if node.takes_outer_steps:  # in a simulation, one worker can do this for all
+                        self.outer_step(anchor[at], progress, velocity[at])
                     node.parameters[at] = anchor[at]
                 await self.average_statistics(node)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from manyhands import lab
 from manyhands.clusters.simulated import executor, sharing
+from manyhands.clusters.simulated.collective_calls import Arrival, CollectiveCalls
 from manyhands.nodes.message import Tensors
 from manyhands.optim.optimizers import AdamW
 from manyhands.runs.folder import RunFolder
@@ -123,6 +124,28 @@ def test_all_reduce_of_a_large_model_needs_no_more_vectors_for_more_workers(
         )
         lab.train(specification, task=Task(model=dense, train=data, test=data), out=tmp_path / str(workers))
     assert counts[3] == counts[8] == [4, 6], "initial and present weights, the sum, a gradient; then two moments"
+
+
+@pytest.mark.usefixtures("nothing_before")
+def test_a_worker_of_diloco_needs_only_its_weights_and_its_optimizer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As in a plain loop: one anchor and one velocity serve all, and no update waits for the others."""
+    monkeypatch.setattr(executor, "LARGE", 0)
+    counts: dict[int, int] = {}
+    conclude = CollectiveCalls._conclude
+
+    def counting(calls: CollectiveCalls, arrivals: list[Arrival]) -> None:
+        counts[len(arrivals)] = vectors(numbers(dense))
+        conclude(calls, arrivals)
+
+    monkeypatch.setattr(CollectiveCalls, "_conclude", counting)
+    for workers in (3, 8):
+        data = torch.randn(2 * workers, 37), torch.arange(2 * workers) % 3
+        options = {"epochs": 1, "batch_size": 1, "kernels": "torch", "cluster": Simulated(threads=1)}
+        specification = Specification(strategy="diloco:period=1", workers=workers, **options)
+        lab.train(specification, task=Task(model=dense, train=data, test=data), out=tmp_path / str(workers))
+    assert counts[8] - counts[3] == 5 * 3, "weights and two moments for each"
 
 
 def test_clients_that_only_waited_are_not_in_the_checkpoint(tmp_path: Path) -> None:

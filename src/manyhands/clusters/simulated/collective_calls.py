@@ -19,6 +19,8 @@ from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, sum_of_p
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
+from manyhands.updates.chunks import chunks
+from manyhands.updates.exchange import Update
 from manyhands.utils.system.spill import release_pages
 
 T = TypeVar("T")
@@ -34,6 +36,8 @@ class Vector(Generic[T]):
     """makes what each worker gets of the vectors of all workers, in the order of their ranks"""
     leads: Sequence[int] = (0,)
     """for each of the equal parts in which it travels, how long before the call it was ready (ns)"""
+    update: Update | None = None
+    """if given, the workers get the mean of their updates, and the tensor only says how long these are"""
 
 
 @dataclass(eq=False, slots=True)
@@ -274,6 +278,8 @@ class CollectiveCalls:
 
     def _result(self, arrivals: list[Arrival]) -> Any:
         brings = arrivals[0].brings
+        if updates := [one.brings.update for one in arrivals if isinstance(one.brings, Vector) and one.brings.update]:
+            return _mean_of_updates(updates)
         if isinstance(brings, Vector):
             return brings.combine([arrival.brought() for arrival in arrivals] * self._alike)
         # Each gradient is freed when it has been added. Those of workers that stand for others have no values.
@@ -320,6 +326,14 @@ def _rank(arrival: Arrival) -> int:
 def mean(tensors: Sequence[Tensor]) -> Tensor:
     """The mean, summed in the order given."""
     return total(tensors).div_(len(tensors))
+
+
+def _mean_of_updates(updates: Sequence[Update]) -> Tensor:
+    """Like `mean`, but only a chunk of one update exists at a time."""
+    result = torch.empty_like(updates[0].vector)
+    for chunk in chunks(len(result), result):
+        torch.div(total(update.at(chunk) for update in updates), len(updates), out=result[chunk])
+    return result
 
 
 def scattered(tensors: Sequence[Tensor]) -> list[Tensor]:

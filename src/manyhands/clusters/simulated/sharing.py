@@ -1,6 +1,6 @@
 """What simulated nodes can have in common without noticing. Your own strategies never share: they may do anything."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from weakref import ref
 
@@ -13,6 +13,7 @@ from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import Optimizer
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import Strategy
+from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.federated import Federated
 from manyhands.tasks.profile import Feature
 from manyhands.trainer.cluster import Simulated
@@ -23,6 +24,8 @@ from manyhands.utils.system.tensors import same_bits
 
 WORTH_SHARING = 2**22
 """bytes of the weights of all workers together; sharing also saves all their optimizers' steps but one"""
+OUTER_STATE = ("anchor", "velocity")
+"""what DiLoCo's workers keep for their outer steps"""
 
 
 def only_reads_broadcasts(strategy: Strategy) -> bool:
@@ -49,6 +52,25 @@ def stay_identical(experiment: Experiment) -> bool:
         and specification.size > 1
         and 4 * layout.parameters * specification.size >= WORTH_SHARING
     )
+
+
+def share_outer_steps(experiment: Experiment) -> bool:
+    """Whether the first worker can take the outer steps for all, so that they need only one `OUTER_STATE`.
+
+    All workers get the same mean. If its operation is simulated as a whole, they go on in the order of their ranks.
+    """
+    strategy, options = experiment.specification.strategy, experiment.specification.cluster.require(Simulated)
+    return (
+        type(strategy) is DiLoCo
+        and is_of_package(type(strategy.compression))
+        and options.collectives == "rounds"
+        and not experiment.placement.divided
+    )
+
+
+def same_tensors(first: Mapping[str, Tensor], second: Mapping[str, Tensor]) -> bool:
+    """Whether both have the same names, and the same bits under each."""
+    return first.keys() == second.keys() and all(same_bits(tensor, second[name]) for name, tensor in first.items())
 
 
 def _is_deterministic(optimizer: Optimizer) -> bool:
@@ -82,12 +104,7 @@ class Replica:
 
     def equals(self, node: Node) -> bool:
         """Whether a node has the same bits."""
-        state = self.optimizer_state
-        return (
-            same_bits(node.weights, self.weights)
-            and node.optimizer_state.keys() == state.keys()
-            and all(same_bits(tensor, state[name]) for name, tensor in node.optimizer_state.items())
-        )
+        return same_bits(node.weights, self.weights) and same_tensors(node.optimizer_state, self.optimizer_state)
 
     def is_new_step(self, number: int, gradient: Tensor, lr: float) -> bool:
         """Whether the worker that asks for the step with this number, from 1, has to take it."""
