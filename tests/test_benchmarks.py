@@ -15,7 +15,7 @@ import forked
 pytestmark = pytest.mark.slow
 
 BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
-NOT_NEEDED = {"jax", "optax", "pfl", "playwright", "stable_baselines3"}
+NOT_NEEDED = {"jax", "optax", "pfl"}
 """packages that only benchmarks use"""
 
 
