@@ -19,13 +19,14 @@ def entry(path: str, members: str = "") -> str:
     """The section of a function or class.
 
     ``members`` has the names of a class's members to describe, or ``*`` for all its own public ones that have a text.
-    A member gets the first paragraph of its docstring, or all paragraphs if its name ends in ``+``.
+    The section and each member get the first paragraph of their docstring, or all paragraphs if the name ends in ``+``.
     """
-    thing, (module, _, name) = pkgutil.resolve_name(path), path.rpartition(".")
+    qualified = path.removesuffix("+")
+    thing, (module, _, name) = pkgutil.resolve_name(qualified), qualified.rpartition(".")
     parts = [f"### `{name}`"]
     if inspect.isfunction(thing):
         parts.append(f"```text\n{fill(_call(name, thing), 100, subsequent_indent='    ', break_on_hyphens=False)}\n```")
-    parts.append(_without_errors(inspect.getdoc(thing) or ""))
+    parts.append(_shown(inspect.getdoc(thing) or "", path))
     if name not in manyhands.__all__:
         parts.append(f"Import it from `{module}`.")
     if inspect.isclass(thing):
@@ -84,12 +85,16 @@ def _without_errors(docstring: str) -> str:
     return "\n\n".join(filter(None, paragraphs))
 
 
+def _shown(docstring: str, listed: str) -> str:
+    """The summary of a docstring, or all of it if the name is listed with a ``+``."""
+    text = _without_errors(docstring)
+    return text if listed.endswith("+") else text.partition("\n\n")[0]
+
+
 def _member(kind: type, listed: str) -> str:
     name = listed.removesuffix("+")
-    text = _without_errors(_text(kind, name))
+    text = _shown(_text(kind, name), listed)
     assert text, f"{kind.__name__} has no documented member {name}"
-    if not listed.endswith("+"):
-        text = text.partition("\n\n")[0]
     head, member = name, getattr(kind, name, MISSING)
     if field := getattr(kind, "__dataclass_fields__", {}).get(name):
         default = _literal(member if field.default_factory is MISSING else field.default_factory())

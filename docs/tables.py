@@ -28,7 +28,7 @@ from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.plugins.zoo.models import build
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import duration, listed, size
-from manyhands.strategies import STRATEGIES, AllReduce, FedAvg, Single, Strategy, formula, parse_strategy
+from manyhands.strategies import STRATEGIES, AllReduce, Single, Strategy, formula, parse_strategy
 from manyhands.studies import reproduction
 from manyhands.studies.reproduction_tables import misses, summary, verdict_counts
 from manyhands.tasks.registry import outline_task
@@ -68,8 +68,12 @@ HELD = {
 }
 """what each strategy divides among the workers"""
 COMPRESSIONS = ("none", "bf16", "int8", "qsgd:7", "sign", "top-k:0.01", "random-k:0.01", "powersgd:2")
-SHARED = {option.name: option.default for option in fields(FedAvg)}
-"""options of all federated methods with their defaults, which the section on `fedavg` explains"""
+VARIANTS = {
+    "diloco": ("streaming-diloco", "eager-diloco", "noloco", "sparse-loco", "decoupled-diloco"),
+    "local-sgd": ("post-local-sgd", "slow-momentum"),
+    "fedavg": tuple(name for name, kind in STRATEGIES.items() if kind.unit == "round" and name != "fedavg"),
+}
+"""the variants of a strategy, whose sections do not repeat what they share with it"""
 EXPLAINED = {"aggregation", "cohort", "compression", "privacy", "topology", "partition"}
 """options whose values have a table of their own in the manual, so that a list of options does not repeat them"""
 WITHOUT_ROUNDS = ("cohort", "deadline", "over-selection", "bucket", "privacy", "secure")
@@ -131,15 +135,24 @@ def _traffic(strategy: Strategy) -> str:
     """The formula of what each role sends."""
     if not formula.read(strategy.sends)["worker"]:
         return "none."
+    original = _original(strategy)
+    if original and original.sends == strategy.sends and strategy.compression.lossless:
+        return f"the same as with `{original.name}`."
     worker, *others = strategy.sends.split("; ")
     parts = [f"a worker sends `{worker}`", *("the {} sends `{}`".format(*part.split(": ")) for part in others)]
     condition = "" if strategy.compression.lossless else " before compression"
     return f"{', and '.join(parts)}{condition} ([symbols](index.md#symbols))."
 
 
+def _original(strategy: Strategy) -> Strategy | None:
+    """The strategy of which this one is a variant."""
+    return next((STRATEGIES[name]() for name, variants in VARIANTS.items() if strategy.name in variants), None)
+
+
 def _options(strategy: Strategy) -> Iterator[str]:
-    """The strategy's options with their defaults, except those that it shares with `fedavg` or with most strategies."""
-    inherited = SHARED if strategy.unit == "round" and strategy.name != "fedavg" else {}
+    """The strategy's options with their defaults, except those that it shares with its original or most strategies."""
+    original = _original(strategy)
+    inherited = {field.name: getattr(original, field.name) for field in fields(original)} if original else {}
     for option in options_of(type(strategy), "strategy."):
         name = option.field.name
         is_inherited = name in inherited and inherited[name] == option.default
@@ -224,7 +237,7 @@ def verdicts(_: Strategy) -> str:
 
 def rule(_: Strategy) -> str:
     """What each verdict means."""
-    return _wrapped(reproduction.RULE)
+    return "\n".join(_wrapped(f"- {line}", indent="  ") for line in reproduction.RULE)
 
 
 def reproductions(_: Strategy) -> str:
@@ -241,11 +254,12 @@ def reproductions(_: Strategy) -> str:
 
 
 def missed(_: Strategy) -> str:
-    """A row for each published number from which ours is far, whatever the verdict on its study is."""
+    """A row for each published number from which ours is far, unless the settings of its study are unknown."""
     results = reproduction.last_results()
     rows = [
         [f"`{name}`", *row]
         for name, study in reproduction.reproductions().items()
+        if not study.published.unknown_settings
         for row in misses(study.published, results.get(name))
     ]
     return _table(["study", "number", "published", "ours", "verdict"], rows)

@@ -4,7 +4,8 @@ https://arxiv.org/abs/1710.06952
 
 Who averages with whom, and when, is a matter of chance: ``events`` are those of a run.
 
-Not as in the paper: a worker answers between two gradients, not at any time from a second thread.
+Not as in the paper: a worker answers requests only between two steps. The paper uses a second thread, which can answer
+at any time.
 """
 
 from collections.abc import Iterable

@@ -3,8 +3,8 @@
 When actors start and their experience arrives is a matter of chance: ``events`` are those of a run. The model returns
 an advantage for each action, then the value of the state.
 
-Not as in the paper: the errors in the loss are linear above 1, and the learner takes a fixed number of steps for each
-batch of experience.
+Not as in the paper: the loss is the Huber loss, and the learner takes a fixed number of steps for each batch of
+experience.
 """
 
 from collections.abc import Iterable

@@ -2,8 +2,8 @@
 
 https://arxiv.org/abs/2007.07481, with τ_eff = Σ p_i ‖a_i‖₁
 
-Not as in the paper: with a proximal term, τ_eff is still the mean distance that the clients' steps cover. The authors'
-code uses the mean number of steps in that case.
+Not as in the paper: τ_eff is always the mean distance of the clients. With a proximal term, the authors' code uses the
+mean number of steps instead.
 """
 
 import torch

@@ -2,7 +2,8 @@
 
 For ``sgd`` with momentum: FedAvgM, Hsu et al. 2019, https://arxiv.org/abs/1909.06335
 
-Not as in the paper: clients are weighted by their samples, as in FedAvg; algorithm 2 gives them equal weights.
+Not as in the paper: clients are weighted by their samples, as in FedAvg. The paper's algorithm 2 gives them equal
+weights.
 """
 
 from typing import Any

@@ -2,8 +2,9 @@
 
 https://arxiv.org/abs/2501.18512. Fragment p is a slice of the weights, and t_p = p · H / P.
 
-Not as in the paper: fragments are equal slices instead of groups of layers, and first travel within the first period.
-`outer_lr` is 0.7 instead of 0.4. Four-bit values are rounded both ways, with error feedback.
+Not as in the paper: fragments are equal slices instead of groups of layers. Their exchanges already begin during the
+first period. `outer_lr` is 0.7 instead of 0.4. With four bits, both the parts and their means are rounded, with error
+feedback.
 """
 
 import torch

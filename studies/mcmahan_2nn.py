@@ -77,8 +77,8 @@ PUBLISHED = Published(
     numbers={cell.name("IID"): cell.iid for cell in CELLS} | {cell.name("non-IID"): cell.skewed for cell in CELLS},
     unit="rounds",
     takes="25 min",
-    reason="The paper reports no learning rates, initial weights or scaling of pixels. We need fewer rounds in every "
-    "case.",
+    reason="The paper reports no learning rates, initial weights or scaling of pixels. In every case, we need only 30 "
+    "to 75 % of the published number of rounds.",
     unknown_settings="The learning rate alone changes the result by a factor of two: for non-IID, B = 10 and C = 0.1, "
     "we reach 97 % validation accuracy after 620 rounds with a rate of 0.05, and after 300 with 0.2.",
     chosen="For each B, we took the best of three learning rates on validation images, once for C = 0 and once for "

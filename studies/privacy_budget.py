@@ -39,7 +39,7 @@ PUBLISHED = Published(
     numbers={case.name: case.epsilon for case in CASES},
     takes="2 s",
     reason="In the missed case, both numbers are upper bounds that promise no privacy. Ours is lower because we also "
-    "try the Rényi order 1.1; theirs is that of the order 1.25.",
+    "try the Rényi order 1.1, whereas their bound uses the order 1.25.",
     note="Both use dp-accounting, so this checks only how we call it.",
 )
 

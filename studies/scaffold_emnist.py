@@ -60,8 +60,8 @@ PUBLISHED = Published(
     },
     unit="rounds",
     takes="perhaps 30 min",
-    reason="The study tunes its learning rates on EMNIST, and has no stored result. Do not expect it to agree: the "
-    "paper gives no rates, and one rate of 0.017 for all methods misses all 14 numbers that it was not fitted to.",
+    reason="The study needs EMNIST, and has no stored result. Do not expect it to agree, because the paper gives no "
+    "learning rates. A rate of 0.017, fitted to one published number, misses the other 14.",
     note="That rate gives 20 to 491 rounds. Clients hardly drift with it: SCAFFOLD with E = 1 takes 97 rounds at "
     "every similarity.",
     unknown_settings="The paper reports neither its learning rates nor the variant of EMNIST. With similar clients, "

@@ -30,8 +30,9 @@ def test_a_section_shows_calls_and_defaults() -> None:
 def test_a_section_has_summaries_unless_it_asks_for_more() -> None:
     assert "anchor‖" not in entry("manyhands.Node", "train")
     assert "anchor‖" in entry("manyhands.Node", "train+")
-    assert "Raises" not in entry("manyhands.load_task")
-    assert entry("manyhands.load_task").endswith("itself.")
+    assert "Raises" not in entry("manyhands.load_task+")
+    assert entry("manyhands.load_task+").endswith("itself.")
+    assert entry("manyhands.load_task").endswith("downloaded first.")
 
 
 def test_a_member_without_a_description_is_refused() -> None:

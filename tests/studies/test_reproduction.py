@@ -56,8 +56,8 @@ def test_numbers_that_cannot_be_compared_are_shown_and_counted() -> None:
         vars(known[name].module)["PUBLISHED"] = published
     assert summary(known, dict.fromkeys(known, result)) == (
         "Of 9 published numbers, manyhands reproduces 1, comes close to 0 and misses 1. We have not run 3. The rest "
-        "cannot be compared fairly: 2 depend on unpublished settings, and 2 need a larger scale. Our results miss 2 of "
-        "these."
+        "cannot be compared fairly: 2 depend on unpublished settings, and 2 need a larger scale. Our results differ "
+        "from 2 of these numbers."
     )
 
 

@@ -119,9 +119,9 @@ def test_the_optimizer_is_the_strategys_and_the_rate_the_optimizers() -> None:
 
 
 def test_the_help_names_every_default_rate() -> None:
-    rates = ", ".join(f"{name} {kind.default_lr:g}" for name, kind in BUILT_IN.items())
+    rates = ", ".join(f"{kind.default_lr:g} for {name}" for name, kind in BUILT_IN.items())
     for kind in (Specification, Compare):
-        assert field_docs(kind)["lr"].endswith(f"default: {rates}; torch: its own")
+        assert field_docs(kind)["lr"].endswith(f"or else {rates}")
 
 
 def test_a_step_takes_all_micro_batches() -> None:

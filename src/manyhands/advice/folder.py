@@ -47,7 +47,7 @@ class Advice:
 
     @property
     def ways(self) -> list[Json]:
-        """What was compared: one device or host, the best exact method, and the best with little communication."""
+        """The ways that were compared: one device or host, the best exact method, and the best that sends little."""
         return list(self.content.get("ways", ()))
 
     def __repr__(self) -> str:

@@ -132,9 +132,9 @@ class Compare(Training, Compared):
     """stop each run at the first evaluation with this accuracy, on the validation data or else on the test set;
     default: 0.95 on mnist-mini/lenet5, with validation data, unless you give --epochs or --rounds"""
     lr: Positive | None = None
-    """learning rate for a worker's batch; default on mnist-mini/lenet5: chosen for each strategy by a search;
-    otherwise the optimizer's default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
-    torch: its own"""
+    """learning rate. On mnist-mini/lenet5, each strategy has a tuned default. Elsewhere, the default is that of the
+    task's own optimizer, or else 0.05 for sgd, 0.001 for adamw, 1 for lars, 0.01 for lamb, 0.001 for muon, 0.001 for
+    sign"""
     tune: tuple[str, ...] = field(default=(), metadata={"bare": ("all",)})
     """first choose each strategy's learning rate on validation data. With several values of --lr, --batch-size,
     --strategy.OPTION, --optimizer and the like, it chooses among those, with equally many trials for each strategy.

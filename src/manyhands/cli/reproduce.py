@@ -116,7 +116,7 @@ def _show(chosen: "Reproduction", result: "Reproduced") -> None:
 
     published = chosen.published
     terminal.console().print(for_terminal(HEADER, rows(published, result), chosen.title))
-    for text in (f"Published: {published.source}, {published.url}.", *published.remarks, RULE):
+    for text in (f"Published: {published.source}, {published.url}.", *published.remarks, *RULE):
         print(terminal.wrapped(text))
 
 

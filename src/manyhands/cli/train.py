@@ -50,14 +50,14 @@ class Train:
 
     specification: Specification = field(metadata=FLAT)
     from_: Path | None = None
-    """a run.json or its folder: run the same specification again, changed by the other options"""
+    """start a new run with the options in this run.json or run folder. Options that you add replace the stored ones"""
     resume: Path | None = None
-    """folder of a stopped run: continue it with its own options, with the same result as without the stop"""
+    """continue the stopped run in this folder, with its stored options"""
     replay: Path | None = None
-    """folder of a real run: repeat it in simulation, with the same order of messages and the same crashes. For a run
-    at sites, --task must have the data of all sites"""
+    """repeat the real run in this folder as a simulation, with the same order of messages and the same crashes. For a
+    run at sites, --task must have the data of all sites"""
     trust: bool = False
-    """run the Python files that the folder of --from, --resume or --replay names: your own strategy, optimizer, task"""
+    """allow --from, --resume or --replay to run the Python files of the stored run, such as its task or strategy"""
     grace: NotNegative = 5.0
     """seconds that a run still has after SIGTERM to reach its next checkpoint"""
     export: tuple[Tool, ...] = ()

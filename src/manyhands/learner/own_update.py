@@ -39,7 +39,8 @@ class LocalRound:
         self.number = 0
         """the number of the round, from 0"""
         self.kept = kept
-        """the client's tensors from `Node.kept`, by name. You can change them and add more; checkpoints have them"""
+        """the client's tensors from `Node.kept`, by name. You can change them and add more. They are saved in
+        checkpoints"""
 
     def task_loss(self, model: nn.Module, batch: Any) -> Tensor:
         """The loss that the task defines for a batch."""

@@ -30,7 +30,7 @@ class Message:
     tensors: Tensors
     """the tensors that were sent, in their order"""
     tag: int = 0
-    """a number such as a version; it does not count in the bytes"""
+    """a number that the sender has attached, such as a version. It does not count as traffic"""
 
     def __iter__(self) -> "Iterator[Tensor]":
         return iter(self.tensors)

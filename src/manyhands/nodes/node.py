@@ -70,8 +70,8 @@ class Node:
     role: Role
     """which coroutine of the strategy this node runs"""
     workers: Ranks
-    """the ranks of the workers that are present. With a mesh, only those that hold the same part of the model as this
-    node"""
+    """the ranks of the workers that are present. With ``--mesh``, it lists only those that hold the same part of the
+    model as this node"""
     servers: range
     """the ranks of the servers"""
     coordinators: Ranks = range(0)
@@ -123,7 +123,7 @@ class Node:
 
     @property
     def parameters(self) -> Tensor:
-        """A view of the trainable weights, float32 [T]. If several servers share them, it has only this node's part."""
+        """A view of the trainable weights, float32 [T]. With several servers, each server has only its own part."""
         parameters = self.weights[: self.layout.parameters]
         return parameters if self.shard is EVERYTHING else parameters[self.shard]
 
@@ -144,8 +144,8 @@ class Node:
     def kept(self, name: str, initial: Tensor | None = None) -> Tensor:
         """A tensor that outlives the epoch or round, and is saved in checkpoints.
 
-        It starts as a copy of ``initial``, such as ``torch.zeros_like(node.weights)`` or ``node.initial_weights``.
-        If you omit ``initial``, it starts as the initial weights. You then get a warning, because you may need zeros.
+        It starts as a copy of ``initial``, such as ``torch.zeros_like(node.weights)`` or ``node.initial_weights``. If
+        you omit ``initial``, you get a warning, and the tensor starts as the initial weights.
         """
         if name not in self.state:
             if initial is None:
@@ -322,7 +322,7 @@ class Node:
         )
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
-        """The batches of ``epochs`` passes over this worker's samples. If you give ``steps``, you get that many."""
+        """The batches of ``epochs`` passes over this worker's samples. With ``steps``, exactly that many batches."""
         assert self.sampler is not None, "servers hold no samples"
         batches, actor, epoch = [self.next_batch() for _ in range(steps)], self.sampler.actor, self._epoch
         for _ in range(0 if steps else epochs):
@@ -555,8 +555,8 @@ class Node:
 
         The steps minimise F(w) + ⟨offset, w⟩ + pull/2 · ‖w − anchor‖², where F is the task's loss. ``anchor`` and
         ``offset`` are float32 [T]. ``fixed`` has the positions of parameters that must not change. ``contrast`` has the
-        fields of a `Contrast`, which adds MOON's term to the loss. If the node keeps its weights between rounds,
-        halting it restores those that it had before this call.
+        fields of a `Contrast`, which adds MOON's term to the loss. If a node keeps its weights between rounds and is
+        halted, it gets back the weights from before this call.
         """
         await self._act_for(*batches)
         self._note_optimizer()
@@ -691,7 +691,7 @@ class Node:
     """how the strategy compresses its updates"""
 
     def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
-        """The compressed form of an update. The error is added to the next update of the same ``stream``.
+        """Compress an update. What is lost is added to the next update of the same ``stream`` (error feedback).
 
         Buffers are not compressed. If the vector is only a part of the weights, ``statistics`` says how many numbers at
         its end are buffers.
@@ -1105,7 +1105,7 @@ class Node:
             self.account.logged[name] = total + number, count + 1
 
     def count(self, **figures: float) -> None:
-        """Add to counters by name, such as ``late=1``. The history has their sums over all nodes since the start."""
+        """Add to named counters, such as ``late=1``. The history has each counter's total over all nodes."""
         for name, more in figures.items():
             self.account.figures[name] = self.account.figures.get(name, 0) + more
 

@@ -53,13 +53,13 @@ def distribute(
     seed: int = 0,
     timeout: float = 120.0,
 ) -> "DistributedRun":
-    """Train a model in your own loop, together with the other ranks. All begin with the weights of rank 0.
+    """Train a model in your own loop, together with the other ranks. All ranks begin with the weights of rank 0.
 
-    Every rank calls this, once the model is on its device. It joins your process group, or forms one under torchrun or
-    srun. Under plain ``python``, it is a single worker.
+    Call this at every rank, once the model is on its device. It uses your process group, or creates one under torchrun
+    or srun. If you start the script with plain ``python``, there is a single worker.
 
     ``steps`` counts the steps of the optimizer in the whole training, including those that your ``scaler`` skips. Most
-    strategies work without it. Give ``epochs`` and ``steps_per_epoch`` instead if a period is an epoch.
+    strategies work without it. If the strategy's period is an epoch, give ``epochs`` and ``steps_per_epoch`` instead.
 
     Each worker consists of ``ranks_per_worker`` consecutive ranks; "host" makes each machine one worker. Within a
     worker, DDP averages the gradients, or FSDP2 does if you have sharded the model. The strategy runs between workers,
@@ -292,8 +292,8 @@ class DistributedRun:
         self.rank = worker.node.rank
         """the number of this process, from 0"""
         self.workers = worker.node.grid.world
-        """the number of processes, among which you divide the data. It counts every rank, even if several ranks form
-        one worker"""
+        """the number of processes (the world size), among which you divide the data. It does not depend on
+        ``ranks_per_worker``"""
 
     def _unfinished(self, call: str) -> Worker:
         if not self._worker:
@@ -314,7 +314,7 @@ class DistributedRun:
         return self.model.no_sync()
 
     def averaged(self) -> AbstractContextManager[None]:
-        """In this block, the model has the mean of the workers' weights, and the training time is not counted.
+        """In this block, the model has the mean of the workers' weights. The block does not count as training time.
 
         All ranks must enter it after the same step. At its end, the run writes a row of the history, and each worker
         gets its own weights back.
@@ -326,8 +326,8 @@ class DistributedRun:
 
         ``train_loss`` and names that begin with ``test_`` or ``validation_`` are recorded for the current step. If you
         log them inside `averaged`, the history gets their mean over the ranks. Otherwise it gets the values of rank 0.
-        Values with other names are averaged from one row of the history to the next. This call never waits for other
-        ranks.
+        For any other name, each row of the history gets the mean of the values since the previous row. This call never
+        waits for other ranks.
         """
         numbers = {name: checks.logged_number(name, value) for name, value in values.items()}
         columns = [name for name in numbers if name == "train_loss" or name.startswith(("test_", "validation_"))]

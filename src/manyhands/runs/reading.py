@@ -181,7 +181,7 @@ class RunView:
 
     @property
     def facts(self) -> dict[str, float | str]:
-        """Numbers and remarks about the strategy that were known before the run, e.g. ``{"spectral_gap": 0.12}``."""
+        """What was known about the strategy before the run, e.g. ``{"spectral_gap": 0.12}``."""
         facts = self.record.get("facts", {})
         return {key: value for key, value in facts.items() if isinstance(value, str) or finite(value) is not None}
 

@@ -31,9 +31,10 @@ class AllReduce(Strategy):
     """
 
     collective: OrText[Collective] = Native()
-    """the algorithm that computes the mean (native is the backend's own; the others use point-to-point messages)"""
+    """the algorithm of the all-reduce. With native, Gloo or NCCL chooses it. The choices are"""
     combine: Literal["mean", "adasum"] = "mean"
-    """adasum: average the workers' steps if they are parallel, add them if they are orthogonal (Maleki et al. 2020)"""
+    """how to combine the workers' steps: mean or adasum. Adasum averages parallel steps, and adds orthogonal steps
+    (Maleki et al. 2020)"""
 
     paper = "Li et al. 2020, PyTorch Distributed: Experiences on Accelerating Data Parallel Training"
     url = "https://arxiv.org/abs/2006.15704"

@@ -26,11 +26,11 @@ class ApeX(Impala):
     capacity: Count = 50_000
     """number of environment steps that the replay buffer holds; the newest replace the oldest"""
     replays: Count = 4
-    """steps that the learner takes for each batch that arrives"""
+    """number of steps that the learner takes for each batch that arrives"""
     alpha: WithinOne = 0.6
     """how strongly the learner prefers steps with large errors; with 0, it chooses all steps equally often"""
     beta: WithinOne = 0.4
-    """how strongly the loss corrects for this preference; with 1, it corrects fully"""
+    """how strongly the loss corrects the bias that alpha causes; with 1, it corrects fully"""
     follow: Count = 200
     """number of the learner's steps between two updates of the target network"""
 

@@ -79,11 +79,11 @@ class ClientUpdate:
 
 @dataclass(frozen=True, kw_only=True)
 class Asynchronous(Federated):
-    """A federated server that does not wait for rounds. When a client replies, it starts a random idle client.
+    """A federated server that does not wait for rounds. After each reply, the server starts a random idle client.
 
     A ``fraction`` of the clients train at any time, as in federated averaging. With n clients, a round consists of n
-    updates, so fast clients contribute more than slow ones. An update that arrives after the end of a round counts in
-    a later one. The server waits for all clients only at the end of the training.
+    updates, so fast clients contribute more than slow ones. An update that arrives after the end of a round counts in a
+    later round. The server waits for all clients only at the end of the training.
     """
 
     staleness: OrText[Discount] = PolynomialDiscount()

@@ -68,7 +68,8 @@ class Strategy(Component):
     """the algorithm of reinforcement learning that the strategy needs, such as v-trace; default: that of the task"""
 
     compression: OrText[Compression] = Uncompressed()
-    """how updates are compressed, with error feedback; in an all-reduce of many workers, this may save no bytes"""
+    """how updates are compressed, with error feedback. Some compressions save no bytes in an all-reduce of many
+    workers"""
 
     # ---- What a strategy can do, and what it needs. Set these in your class, or compute them `from_options`.
 
@@ -114,7 +115,7 @@ class Strategy(Component):
     shares_weights: ClassVar[bool] = False
     """whether each worker owns only a shard of the weights, as with ZeRO"""
     divisible: ClassVar[bool] = False
-    """whether the strategy works with `--mesh`, where several workers hold each copy of the model together"""
+    """whether the strategy works with `--mesh`, which splits each copy of the model among several workers"""
     rounds_to_wire: ClassVar[bool] = False
     """whether the strategy sends everything through calls that follow `--wire`, such as `Node.mean_gradient`"""
     divided_axis: ClassVar[Literal["", "pipeline", "tensor"]] = ""

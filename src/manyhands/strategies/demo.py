@@ -24,7 +24,7 @@ class DeMo(Strategy):
     compression: OrText[Compression] = BlockTopK(0.01, dct=True)
     """how the momentum is compressed"""
     mean_over: MeanOver = "workers"
-    """senders: average each frequency over the workers that sent it, as the authors' code does"""
+    """whether to average each frequency over all workers, or only over its senders, as the authors' code does"""
 
     paper = "Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization"
     url = "https://arxiv.org/abs/2411.19870"

@@ -27,7 +27,8 @@ class Ditto(FedAvg):
     """
 
     pull: Strength = 1.0
-    """how strongly the shared model attracts a client's own (λ in the paper; the authors' code tries 0.1, 1 and 2)"""
+    """how strongly a client's model is pulled towards the shared model (λ in the paper; the authors' code tries 0.1, 1
+    and 2)"""
 
     paper = "Li et al. 2021, Ditto: Fair and Robust Federated Learning Through Personalization"
     url = "https://arxiv.org/abs/2012.04221"

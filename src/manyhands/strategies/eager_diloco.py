@@ -20,7 +20,8 @@ class EagerDiLoCo(OuterNesterov):
     """
 
     outer_lr: Positive = 0.3
-    """learning rate of the outer step; above 0.3 it can diverge, because most of the progress is a period late"""
+    """learning rate of the outer step. Above 0.3, training can diverge, because most of the progress arrives a period
+    late"""
 
     paper = "Kale et al. 2025, Eager Updates For Overlapped Communication and Computation in DiLoCo"
     url = "https://arxiv.org/abs/2502.12996"

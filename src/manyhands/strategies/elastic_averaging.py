@@ -25,7 +25,7 @@ class ElasticAveraging(Strategy):
     period: Count = 10
     """steps of a worker between two exchanges (τ in the paper)"""
     pull: Share = 0.9
-    """how strongly all workers together move the centre (β in the paper)"""
+    """how strongly all workers together move the server's weights (β in the paper)"""
 
     paper = "Zhang, Choromanska & LeCun 2015, Deep learning with Elastic Averaging SGD"
     url = "https://arxiv.org/abs/1412.6651"

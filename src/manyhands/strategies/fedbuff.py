@@ -27,7 +27,8 @@ class FedBuff(Asynchronous):
     buffer: Count = 4
     """updates per server step (K in the paper, which uses 10)"""
     server_lr: Positive = 1.0
-    """factor for the server's steps (η_g in the paper); with a small buffer there are more steps, so lower it"""
+    """factor for the server's steps (η_g in the paper). Lower it if the buffer is small, because the server then takes
+    more steps"""
 
     paper = "Nguyen et al. 2022, Federated Learning with Buffered Asynchronous Aggregation"
     url = "https://arxiv.org/abs/2106.06639"

@@ -24,7 +24,7 @@ class FedRep(Personal):
     layers: Whole = 1
     """number of last linear layers that stay with the clients"""
     head_epochs: Annotated[int, Bounds(least=0, most=limits.LOCAL_EPOCHS.most)] = 1
-    """passes of a client over its samples in a round to train its own layers; the paper mostly takes 10"""
+    """number of local epochs in which a client trains its head; the paper mostly uses 10"""
 
     paper = "Collins et al. 2021, Exploiting Shared Representations for Personalized Federated Learning"
     url = "https://arxiv.org/abs/2102.07078"

@@ -28,7 +28,7 @@ class Periodic(Strategy):
     symmetric = True
 
     period: Count | Literal["epoch"] = "epoch"
-    """steps between two averages; epoch: average once per epoch"""
+    """number of steps between two averages, or the word epoch for one average per epoch"""
 
     def ends_period(self, node: "Node", batch: "Batch", start: int = 0) -> bool:
         """Whether the workers communicate after this batch's step. ``start``: the steps before the first period."""

@@ -26,7 +26,7 @@ class Moon(FedAvg):
     mu: Strength = 1.0
     """weight of the contrastive term (μ in the paper, which tries 0.1 to 10)"""
     temperature: Positive = 0.5
-    """divisor of the similarities, which are cosines of representations (τ in the paper)"""
+    """temperature of the contrastive term (τ in the paper)"""
 
     paper = "Li, He & Song 2021, Model-Contrastive Federated Learning"
     url = "https://arxiv.org/abs/2103.16257"

@@ -27,7 +27,7 @@ class SparseLoCo(Periodic):
     compression: OrText[Compression] = BlockTopK(0.02, bits=2)
     """how the progress is compressed"""
     mean_over: MeanOver = "workers"
-    """senders: average each value over the workers that sent it, as the authors' code does"""
+    """whether to average each value over all workers, or only over its senders, as the authors' code does"""
 
     paper = "Sarfi et al. 2025, Communication Efficient LLM Pre-training with SparseLoCo"
     url = "https://arxiv.org/abs/2508.15706"

@@ -24,7 +24,8 @@ class StreamingDiLoCo(OuterNesterov):
     fragments: Count = 3
     """number of parts of the weights, which are averaged at different times"""
     overlap: Whole = 2
-    """steps that workers take while a fragment travels; 0: they wait. The overlap ends when the next fragment leaves"""
+    """number of steps that workers take while a fragment travels, at most until the next fragment leaves. With 0, they
+    wait for the fragment"""
     own_share: WithinOne = 0.5
     """the share of its own weights that a worker keeps when a fragment arrives; not used without overlap"""
 

@@ -28,9 +28,9 @@ class Zero(DividedModel):
     """
 
     stage: Literal[1, 2, 3] = 2
-    """what the workers divide: 1 the optimizer's state, 2 also the gradients, 3 also the weights"""
+    """what to shard: the optimizer's state (1), also the gradients (2), or also the weights (3)"""
     overlap: bool = False
-    """in stages 2 and 3: while a block computes, gather the next one and average the last gradient, as in FSDP"""
+    """in stages 2 and 3, send weights and gradients while other blocks compute, as in FSDP"""
 
     paper = "Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models"
     url = "https://arxiv.org/abs/1910.02054"

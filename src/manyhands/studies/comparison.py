@@ -55,7 +55,7 @@ class Study:
 
     @property
     def summary(self) -> str:
-        """The answer with which the report begins."""
+        """The main result in words, as at the top of the report."""
         return "\n".join(notebook.study_sentences(self.contents)).replace("\u00a0", " ")
 
     @property
@@ -73,12 +73,13 @@ class Study:
 
         The first columns are the strategy, the number of workers, the seed, and the options in which the runs differ,
         such as ``lr`` or ``strategy.period``. The results follow in SI units: ``accuracy`` (0 to 1) or the task's first
-        metric, ``loss``, ``seconds`` and ``bytes_per_worker``. With ``history``, they are the fields of
-        ``history.jsonl``. Each name that the strategy passes to ``node.log`` is a column too; a run's row has the last
-        value.
+        metric, ``loss``, ``seconds`` and ``bytes_per_worker``. With ``history``, the results are the fields of
+        ``history.jsonl``. Each name that the strategy passes to ``node.log`` is a column too. Without ``history``, that
+        column has the last value.
 
         If the study has a target, a run has reached it between ``seconds_to_target_low`` and
-        ``seconds_to_target_high``. ``seconds_to_target`` is the estimate, and is missing if these two are far apart.
+        ``seconds_to_target_high``. ``seconds_to_target`` is an estimate between these bounds, and is missing if they
+        are far apart.
         """
         make_frame = optional("pandas", "frame() needs pandas", install="pandas").DataFrame
         if history:
@@ -88,7 +89,7 @@ class Study:
     def table(self, columns: Sequence[str] | str = (), *, labels: Mapping[str, str] | None = None) -> ResultsTable:
         """A table for a paper: a row for each method, with the mean and standard deviation over its seeds.
 
-        By default, the ``columns`` are the task's first metric and the rounds or epochs to the target. You can choose
+        By default, the ``columns`` are the task's first metric, and the rounds or epochs to the target. You can choose
         any metric, ``loss``, ``rounds``, ``epochs``, ``seconds``, ``bytes_per_worker``, ``rounds_to_target``,
         ``epochs_to_target``, ``seconds_to_target``, ``bytes_to_target``, and the names that you pass to ``node.log``.
 
@@ -106,7 +107,7 @@ class Study:
     def figure(
         self, name: str, out: Path | str | None = None, width: str = "", *, bands: Bands = "range", **look: Unpack[Look]
     ) -> Path | Picture:
-        """One figure of the report, which a notebook displays. With ``out``, this writes it and returns the file.
+        """One figure of the report, as a ``Picture``. With ``out``, write the figure and return its path instead.
 
         `manyhands.write_figure` explains the options. The default ``width`` is 3.3in for a file, and otherwise 6in.
         """
@@ -128,14 +129,14 @@ def compare(
     quiet: bool = False,
     tune: bool | Lists = False,
 ) -> Study:
-    """Train each of the runs, with each of the ``seeds`` if there are any, and write a report about them.
+    """Train all runs, and write a report about them. If you give ``seeds``, each run trains once with each seed.
 
     The folder ``out`` keeps the runs, and a repeated call trains only those that are missing. So you can continue after
     an interruption, or add runs. If you change the code of a strategy, its runs are trained again.
 
     ``name`` is the title of the report, and ``target`` is the accuracy to which it measures times. The report also
-    gives the times on the ``networks``, such as ``home-dsl`` and ``10G``. A run that names no network trains on ``1G``
-    if you list that, and otherwise on the first one.
+    gives the times on the ``networks``, such as ``home-dsl`` and ``10G``. A run without a network of its own trains on
+    ``1G`` if that is in the list, and otherwise on the first network in the list.
 
     ``task`` replaces the tasks that the runs name. ``jobs`` is the number of simulated runs to compute at once, by
     default one per core; it changes no result. ``quiet`` hides the progress and the run summaries.
@@ -143,8 +144,8 @@ def compare(
     ``tune`` first chooses the settings of each method on validation data, with equally many trials, as ``--tune`` does.
     Give the values to try, as in ``{"lr": [0.01, 0.1], "strategy.period": [2, 8]}``, or True for five learning rates.
 
-    Raises UserError, before anything is trained, if a run is impossible. A run that fails later does not stop the
-    others: see its ``status``.
+    Raises UserError, before anything is trained, if a run is impossible. If a run fails during its training, the other
+    runs continue. Check the ``status`` of each run in the study's ``runs``.
     """
     from manyhands.lab import check_arguments
     from manyhands.studies.networks import on_named_network

@@ -339,13 +339,13 @@ class Tuning:
     """How a study chooses the settings of its methods, such as learning rates, before it compares them."""
 
     stages: Sequence[Callable[[Specification], Sequence[Specification]]]
-    """functions that get a method's best run so far, and return the runs to try next. They must return equally many for
-    every method"""
+    """a list of functions. Each gets a method's best run so far, and returns the runs to try next. It must return the
+    same number of runs for every method"""
     task: str = ""
-    """a task for the trials, whose test set must be validation data. By default, the trials use each run's own task and
-    its validation data, so the real test set selects nothing"""
+    """a task for the trials, whose test set must be validation data. By default, the trials use each run's own task,
+    and are scored on its validation data"""
     validation: float | None = None
-    """the share of the training samples to hold out if a run has no validation data. By default, such a run is
+    """the share of the training samples to hold out if a run has no validation data. Without this share, such a run is
     refused"""
 
     def __post_init__(self) -> None:

@@ -39,11 +39,13 @@ RESULTS = FOLDER / "results.json"
 Verdict = Literal["reproduced", "close", "missed", "settings unknown", "other scale", "not run"]
 CLOSE = 0.1
 RULE = (
-    "Reproduced: our 95 % interval contains the published number, apart from its rounding. Close: the numbers differ "
-    "by at most 10 %. Percentages must also be within 2 points; if the published one is above 95 %, the limit is 0.5. "
-    "Missed: they differ by more, however wide the interval is. A single seed has no interval. Settings unknown: the "
-    "source omits settings that decide the number. Other scale: we train a far smaller model. These two verdicts apply "
-    "to a whole study, whether its numbers agree or not."
+    "Reproduced: our 95 % interval contains the published number, allowing for its rounding. A run with a single seed "
+    "has no interval.",
+    "Close: the numbers differ by at most 10 %. Two percentages must also be within 2 points of each other, or within "
+    "0.5 points if the published one is above 95 %.",
+    "Missed: the numbers differ by more than that, even if our interval is wide.",
+    "Settings unknown: the source omits settings that decide the result. This verdict applies to the whole study.",
+    "Other scale: we train a far smaller model than the source. This verdict also applies to the whole study.",
 )
 
 

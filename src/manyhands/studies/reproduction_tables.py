@@ -66,6 +66,6 @@ def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]
     return (
         f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
         f"{counts['close']} and misses {counts['missed']}. We have not run {counts['not run']}. The rest cannot be "
-        f"compared fairly: {unknown} depend on unpublished settings, and {scale} need a larger scale. Our results miss "
-        f"{'all' if differ == unknown + scale else differ} of these."
+        f"compared fairly: {unknown} depend on unpublished settings, and {scale} need a larger scale. Our results "
+        f"differ from {'all' if differ == unknown + scale else differ} of these numbers."
     )

@@ -84,8 +84,8 @@ KINDS = (
 def load_task(name: str, data_dir: Path | str | None = None, augment: bool = False) -> Task:
     """Load the task with this name and its data. Missing files are downloaded first.
 
-    `augment` adds the dataset's usual crops and flips of training images; your own task defines its augmentation
-    itself. Raises UserError if the name, an option of the model or the data are wrong.
+    `augment` adds the dataset's usual crops and flips of training images. A task of your own must define its
+    augmentation itself. Raises UserError if the name, an option of the model or the data are wrong.
     """
     if augment and names.acts(name):
         raise UserError(f"--augment changes images, but the workers of {name} make their own data")

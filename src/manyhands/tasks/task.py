@@ -95,9 +95,9 @@ class Task:
     """
 
     model: Callable[[], nn.Module]
-    """a module, which is copied, or a class or function that makes one"""
+    """a module, or a class or function that makes one. The run trains a copy, and leaves your module unchanged"""
     train: Source = NO_DATA
-    """the training data; only the server of ``--cluster sites`` can do without them"""
+    """the training data. The server of ``--cluster sites`` needs none"""
     test: Source = NO_DATA
     """the test data, on which the run reports its results"""
     validation: Source | None = None
@@ -108,7 +108,7 @@ class Task:
     """``step(model, batch)`` returns the loss of a batch. By default, the run calls ``loss(model(*inputs), targets)``,
     or ``model(**batch)`` for a dict, or the ``training_step`` of a LightningModule"""
     test_step: Callable[[Any, Any], Any] | None = None
-    """``test_step(model, batch)`` is for test and validation data. It returns what ``step`` may return, or only
+    """``test_step(model, batch)`` is for test and validation data. It returns the same as ``step``, or only
     ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
     test_batch_size: int | None = None
     """the batch size of evaluations; default: that of the test or validation DataLoader, or as many as fit"""
@@ -138,11 +138,12 @@ class Task:
     scheduler_interval: Literal["step", "epoch"] = "step"
     """when the scheduler steps: after each step of the optimizer, or after each epoch or round"""
     statistics: tuple[str, ...] = ()
-    """the names of buffers and frozen parameters that the model changes itself; ``*`` matches any text. A run finds
-    those that change in the first steps, so list only those that change later"""
+    """the names of buffers and frozen parameters that the model changes itself; ``*`` matches any text. List only those
+    that start to change late in the training, because the run finds the others itself"""
     scale_inputs: bool | None = None
     """whether to divide the first input by 255 if its type is uint8. By default, the run does so unless the model
-    scales it itself. Your own ``step`` gets it unscaled, unless the task has ``mean`` or ``augmentation``"""
+    already scales this input. Your own ``step`` gets the unscaled input, unless the task has ``mean`` or
+    ``augmentation``"""
     mean: tuple[float, ...] | None = None
     """the mean of each channel (dimension 1 of a batch), which is subtracted from the first input after scaling"""
     std: tuple[float, ...] | None = None

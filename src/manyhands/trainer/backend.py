@@ -68,7 +68,7 @@ class Backend(ABC):
         return choose_hardware(experiment)
 
     def describe(self, runtime: Runtime) -> Json:
-        """The cluster's entries in ``run.json``. May still raise UserError."""
+        """Return the cluster's entries for ``run.json``. This method may raise UserError too."""
         return runtime.hardware.to_json()
 
     def describe_data(self, experiment: Experiment) -> Json:

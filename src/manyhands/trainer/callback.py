@@ -26,14 +26,14 @@ class RunProgress(NamedTuple):
 class Callback:
     """Watches a run. Override the methods that you need, and pass your object to `manyhands.train` as ``observer``.
 
-    An exception in one of them stops the run, which you can then resume from its last checkpoint.
+    An exception in one of the methods stops the run, which you can then resume from its last checkpoint.
     """
 
     def on_start(self, record: Json, *, resumed: bool) -> None:
         """Called once the run has its folder. ``record`` is the content of ``run.json``."""
 
     def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
-        """Called when the nodes begin to train. ``record`` then also names the device and the kernels.
+        """Called when the nodes begin to train. By then, ``record`` also names the device and the kernels.
 
         ``progress()`` says how far the run is. You can call it at any time and from any thread.
         """

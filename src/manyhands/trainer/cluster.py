@@ -34,11 +34,11 @@ class Cluster(Component):
     """The options of a kind of cluster. Each field of a subclass becomes an option ``--cluster.NAME``."""
 
     backend: ClassVar[Callable[[], Any] | str]
-    """a function that makes the cluster's `manyhands.Backend`. Give it as the text ``MODULE:NAME`` to import it only
-    when it is used"""
+    """a function that makes the cluster's `manyhands.Backend`. You can also give the text ``MODULE:NAME``, which is
+    imported only when it is needed"""
     clock: ClassVar[Literal["simulated", "real"]] = "real"
-    """"simulated" or "real". Reports never compare times on different clocks, and a study trains only one run at a time
-    on a real clock"""
+    """"simulated" or "real". Reports never compare simulated times with real times. With a real clock, a study trains
+    only one run at a time"""
     default_workers: ClassVar[int] = 2
     """the number of workers if the run names none"""
 
@@ -109,16 +109,16 @@ class Simulated(Cluster):
     collectives: Literal["rounds", "messages"] = "rounds"
     """how to simulate collective operations: as a whole, in rounds, or message by message"""
     executor: Literal["auto", "threads", "processes", "cohorts", "ray"] = "auto"
-    """what computes the workers' steps. processes can be faster than threads if steps are short. ray uses all cores
-    of a Ray cluster. cohorts computes many workers at once with vmap, which rounds differently. stacked is a
-    deprecated name for auto"""
+    """what computes the workers' steps. If steps are short, processes can be faster than threads. The value ray uses a
+    Ray cluster, and cohorts computes many workers at once with vmap. The value stacked is a deprecated name for auto"""
     speeds: OrText[Heterogeneity] = Even()
-    """how many times slower than the profile each worker computes, drawn from the seed; does not affect servers"""
+    """how many times slower than the profile each worker computes. The factors come from one of these sources"""
     links: OrText[Heterogeneity] = Even()
-    """how many times slower than --cluster.bandwidth the link of each worker is, in both directions"""
+    """how many times slower than --cluster.bandwidth each worker's link is. The factors come from one of these
+    sources"""
     memory: str = ""
-    """memory of this machine that the simulation may use, e.g. 8GB; if that is too little, the state of idle workers
-    is kept in the folder of --out. The result does not depend on it; default: half of what is free"""
+    """memory that the simulation may use, e.g. 8GB; default: half of the free memory. If the simulation needs more, it
+    moves idle workers to disk, which does not change the result"""
     if TYPE_CHECKING:
         network: str = ""  # only an argument
 
@@ -174,7 +174,8 @@ class Processes(Cluster):
     port: Port = 0
     """port on which the processes find each other; 0 chooses a free one"""
     interface: str = ""
-    """network interface, e.g. eth0, or several, e.g. ib0,ib1; default: loopback; under torchrun, Gloo chooses"""
+    """one or several network interfaces, e.g. eth0 or ib0,ib1. The default is the loopback interface, or Gloo's choice
+    under torchrun"""
     threads: Threads = 0
     """threads of each process for its computations; 0 divides the cores of a host among its processes"""
     timeout: Annotated[float, Bounds(above=0, most=86_400)] = 120.0
@@ -239,18 +240,18 @@ class Sites(Cluster):
     keys: str = "server-keys"
     """folder of the server's keys, from manyhands invite; all sites that are invited there take part"""
     listen: str = LOOPBACK
-    """IP address of this machine on which the server listens; 0.0.0.0: all, so that other machines can reach it"""
+    """IP address on which the server listens. Use 0.0.0.0 to let other machines reach it"""
     port: Port = 0
-    """port on which it listens; 0: the one in the invitations"""
+    """port on which the server listens; 0 means the port in the invitations"""
     quorum: Whole = 0
-    """sites that must have joined before the run starts; the others can join later. With more --workers than invited
-    sites, you can also invite sites later. 0: all"""
+    """number of sites that must have joined before the run starts; 0 means all. The others can join later. If --workers
+    is more than the number of invited sites, you can also invite sites later"""
     keep_quorum: bool = False
     """every round needs the replies of --cluster.quorum sites; with fewer, the server waits for the others to return"""
     timeout: Annotated[float, Bounds(above=0, most=7 * 86_400)] = 600.0
     """seconds that a site has for each reply"""
     grace: Annotated[float, Bounds(least=0, most=7 * 86_400)] = 60.0
-    """seconds for which the others wait if a site has lost its connection; then rounds go on without it"""
+    """seconds to wait for a site that has lost its connection; after that, rounds continue without it"""
 
     backend = "manyhands.plugins.sites.backend:SitesBackend"
 

@@ -68,13 +68,13 @@ class Variables:
     cluster: OrText[Cluster] = field(default_factory=Simulated)
     """where the workers run: in a simulation, as real processes, or at sites with their own data"""
     workers: Count | None = None
-    """number of workers; by default 8 in a simulation, 2 on processes, or all invited sites; single has 1"""
+    """number of workers; by default 8 in a simulation, 2 on processes, or the number of invited sites"""
     mesh: OrText[Mesh | None] = None
-    """how the workers are arranged if several hold a copy of the model together; default: that of the strategy"""
+    """combine data, pipeline and tensor parallelism. Give the number of workers on each axis"""
     batch_size: Count = _BATCH_SIZE
     """batch size of each worker"""
     lora: OrText[Lora | None] = None
-    """train and send only a small adapter for each dense layer, and no other weights"""
+    """fine-tune with LoRA, which trains and sends only a small adapter for each dense layer. Its options are"""
     partition: OrText[Partition] = field(default_factory=Iid)
     """how the samples are divided among the workers"""
     seed: Whole = 0
@@ -95,25 +95,26 @@ class Training:
     validation: Annotated[float, Bounds(above=0, below=1)] | None = None
     """share of the training samples to hold out as validation data, e.g. 0.1; default: those of the task, if any"""
     patience: Count | None = None
-    """stop after this many evaluations in a row without a better first metric on the validation data"""
+    """stop if the validation score has not improved for this many evaluations"""
     keep: Literal["last", "best"] = "last"
-    """the weights to save: those at the end, or those with the best first metric on the validation data"""
+    """which weights to save: the last ones, or those with the best validation score"""
     accumulate: Count = 1
     """number of batches whose gradients a worker accumulates for one step; batch norm treats each batch separately"""
     drop_last: bool = False
     """skip the last batch of each pass if it is smaller, as drop_last=True does in a DataLoader"""
     micro_batch: Count | None = None
-    """number of samples that a pipeline or tensor parallelism computes at a time; the step stays the same"""
+    """number of samples to compute at a time in a pipeline or with tensor parallelism. It does not change the total
+    batch"""
     recompute: Literal["none", "full"] = "none"
-    """full: keep only the inputs of each block, and compute it again in the backward pass, to save memory"""
+    """activation checkpointing. With full, each block keeps only its inputs, and repeats its forward pass later"""
     sequence_parallel: bool = False
-    """with tensor parallelism, each worker holds only a part of the sequence outside the split layers"""
+    """with tensor parallelism, also divide the token positions among the workers, which saves memory"""
     lr: Positive | None = None
-    """learning rate for a worker's batch; default: sgd 0.05, adamw 0.001, lars 1, lamb 0.01, muon 0.001, sign 0.001;
-    torch: its own"""
+    """learning rate. The default is that of the task's own optimizer, or else 0.05 for sgd, 0.001 for adamw, 1 for
+    lars, 0.01 for lamb, 0.001 for muon, 0.001 for sign"""
     lr_scaling: LrScaling = "none"
-    """linear: multiply the learning rate by the number of batches per step; sqrt: by its square root. A step
-    usually has one batch for each worker. If the strategy applies each update separately, it has only one"""
+    """multiply the learning rate by the number of batches in a step (linear), or by the square root of that number
+    (sqrt). A step has one batch for each worker, unless the strategy applies each worker's update separately"""
     schedule: OrText[Schedule] = _CONSTANT
     """how the learning rate changes during training"""
     warm_up: NotNegative = 0.0
@@ -122,44 +123,44 @@ class Training:
     """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
     loss: OrText[CrossEntropy] = _CROSS_ENTROPY
     loss_mean: Literal["workers", "global"] = "workers"
-    """how to average the workers' gradients. workers: all count the same, as in DDP; global: each counts by its tokens
-    or class weights, which gives the same step as one worker on the total batch"""
+    """how to average the workers' gradients. With workers, all count the same, as in DDP. With global, each counts in
+    proportion to its tokens or class weights"""
     pretrained: str = ""
-    """folder of a finished run with the same model: start with its final weights; default: random ones"""
+    """start with the final weights of the run in this folder, instead of random weights"""
     samples: Count | None = None
     """train on the first N samples of the dataset; default: all"""
     test_samples: Count | None = None
     """evaluate on the first N test samples of the dataset; default: all"""
     faults: OrText[tuple[Fault, ...]] = ()
-    """clients that attack or drop out, and workers that crash and may return; any of"""
+    """let workers attack, drop out or crash. The choices are"""
     augment: bool = unstated(False)
     """crop and flip the training images at random"""
     precision: Literal["fp32", "tf32", "bf16", "fp16", "auto"] = "fp32"
-    """precision of the computation. tf32: faster products on recent NVIDIA GPUs; fp16: with loss scaling, for GPUs
-    without bf16; auto measures whether fp32 or bf16 is faster"""
+    """precision of the computation. tf32 uses the tensor cores of recent NVIDIA GPUs. fp16 uses loss scaling, and is
+    for GPUs without bf16. auto measures whether fp32 or bf16 is faster"""
     wire: Literal["fp32", "bf16"] = "fp32"
     """precision in which all-reduce and model parallelism send gradients, weights and activations"""
     kernels: Literal["auto", "native", "winograd", "dense", "channels-last", "compiled", "cuda-graph", "torch"] = "auto"
-    """what computes gradients. torch: PyTorch; native: this package's kernels for small models on processors;
-    winograd: its kernels for convolutional networks; dense: its kernels for the layers of transformers; channels-last:
-    PyTorch with its faster layout of images; compiled: torch.compile on processors, which takes up to a minute at
-    first; cuda-graph: recorded steps of PyTorch on a CUDA GPU;
-    auto: what is probably fastest for the model and the length of the run"""
+    """what computes the gradients. auto chooses what is probably fastest. torch is plain PyTorch. For CPUs, manyhands
+    has its own kernels for small models (native), convolutional networks (winograd) and transformers (dense).
+    channels-last is PyTorch with a faster layout of images. compiled uses torch.compile on CPUs, and cuda-graph uses
+    CUDA graphs"""
     device: str = "auto"
     """cpu, cuda or mps; auto measures whether cpu or cuda is faster"""
     gpu_algorithms: Literal["repeatable", "strict", "autotuned"] = "repeatable"
-    """repeatable: use CUDA's deterministic algorithms, except for attention; strict: use them everywhere, and fail if
-    one is missing; autotuned: let cuDNN choose the fastest ones, so that results vary between runs"""
+    """which algorithms CUDA may use. repeatable uses deterministic algorithms, except for attention. strict uses them
+    everywhere, and fails if one is missing. autotuned uses the fastest algorithms, so results vary between runs"""
     readers: Annotated[int, Bounds(least=0, most=256)] | None = None
-    """processes that read a Dataset ahead, for each real worker or for a simulation; default: the num_workers of the
-    task's DataLoader, or chosen by the time that reading takes"""
+    """number of processes that load data, like num_workers of a DataLoader. Each real worker has this many, and a
+    simulation has this many in total. The default is the num_workers of the task's DataLoader; without one, it depends
+    on how slow the loading is"""
     evaluate_every: int | float | str = 1
-    """epochs or rounds between evaluations, each of which writes a checkpoint; a fraction such as 0.1, or 50steps, also
-    evaluates within each epoch"""
+    """number of epochs or rounds between two evaluations, each of which writes a checkpoint. To also evaluate within
+    epochs, give a fraction such as 0.1, or steps such as 50steps"""
     evaluate_early: bool = unstated(True)
-    """add the evaluations within the first epochs, which make the time to a target more exact"""
+    """evaluate within the first epochs. These early evaluations make the time to a target more exact"""
     evaluate_untrained: bool = False
-    """also evaluate before the first step; runs with at most 1,000 test samples always do"""
+    """also evaluate before the first step. Runs with at most 1,000 test samples always do this"""
 
 
 def _as_fields(options: dict[str, Any]) -> dict[str, Any]:

@@ -40,7 +40,7 @@ class StartingPoint:
         """how workers learn that make their own data"""
 
     def batch(self, worker: int, drawn: int | None = None, acted: int | None = None) -> Any:
-        """A worker's next batch, as the step takes it. This is often the inputs [b, …], followed by the targets.
+        """A worker's next batch, in the form that the task's step gets. This is often the inputs and the targets.
 
         If the workers share the steps of an epoch, give ``drawn``: the number of batches that all of them have drawn so
         far. If a worker's last rollout was stopped early, give ``acted``: the number of samples that it collected in

@@ -26,7 +26,8 @@ class Predictions:
     """One prediction for each row or image, in their order."""
 
     values: NDArray[Any]
-    """the name of each predicted class [n]; in a regression, the model's outputs, [n] or [n, k]"""
+    """the predicted class names, with shape [n]. In a regression, these are the model's outputs, with shape [n] or [n,
+    k]"""
     probabilities: NDArray[np.float32] | None
     """the probability of each class, [n, classes]; None in a regression"""
     classes: tuple[str, ...]

@@ -23,7 +23,7 @@ LONGEST = 1_000_000
 
 
 class Environment(ABC):
-    """A reinforcement learning environment whose whole state is a vector, so that many copies take a step at once.
+    """An environment for reinforcement learning. Its whole state is a vector, so many copies can step at once.
 
     Its methods are pure functions, and only the start of an episode is random. States are float64 tensors on the CPU.
     The built-in environments compute with NumPy, which is faster than torch for so few numbers.

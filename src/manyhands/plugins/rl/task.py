@@ -50,10 +50,10 @@ def acting_task(
 ) -> Task:
     """A task whose workers act in an environment and learn from the rewards.
 
-    ``model`` is a function that makes the policy. This module maps observations [b, …] to [b, A + 1] numbers: one for
-    each of the A actions, then the value of the state. Each worker acts in ``copies`` environments at once. An epoch
-    has ``steps`` steps, counted over all environments. Raises UserError if the environment breaks the rules of
-    `Environment`.
+    ``model`` is a function that makes the policy. The policy maps a batch of observations [b, …] to outputs [b, A + 1].
+    Each row has one number for each of the A actions, followed by the value of the state. Each worker acts in
+    ``copies`` environments at once. An epoch has ``steps`` steps, counted over all environments. Raises UserError if
+    the environment breaks the rules of `Environment`.
     """
     algorithm = Algorithm.family.find(algorithm) if isinstance(algorithm, str) else algorithm
     if isinstance(environment, type):

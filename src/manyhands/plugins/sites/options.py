@@ -27,7 +27,7 @@ class SiteOptions:
     job: str = ""
     """accept only the options for which --show has printed this code; default: those of the first job"""
     any_job: bool = False
-    """if the server stops this job and starts another, take that too, provided that it meets this site's demands"""
+    """if the server stops this job and starts another, take that too, provided that it meets this site's policy"""
     min_sites: Count = 1
     """refuse a job unless the server promises that each round combines the updates of this many sites"""
     max_epsilon: Positive | None = None
