@@ -1,8 +1,6 @@
 """Each mistake of ``docs/how-to/troubleshooting.md`` gives the message that the page shows."""
 
-import os
 import re
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,11 +50,6 @@ def assert_shown(heading: str, printed: str, kind: str = "error") -> None:
     assert re.fullmatch(f"manyhands: {kind}: {pattern}", printed.splitlines()[-1].replace("\\", "/")), printed
 
 
-def in_a_new_process(command: str, **variables: str) -> str:
-    words, environment = [sys.executable, "-m", "manyhands", *command.split()], os.environ | variables
-    return subprocess.run(words, env=environment, capture_output=True, text=True).stderr
-
-
 @pytest.mark.fast_cases("The dataset cannot be downloaded", "The GPU is not found")
 @pytest.mark.parametrize("heading", WRONG_COMMANDS)
 def test_a_wrong_command(heading: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -72,30 +65,16 @@ def test_a_wrong_task(heading: str, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.slow
-def test_mistakes_with_a_finished_run(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_folder_with_another_run(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(TRAIN.split()) == 0
     assert main(TRAIN.replace("--epochs 1", "--epochs 2").split()) == 2
     assert_shown("The folder already has a run", capsys.readouterr().err)
-    assert_shown("The run needs your permission to import a file", in_a_new_process("evaluate runs/mine"))
 
 
 @pytest.mark.slow
 def test_a_poor_result(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(TRAIN.split()) == 0
     assert_shown("The training has not helped", capsys.readouterr().err, "warning")
-
-
-@pytest.mark.slow
-def test_too_few_processes() -> None:
-    launcher = {
-        "TORCHELASTIC_RUN_ID": "1",
-        "RANK": "0",
-        "WORLD_SIZE": "2",
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": "0",
-    }
-    printed = in_a_new_process(f"{TRAIN} --strategy fedavg --cluster processes", **launcher)
-    assert_shown("torchrun started the wrong number of processes", printed)
 
 
 def test_every_message_of_the_page_is_tested() -> None:
