@@ -31,7 +31,7 @@ from manyhands.runs.files import (
 )
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WORKERS, read_record
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
-from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, Measure, primary_metric_of
 from manyhands.utils.system.files import LocalPath
@@ -216,8 +216,10 @@ class RunView:
     @cached_property
     def spans(self) -> dict[int, list[trace.Span]]:
         """What each node did over time, by rank; empty if ``trace.json`` is missing, as in old runs, or damaged."""
-        content = read_part(self.folder / "trace.json", trace.decode, [])
-        return {} if content is None else trace.decode(content)
+        try:
+            return trace.decode(read_json(self.folder / "trace.json"))
+        except UserError:
+            return {}
 
     @cached_property
     def operations(self) -> Json | None:
