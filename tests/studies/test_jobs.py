@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+import waiting
 from manyhands.studies.jobs import _Helper, side_by_side
 from manyhands.utils.errors import RunError
 from manyhands.utils.system.forks import why_no_fork
@@ -61,6 +62,17 @@ def test_a_killed_process_ends_only_its_own_run(tmp_path: Path, errors: dict[int
     side_by_side([die, *runs], 2, [partial(noting, errors, place) for place in range(6)])
     assert errors == {0: "its process was ended, perhaps for lack of memory"}
     assert all(file.exists() for file in files)
+
+
+def test_a_core_without_a_run_is_used_while_the_last_run_goes_on(tmp_path: Path, errors: dict[int, str]) -> None:
+    idle = tmp_path / "idle"
+
+    def last_run(_: Any) -> None:
+        assert waiting.until(idle.exists)
+
+    runs = [last_run, partial(write, tmp_path / "file")]
+    side_by_side(runs, 2, [partial(noting, errors, place) for place in range(2)], when_idle=idle.touch)
+    assert not errors
 
 
 def test_a_process_that_was_killed_while_idle_ends_only_one_run(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
+from importlib import import_module
 from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
@@ -135,6 +136,14 @@ def render(contents: Contents) -> str:
         ],
         count=numbers.count,
     )
+
+
+def preload() -> None:
+    """Load what a report needs apart from its runs, which takes half a second, and on a new machine two more."""
+    import_module("scipy.special")  # for intervals
+    for name in ("page.html.j2", "parts.html.j2", "play.html.j2", "sheet.html.j2"):
+        _templates().get_template(name)
+    renderer()
 
 
 # ---- for all pages

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Unpack, overload
 
 from manyhands.report import notebook, tidy
 from manyhands.report.contents import Contents
-from manyhands.report.page import write_page
+from manyhands.report.page import preload, write_page
 from manyhands.report.paper import SCREEN, WIDTH, Look, Picture, picture_of
 from manyhands.report.results_table import ResultsTable, results_table
 from manyhands.report.series import Bands
@@ -204,6 +204,7 @@ def run_and_report(
             watching=shown,
             tell=terminal.tell,
             retime=retime_for if networks else None,
+            when_idle=preload,
         )
 
     run(tune(study, out, run, terminal.tell, partial(tasks.prepare, out=out)), out)

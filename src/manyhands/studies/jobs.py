@@ -6,7 +6,7 @@ The processes are copies of this one, so they share its data. What a run compute
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from math import nan
 from multiprocessing.connection import Connection
@@ -41,9 +41,14 @@ def count_jobs(runs: int, wanted: int | None) -> int:
 
 
 def side_by_side(
-    runs: Sequence[Run], jobs: int, shown: Sequence[Callable[[], AbstractContextManager[Observer | None]]]
+    runs: Sequence[Run],
+    jobs: int,
+    shown: Sequence[Callable[[], AbstractContextManager[Observer | None]]],
+    when_idle: Callable[[], None] = lambda: None,
 ) -> None:
     """Compute all runs, so many at a time; ``shown`` has a function for each that gives its observer while it lasts.
+
+    This process calls ``when_idle`` as soon as a core has no run left, while the others compute their last ones.
 
     Ctrl-C interrupts all runs, so that each saves what it has. If the process of a run dies, that run raises RunError
     inside ``shown``, and the other processes go on.
@@ -66,6 +71,10 @@ def side_by_side(
     with ThreadPoolExecutor(jobs) as pool:
         futures = [pool.submit(keep_busy, helper) for helper in helpers]
         try:
+            ended, _ = wait(futures, return_when=FIRST_COMPLETED)
+            for future in ended:
+                future.result()
+            when_idle()
             for future in futures:
                 future.result()
         except BaseException:

@@ -74,6 +74,7 @@ def run_study(
     watching: Callable[[int], AbstractContextManager[Display]],
     tell: Callable[[str], None] = lambda line: None,
     retime: Retime | None = None,
+    when_idle: Callable[[], None] = lambda: None,
 ) -> RunFolder:
     """Make the folder ``out`` contain a finished run of each specification of the study; compute only what is missing.
 
@@ -86,7 +87,7 @@ def run_study(
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
-    because their times are measured.
+    because their times are measured. ``when_idle`` is called if the last runs side by side leave a core free.
 
     ``watching`` shows the progress of so many runs; ``tell`` gets a line for each run that is repeated, and why.
 
@@ -114,7 +115,7 @@ def run_study(
         tell(line)
     while left := [run for run in runs if run.is_free()]:
         with watching(len(left)) as display:
-            _train_all(left, jobs and min(jobs, most_processes()), display)
+            _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)
     if busy := sum(run.folder.is_busy() for run in runs):
         some = "1 run" if busy == 1 else f"{busy} runs"
         tell(f"other commands are working on {some}: run this one again when they have finished")
@@ -195,12 +196,13 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
         raise
 
 
-def _train_all(runs: "list[_Run]", jobs: int | None, display: Display) -> None:
+def _train_all(runs: "list[_Run]", jobs: int | None, display: Display, when_idle: Callable[[], None]) -> None:
     """Train the simulated runs side by side, if there is room for several, and all others one after another."""
     simulated = [run for run in runs if run.planned.specification.cluster.clock == "simulated"]
     jobs = count_jobs(len(simulated), jobs)
     if jobs >= 2:
-        side_by_side([run.train for run in simulated], jobs, [partial(run.shown, display) for run in simulated])
+        shown = [partial(run.shown, display) for run in simulated]
+        side_by_side([run.train for run in simulated], jobs, shown, when_idle)
         runs = [run for run in runs if run not in simulated]
     for run in runs:
         with run.shown(display) as observer:
