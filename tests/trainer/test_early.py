@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 
 from manyhands import Processes, RunView, Simulated, Specification, StartingPoint, lab, load_task, train
+from manyhands.learner.learner import Learner
 from manyhands.nodes.faults import FAULTS
 from manyhands.runs.targets import bytes_to_target, may_have_touched, seconds_to_target
 from manyhands.strategies import STRATEGIES
@@ -162,6 +163,25 @@ def test_processes_evaluate_the_same_steps(strategy, tmp_path):
     for key in ("step", "samples", "test_loss"):
         assert [row[key] for row in real.early] == pytest.approx([row[key] for row in simulated.early], rel=1e-5)
     assert all(before["seconds"] < after["seconds"] for before, after in pairwise(real.evaluations))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("operations", "judged")
+@pytest.mark.parametrize("options", [{"epochs": 1}, {"epochs": 2, "validation": 0.1, "strategy": "single"}])
+def test_by_default_they_take_at_most_a_fifth_of_the_computing(options, tmp_path, monkeypatch):
+    """This counts the samples that pass through the model. A gradient costs as much as three forward passes."""
+    evaluate, evaluated = Learner.evaluate, []
+
+    def counting(learner, weights, samples, *arguments, **keywords):
+        evaluated.append(len(samples))
+        return evaluate(learner, weights, samples, *arguments, **keywords)
+
+    monkeypatch.setattr(Learner, "evaluate", counting)
+    run = RunView.read(train(Specification(**options), out=tmp_path, quiet=True))
+
+    early_samples = sum(evaluated) * len(run.early) / (len(run.early) + len(run.history))
+    assert 0 < early_samples <= 3 * run.history[-1]["samples"] / 5
+    assert run.operations["workers"]
 
 
 @pytest.mark.slow
