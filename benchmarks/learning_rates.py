@@ -1,10 +1,10 @@
-"""Chooses the learning rates of ``manyhands compare``: the same small search for each strategy.
+"""Chooses AdamW's learning rates for ``manyhands compare``: the same small search for each strategy.
 
 python benchmarks/learning_rates.py [STRATEGY ...]
 
-Each strategy tries the same multiples of its optimizer's default rate, with the same seeds, which the comparison does
-not use. The stable rate that reaches the target soonest, on validation data and the simulated clock, wins. A rate is
-unstable if the accuracy falls back to a small part of what it has been. A run ends as soon as it cannot win.
+Each strategy tries the same rates with the same seeds, which the comparison does not use. The stable rate that reaches
+the target soonest, on validation data and the simulated clock, wins. If no rate is stable, the lowest wins. A run ends
+as soon as it cannot win.
 """
 
 import sys
@@ -16,16 +16,17 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from manyhands import train
+from manyhands.optim.optimizers import AdamW
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.strategies import parse_strategy
-from manyhands.studies.grid import FIRST, RATES, until_first_target
+from manyhands.studies.grid import ADAMW_RATES, FIRST, until_first_target
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import RunError
 
-FACTORS = (4, 2, 1, 8, 0.5)
-SEEDS = (100, 101)
-FALLEN = 0.4
+TRIED = (0.004, 0.002, 0.001, 0.008, 0.0005)
+SEEDS = (100, 101, 102)
+FALLEN = 0.85
 """the share of its best accuracy so far below which a run is unstable"""
 
 
@@ -56,23 +57,24 @@ def seconds(specification: Specification, limit: float) -> float:
 
 def search(name: str) -> dict[float, float]:
     """Seconds to the target by learning rate, added up over the seeds."""
-    base = replace(FIRST, strategy=parse_strategy(name), workers=1 if name == "single" else FIRST.workers, lr=None)
+    base = replace(FIRST, strategy=parse_strategy(name), workers=1 if name == "single" else FIRST.workers)
+    base = replace(base, optimizer=AdamW(), test_samples=1)  # the test set selects nothing, and would only take time
     base = until_first_target(base, evenly=True)
     found: dict[float, float] = {}
-    for factor in FACTORS:
-        tried, total = replace(base, lr=factor * base.chosen_lr), 0.0
+    for rate in TRIED:
+        total = 0.0
         for seed in SEEDS:
-            total += seconds(replace(tried, seed=seed), min(found.values(), default=inf) - total)
+            total += seconds(replace(base, lr=rate, seed=seed), min(found.values(), default=inf) - total)
             if total == inf:
                 break
-        found[tried.chosen_lr] = total
+        found[rate] = total
     return found
 
 
 if __name__ == "__main__":
-    for name in sys.argv[1:] or RATES:
+    for name in sys.argv[1:] or ADAMW_RATES:
         times = search(name)
-        best = min(times, key=lambda rate: times[rate])
+        best = min(times, key=lambda rate: (times[rate], rate))
         told = ", ".join(
             f"{rate:g}: {'unstable or slower' if time == inf else f'{time / len(SEEDS):.2f} s'}"
             for rate, time in times.items()

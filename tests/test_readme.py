@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -55,6 +56,9 @@ def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: P
     runs = [RunView.read(file.parent) for file in tmp_path.rglob("run.json")]
     assert len(runs) == 4
     assert min(run.history[-1]["test_accuracy"] for run in runs) > 0.85
+    for run in runs:  # no curve falls back far
+        accuracies = [row["validation_accuracy"] for row in run.evaluations]
+        assert all(now > best - 0.15 for now, best in zip(accuracies, accumulate(accuracies, max), strict=True))
     for strategy in ("single", "all-reduce", "local-sgd", "fedavg"):
         assert strategy in done.stdout
 

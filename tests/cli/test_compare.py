@@ -390,20 +390,25 @@ def test_without_options_all_have_the_same_workers_data_and_target() -> None:
 
 
 @pytest.mark.parametrize(
-    ("argv", "until", "rates"),
+    ("strategies", "until", "optimizer", "rates"),
     [
-        (["--strategy", "gossip", "--workers", "4"], 0.95, [0.1, 0.16]),
-        (["--strategy", "all-reduce", "scaffold"], 0.95, [0.1, 0.1, 0.1]),
-        (["--strategy", "all-reduce", "--lr", "0.1"], 0.95, [0.1, 0.1]),
-        (["--strategy", "all-reduce", "--lr-scaling", "linear"], 0.95, [None, None]),
-        (["--strategy", "gossip", "--epochs", "3"], None, [0.1, 0.2]),
-        (["--strategy", "gossip", "--until", "0.9", "--epochs", "3"], 0.9, [0.1, 0.2]),
-        (["--strategy", "all-reduce", "--task", "mnist/mlp"], None, [None, None]),
+        ("gossip --workers 4", 0.95, "adamw", [0.002, 0.0032]),
+        ("local-sgd diloco fedavg --partition dirichlet:0.1", 0.95, "adamw", [0.002, 0.004, 0.004, 0.004]),
+        ("parameter-server parameter-server:consistency=ssp:4", 0.95, "adamw", [0.002, 0.008, 0.0005]),
+        ("all-reduce scaffold", 0.95, "sgd", [0.1, 0.1, 0.1]),
+        ("fedavg fedprox", 0.95, "sgd", [0.1, 0.1, 0.1]),
+        ("all-reduce --lr 0.1", 0.95, "sgd", [0.1, 0.1]),
+        ("all-reduce --lr-scaling linear", 0.95, "sgd", [None, None]),
+        ("gossip --epochs 3", None, "sgd", [0.1, 0.2]),
+        ("gossip --until 0.9 --epochs 3", 0.9, "sgd", [0.1, 0.2]),
+        ("all-reduce --task mnist/mlp", None, "sgd", [None, None]),
     ],
 )
-def test_one_change_leaves_the_rest_sensible(argv: list[str], until: float | None, rates: list[float | None]) -> None:
-    runs = planned(*argv)
-    assert {run.until for run in runs} == {until}
+def test_one_change_leaves_the_rest_sensible(
+    strategies: str, until: float | None, optimizer: str, rates: list[float | None]
+) -> None:
+    runs = planned("--strategy", *strategies.split())
+    assert {(run.until, run.chosen_optimizer.name) for run in runs} == {(until, optimizer)}
     assert [run.lr for run in runs] == rates
 
 

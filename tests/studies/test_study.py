@@ -46,6 +46,7 @@ from manyhands.studies.grid import (
     resolve_stragglers,
     resolve_strategies,
     with_known_rates,
+    with_searched_adamw,
 )
 from manyhands.studies.study import StudyTasks, run_study
 from manyhands.tasks.partition import Dirichlet, Iid
@@ -76,7 +77,17 @@ def test_by_default_all_strategies_have_the_same_workers_and_data() -> None:
     assert {(run.size, run.partition, run.cluster, run.until) for run in others} == {(8, Iid(), Simulated(), 0.95)}
 
 
-def test_each_strategy_has_the_rate_that_the_search_chose() -> None:
+@pytest.mark.parametrize(
+    ("workers", "origin"), [(8, "rates from a search on"), (4, "rates derived from a search with")]
+)
+def test_the_report_says_whether_the_rates_of_adamw_were_searched_for_these_runs(workers: int, origin: str) -> None:
+    runs = with_searched_adamw(Grid(base=FIRST, strategies=default_strategies(), workers=(workers,)).specifications())
+    assert runs
+    assert origin in about_known_rates(runs)
+    assert "from a search" not in about_known_rates(with_known_rates([FIRST]))
+
+
+def test_each_strategy_has_its_own_rate() -> None:
     runs = with_known_rates(Grid(base=FIRST, strategies=default_strategies()).specifications())
     assert [run.lr for run in runs] == [RATES[str(run.strategy)] for run in runs]
     fewer = Grid(base=FIRST, strategies=(Gossip(), Scaffold(), FedAsync()), workers=(1, 2, 8, 64)).specifications()

@@ -30,6 +30,7 @@ from manyhands.studies.grid import (
     until_first_target,
     with_known_rates,
     with_rounds,
+    with_searched_adamw,
     with_seeds,
 )
 from manyhands.studies.schedulers import Scheduler, job_file
@@ -57,7 +58,8 @@ DESCRIPTION = """Train with several strategies and compare them in a table and a
 Options take several values, which give all combinations.
 
 Without options: three very different strategies train LeNet-5 on mnist-mini until they reach 95 % validation accuracy,
-each with eight simulated workers and three seeds. The baseline is single, one worker.
+each with eight simulated workers and three seeds. The baseline is single, one worker. They use AdamW with searched
+learning rates. If you give --lr, a length, or a strategy that was not in the search, the default optimizer is SGD.
 
 Every option of a run takes several values, which give all combinations: --workers 4 8 --lr 0.01 0.1 --seed 0 1 2. An
 option such as --strategy.period 2 8 is for the strategies that have it. To see what skewed data and a slow worker do to
@@ -132,7 +134,7 @@ class Compare(Training, Compared):
     """stop each run at the first evaluation with this accuracy, on the validation data or else on the test set;
     default: 0.95 on mnist-mini/lenet5, with validation data, unless you give --epochs or --rounds"""
     lr: Positive | None = None
-    """learning rate. On mnist-mini/lenet5, each strategy has a tuned default. Elsewhere, the default is that of the
+    """learning rate. On mnist-mini/lenet5, each strategy has its own default. Elsewhere, the default is that of the
     task's own optimizer, or else 0.05 for sgd, 0.001 for adamw, 1 for lars, 0.01 for lamb, 0.001 for muon, 0.001 for
     sign"""
     tune: tuple[str, ...] = field(default=(), metadata={"bare": ("all",)})
@@ -411,14 +413,17 @@ def _specifications(options: Compare) -> list[Specification]:
         faults=options.faults,
     )
     runs = grid.specifications()
+    if has_known_rates(options):
+        with_adamw = with_searched_adamw(runs) if stops else None
+        runs = with_adamw or with_known_rates(runs)
     if stops:
         evenly = options.target is None and options.evaluate_every == 1 and options.evaluate_early
         runs = [until_first_target(run, evenly=evenly) for run in runs]
-    return with_known_rates(runs) if has_known_rates(options) else runs
+    return runs
 
 
 def has_known_rates(options: Compare) -> bool:
-    """Whether the learning rates are those that a search has chosen."""
+    """Whether the options leave the optimizer and the learning rates to the defaults of the first task."""
     usual = options.optimizer is None and options.lr is None and options.lr_scaling == "none"
     varied = options.tune or not {"lr", "lr-scaling", "optimizer"}.isdisjoint(options.lists)
     return usual and not varied and options.task == FIRST.task and not options.from_

@@ -153,12 +153,14 @@ def _all_reduce(reached: Sequence[Row], best: Sequence[Row]) -> Row | None:
 
 
 def _gain_of_all_reduce(row: Row) -> str:
-    """Its speedup over one worker, with the reason if that is a loss."""
+    """Its speedup over one worker, with the reason if that is a loss, or if it mostly communicates."""
     speedup, name = fmean(row.speedups), in_text(row.series.variant)
     gain = f"{_about([row])}{numbers.factor(speedup)} times as fast as one worker"
-    if speedup + ALIKE > 1:
-        return f"With {name}, they are {gain}."
-    return f"With {name}, they are only {gain}{_because([row], they=True)}."
+    if speedup + ALIKE <= 1:
+        return f"With {name}, they are only {gain}{_because([row], they=True)}."
+    if _communicating(row) > MOSTLY:
+        return f"With {name}, they are {gain}, and {_spend([row], one=False)}."
+    return f"With {name}, they are {gain}."
 
 
 def _is_sure(speedups: Sequence[float]) -> bool:

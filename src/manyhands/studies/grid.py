@@ -11,6 +11,7 @@ from typing import Any, Literal
 from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash, Fault
+from manyhands.optim.optimizers import AdamW
 from manyhands.runs.format import TrialRecord
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.tasks.partition import Iid, Partition
@@ -28,6 +29,7 @@ FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.104, ev
 where a run can stop. The runs need about an epoch or more for their target, so dense evaluations of their first steps
 would only double their cost.
 """
+FIRST_SETTING = "8 workers, batches of 16 and iid data"
 FIRST_STRATEGIES = ("all-reduce", "local-sgd:period=8", "fedavg")
 FIRST_SEEDS = (0, 1, 2)
 """One seed can give twice the speedup of another. There is time for three with this part of the `TEACHING_SET`."""
@@ -46,6 +48,21 @@ TEACHING_SET = (
 ``ad-psgd`` are gossip over one-way edges and without waiting, and ``post-local-sgd``, ``slow-momentum``, ``diloco`` and
 ``elastic-averaging`` refine local SGD.
 """
+ADAMW_RATES = {
+    "single": 0.002,
+    "all-reduce": 0.008,
+    "parameter-server": 0.008,
+    "parameter-server:consistency=async": 0.0005,
+    "gossip": 0.004,
+    "ad-psgd": 0.004,
+    "local-sgd:period=8": 0.004,
+    "diloco": 0.004,
+    "fedavg": 0.004,
+}
+"""The learning rates of AdamW for `FIRST`, which ``benchmarks/learning_rates.py`` has chosen.
+
+With AdamW, the accuracy rises steadily. With SGD, it falls back by tens of points at every rate that is fast.
+"""
 RATES = {
     "single": 0.1,
     "all-reduce": 0.1,
@@ -57,7 +74,7 @@ RATES = {
     "diloco": 0.004,
     "fedavg": 0.1,
 }
-"""learning rates for `FIRST`, which ``benchmarks/learning_rates.py`` has chosen"""
+"""The learning rates for `FIRST` with each strategy's own optimizer, which is SGD except in DiLoCo."""
 
 FEW = 3  # strategies that the title of a study names
 ScoredOn = Literal["test", "validation", "validation as test"]
@@ -144,10 +161,27 @@ def cluster_named(text: str) -> Cluster:
     return Processes(threads=1) if text == "processes" else CLUSTERS.find(text)
 
 
-def with_known_rates(runs: Sequence[Specification]) -> list[Specification]:
-    """Give the runs the learning rates that were chosen for `FIRST`.
+def with_searched_adamw(runs: Sequence[Specification]) -> list[Specification] | None:
+    """Give the runs AdamW with the `ADAMW_RATES`. None if a strategy has no such rate, because all need one optimizer.
 
-    With skewed data, a strategy that was not in the search may diverge: SCAFFOLD does. Then all keep their defaults.
+    A strategy has the same rate with any options, unless they make its gradients stale.
+    """
+    searched = {_kind(parse_strategy(text)): rate for text, rate in ADAMW_RATES.items()}
+    if any(_kind(run.strategy) not in searched for run in runs):
+        return None
+    alone = ADAMW_RATES["single"]
+    rates = [_between(alone, searched[_kind(run.strategy)], run.size) for run in runs]
+    return [replace(run, optimizer=AdamW(), lr=rate) for run, rate in zip(runs, rates, strict=True)]
+
+
+def _kind(strategy: Strategy) -> tuple[type[Strategy], bool]:
+    return type(strategy), strategy.order_matters
+
+
+def with_known_rates(runs: Sequence[Specification]) -> list[Specification]:
+    """Give the runs the `RATES` of their strategies' own optimizers.
+
+    With skewed data, a strategy without such a rate may diverge: SCAFFOLD does. Then all keep their defaults.
     """
     if any(str(run.strategy) not in RATES for run in runs) and any(run.partition != Iid() for run in runs):
         return list(runs)
@@ -157,17 +191,20 @@ def with_known_rates(runs: Sequence[Specification]) -> list[Specification]:
 def known_rate(run: Specification) -> float | None:
     """The rate for a run of the task of `FIRST`; None if there is none.
 
-    Synchronous strategies that are not in the search have the rate of all-reduce. With fewer workers, rates are between
-    the one for a single worker and the one for eight, in proportion to a power of their number. They are half as large
-    if workers drift apart on skewed data, because they can otherwise diverge.
+    Synchronous strategies that are not in `RATES` have the rate of all-reduce. Rates are half as large if workers drift
+    apart on skewed data, because they can otherwise diverge.
     """
     alike = RATES["parameter-server:consistency=async" if run.strategy.order_matters else "all-reduce"]
     if run.chosen_optimizer.name != "sgd":
         return RATES.get(str(run.strategy))
-    alone, best = RATES["single"], RATES.get(str(run.strategy), alike)
-    part = min(1.0, log(run.size) / log(FIRST.size))
-    skewed = 0.5 if _drifts_apart(run) else 1.0
-    return float(f"{skewed * alone * (best / alone) ** part:.2g}")
+    factor = 0.5 if _drifts_apart(run) else 1.0
+    return _between(factor * RATES["single"], factor * RATES.get(str(run.strategy), alike), run.size)
+
+
+def _between(of_one: float, of_eight: float, workers: int) -> float:
+    """The learning rate for a number of workers. From one to eight, it is in proportion to a power of their number."""
+    part = min(1.0, log(workers) / log(FIRST.size))
+    return float(f"{of_one * (of_eight / of_one) ** part:.2g}")
 
 
 def _drifts_apart(run: Specification) -> bool:
@@ -177,33 +214,42 @@ def _drifts_apart(run: Specification) -> bool:
 
 
 def about_known_rates(runs: Sequence[Specification]) -> str:
-    """What readers must know about the learning rates, if they are those of `known_rate`; otherwise nothing."""
+    """What readers must know about the learning rates of `with_searched_adamw` or `with_known_rates`."""
     if any(run.lr is None for run in runs):
         return ""
-    searched = all(
-        run.lr == RATES.get(str(run.strategy))
-        and (run.batch_size, run.partition) == (FIRST.batch_size, FIRST.partition)
-        for run in runs
-    )
-    where = "" if searched else "with 8 workers, batches of 16 and iid data, "
+    if all(run.optimizer == AdamW() for run in runs):
+        origin = "from a search" if all(map(_was_searched, runs)) else f"derived from a search with {FIRST_SETTING},"
+        return (
+            f"All use AdamW, with learning rates {origin} on other seeds (benchmarks/learning_rates.py). "
+            "To try others, add --optimizer adamw --lr RATE."
+        )
+    about = f"Learning rates: presets for {FIRST_SETTING}."
     skewed = [run for run in runs if _drifts_apart(run) and run.chosen_optimizer.name == "sgd"]
     named = ["workers"] if len({run.workers for run in skewed}) > 1 else []
-    halved = dict.fromkeys(f"{run.lr:g} for {label(run, named)}" for run in skewed)
-    return (
-        f"Learning rates: {'' if searched else 'derived '}from a search {where}for the fastest stable way to "
-        "95\u00a0% validation accuracy, with other seeds (benchmarks/learning_rates.py)."
-    ) + (f" For skewed data, they are halved: {', '.join(halved)}. Set yours with --lr." if halved else "")
+    if halved := dict.fromkeys(f"{run.lr:g} for {label(run, named)}" for run in skewed):
+        about += f" For skewed data, they are halved: {', '.join(halved)}."
+    return f"{about} Set yours with --lr, or search them with --tune."
+
+
+def _was_searched(run: Specification) -> bool:
+    """Whether the search for the `ADAMW_RATES` had this strategy, with the same workers, batches and data."""
+    has_first_data = (run.batch_size, run.partition) == (FIRST.batch_size, FIRST.partition)
+    has_first_workers = run.size == FIRST.size or isinstance(run.strategy, Single)
+    return str(run.strategy) in ADAMW_RATES and has_first_data and has_first_workers
 
 
 def until_first_target(run: Specification, *, evenly: bool) -> Specification:
     """The run with the stop of `FIRST`, which looks at validation data, and if ``evenly`` with its evaluations.
 
-    One worker needs a quarter of the epochs of eight, and every speedup rests on its time: it is evaluated more often.
+    One worker needs a fraction of the epochs of eight, and every speedup rests on its time: it is evaluated more often.
+    So are runs with AdamW, which need half the epochs of SGD.
     """
     run = replace(run, until=FIRST.until, validation=run.validation or FIRST.validation)
     if not evenly:
         return run
-    return replace(run, evaluate_every=0.05 if isinstance(run.strategy, Single) else FIRST.evaluate_every)
+    if isinstance(run.strategy, Single):
+        return replace(run, evaluate_every=0.05)
+    return replace(run, evaluate_every=0.125 if isinstance(run.optimizer, AdamW) else FIRST.evaluate_every)
 
 
 def _check_stragglers(cluster: Simulated, workers: int) -> None:
