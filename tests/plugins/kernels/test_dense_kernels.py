@@ -118,6 +118,14 @@ def test_layers_agree_with_float64_and_have_the_same_bits_on_any_number_of_threa
             assert one.equal(three), seed
 
 
+@pytest.mark.parametrize(("samples", "columns"), [(1, 2100), (5, 900)])
+def test_products_that_are_too_large_to_copy_at_once(samples, columns):
+    torch.manual_seed(0)
+    case = torch.bmm, (torch.randn(samples, 7, 512), torch.randn(samples, 512, columns))
+    for right, found in zip(*(results(*case, threads) for threads in (0, 2)), strict=True):
+        assert (found - right).norm() <= 1e-5 * right.norm()
+
+
 def test_second_derivatives():
     torch.manual_seed(0)
     case = lambda x, weight: F.gelu(F.linear(x, weight)), (torch.randn(9, 20), torch.randn(5, 20))

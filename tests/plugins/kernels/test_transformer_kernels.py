@@ -76,12 +76,26 @@ class Written(nn.Module):
         return self.head(x + self.activate(self.up(self.up(x))))  # type: ignore[no-any-return]
 
 
+class Tangled(Written):
+    """It uses some results twice and one not at all, and its heads share some of their inputs."""
+
+    def forward(self, text: Tensor) -> Tensor:
+        x = self.words(text) + self.places.weight[: text.shape[1]]
+        mixed, hidden, _ = self.key_value(x), self.up(x), F.relu(x)
+        heads = (mixed[..., first : first + 24].unflatten(2, (3, 8)).transpose(1, 2) for first in (0, 8, 16))
+        seen = F.scaled_dot_product_attention(*heads, **self.attention).transpose(1, 2).flatten(2)
+        x = self.norm(seen + self.query(self.norm(x)))
+        return self.head(x + x + hidden + F.gelu(hidden))  # type: ignore[no-any-return]
+
+
 MODELS: dict[str, tuple[Callable[[], nn.Module], int]] = {
     "small": (partial(gpt, 32, TOKENS, layers=2, heads=2, width=32), 32),
     "odd": (partial(gpt, 19, TOKENS, layers=1, heads=3, width=21), 19),
     "long": (partial(gpt, 130, TOKENS, layers=1, heads=1, width=8), 128),
     "one token": (partial(gpt, 1, TOKENS, layers=1, heads=2, width=8), 1),
+    "wide": (partial(gpt, 40, TOKENS, layers=1, heads=2, width=136), 40),
     "relu": (Written, 35),
+    "tangled": (Tangled, 33),
     "tanh": (partial(Written, nn.GELU("tanh")), 7),
 }
 
@@ -109,9 +123,10 @@ def test_gradients_are_those_of_exact_arithmetic(name: str, loss: Any, smoothing
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_threads_change_no_bit(name: str) -> None:
-    learner, found = make_learner(make_task(*MODELS[name])), []
-    for threads in (1, 3, 2):
+def test_threads_and_micro_batches_change_no_bit(name: str) -> None:
+    found = []
+    for threads, micro_batch in ((1, None), (3, None), (2, 2)):
+        learner = make_learner(make_task(*MODELS[name]), micro_batch=micro_batch)
         learner.team.threads = partial(int, threads)
         found.append(learner.gradient(trained(learner), Batch(np.arange(19), 0), 0))
     torch.testing.assert_close(found[1:], found[:1] * 2, rtol=0, atol=0)

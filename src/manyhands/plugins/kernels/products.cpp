@@ -63,7 +63,11 @@ void copy_transposed(Matrix to, Matrix from, i64 rows, i64 columns) {
   for (i64 r = 0; r < rows; r += LANES)
     for (i64 c = 0; c < columns; c += LANES) {
       V square[LANES];
-      UNROLL for (int i = 0; i < LANES; i++) square[i] = load(from[r + i] + c);
+      const float *source = from[r] + c;
+      UNROLL for (int i = 0; i < LANES; i++, advance(source, from.stride)) {
+        __builtin_prefetch(source + LANES * from.stride);
+        square[i] = load(source);
+      }
       transpose(square);
       UNROLL for (int i = 0; i < LANES; i++) save(to[c + i] + r, square[i]);
     }

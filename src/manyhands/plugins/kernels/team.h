@@ -1,4 +1,4 @@
-// The threads and the memory of the kernels for layers of images. Images are [samples, rows, columns, channels].
+// The threads and the memory of the kernels. Images are [samples, rows, columns, channels].
 //
 // A kernel divides its work into jobs that write to different places. The order of each sum depends only on the shapes,
 // so any number of threads gives the same bits.
@@ -39,6 +39,8 @@ struct Team {                                                   // as in team.py
     return shared + threads * own <= capacity;
   }
 
+  float *memory_of(i64 thread) const { return memory + shared + thread * own; }
+
   // Call job(number, memory of the thread) for all numbers below `jobs`, and wait for them.
   //
   // Each thread begins with its own part of the jobs, whose samples the last kernel has left in its cache, and then
@@ -52,7 +54,7 @@ struct Team {                                                   // as in team.py
       for (i64 part = thread; part < thread + parts; part++) {
         const Range some = Range{0, jobs}.part(part % parts, parts);
         for (i64 i; (i = __atomic_fetch_add(&counts[part % parts].taken, 1, __ATOMIC_RELAXED)) < some.size;)
-          job(reverse ? some.end() - 1 - i : some.first + i, memory + shared + thread * own);
+          job(reverse ? some.end() - 1 - i : some.first + i, memory_of(thread));
       }
     };
     if (parts > 1) launch([](void *address) { (*(decltype(work) *)address)(); }, &work, parts, 0);

@@ -13,12 +13,12 @@ static inline M below(i64 count) {  // the first lanes
 
 template <class Term>
 static inline float sum_of(i64 count, Term term) {  // term(i): the vector from place i on
+  V sums[16 / LANES] = {};
+  i64 i = 0;
+  for (; i + 16 <= count; i += 16) UNROLL for (int n = 0; n < 16 / LANES; n++) sums[n] += term(i + n * LANES);
   float parts[16];
-  UNROLL for (int part = 0; part < 16; part += LANES) {
-    V sum = {};
-    for (i64 i = part; i < count; i += 16) sum += below(count - i) ? term(i) : V{};
-    save(parts + part, sum);
-  }
+  UNROLL for (int n = 0; n < 16 / LANES; n++, i += LANES)
+    save(parts + n * LANES, i < count ? sums[n] + (below(count - i) ? term(i) : V{}) : sums[n]);
   return total(parts);
 }
 

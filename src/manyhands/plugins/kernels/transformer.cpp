@@ -1,18 +1,22 @@
-// The gradient of a small transformer: a batch of texts forwards and backwards in one call.
+// The gradient of a transformer: a batch of texts forwards and backwards in one call.
 //
-// A pass takes a few texts through all operations. Each thread computes its passes in an arena of its own.
+// A pass takes some texts through all operations, and the threads share each operation. The gradient of a weight is
+// added up by groups of texts. So neither the size of a pass nor the number of threads changes a bit.
 //
 // Activations are matrices with a row for each token. Rows are padded to whole vectors, and no result depends on the
-// padding. The gradient of an activation is called its slope. All slopes are 0 at first: each operation adds to those of
-// its inputs, and then clears that of its outputs, so that another activation can have the same memory.
-#include "products.h"
-#include "tokens.h"
+// padding. The gradient of an activation is called its slope.
+#include "dense/matmul.h"
 
 namespace {
 
 enum Kind : i64 { EMBEDDING, POSITIONS, SUM, NORM, LINEAR, ATTENTION, RELU, GELU, TANH_GELU };
 
-struct Operand { i64 values, slopes, stride; };  // where they start in the arena, and the distance between rows
+// Places in the arena count floats per token.
+struct Operand {
+  i64 values, slopes;  // their places
+  i64 stride, column;  // the distance between rows, and where the operand begins in a row
+  i64 has_slopes;      // whether the backward pass has written them when it gets here
+};
 
 struct Operation {  // a row of the table in transformer_table.py
   i64 kind;
@@ -20,31 +24,42 @@ struct Operation {  // a row of the table in transformer_table.py
   i64 inputs, outputs;          // numbers per token
   i64 heads;
   i64 weight, bias;  // where they start in the vector of weights; none: -1
-  i64 kept;          // where the backward pass finds what else it needs: in the arena, or among the kept weights
-  i64 first_user;    // the first operation that has one of its weights; it may be this one
+  i64 kept;          // the place of what else the backward pass needs
+  i64 is_tied;       // whether another operation has one of its weights
   double number;     // the epsilon of a norm, or the factor of attention's scores
 };
 
 struct Network {
   const Operation *operations;
   i64 depth;
-  i64 context, together;  // tokens in a text, and texts that are computed at once
-  i64 weights, arena;     // floats in the kept weights of dense layers, and in an arena
-  i64 scratch;            // where in the arena any operation may write
-  i64 ignored;            // the target that does not count
-  i64 by_text;            // whether the loss is a mean of the texts' means, and not a mean over all tokens
+  i64 context, group;  // tokens in a text, and in a group of texts
+  i64 arena;           // floats per token
+  i64 ignored;         // the target that does not count
+  i64 by_text;         // whether the loss is a mean of the texts' means, and not a mean over all tokens
   double smoothing;
 };
 
-struct Pass {  // over some texts
+struct Pass {  // over some texts, or over a part of their rows
+  const Team &team;
   const float *model;
-  float *gradient, *weights, *arena, *scratch;  // weights: those that dense layers keep
+  float *gradient, *arena;
   const i64 *tokens;
-  i64 context, rows;
+  i64 context, group;
+  i64 capacity, first, rows;  // the rows that the arena has, and those to compute
 
-  Matrix values(Operand of) const { return {arena + of.values, of.stride}; }
-  Matrix slopes(Operand of) const { return {arena + of.slopes, of.stride}; }
+  Matrix matrix(i64 place, i64 stride) const { return {arena + place * capacity + first * stride, stride}; }
+  Matrix values(Operand of) const { return matrix(of.values, of.stride).from(0, of.column); }
+  Matrix slopes(Operand of) const { return matrix(of.slopes, of.stride).from(0, of.column); }
+  Pass part(Range some) const {
+    return {team, model, gradient, arena, tokens + some.first, context, group, capacity, first + some.first, some.size};
+  }
 };
+
+enum { JOB = 32 };  // rows, of an operation on single tokens
+
+template <class Compute> void by_rows(const Operation &o, const Pass &p, Compute compute) {
+  p.team.run(pieces(p.rows, JOB), [&](i64 job, float *) { compute(o, p.part(Range{0, p.rows}.piece(job, JOB))); });
+}
 
 // ---- rows and matrices
 
@@ -61,18 +76,9 @@ inline void copy_row(float *to, const float *from, i64 count) {  // also fills t
   for (i64 i = 0; i < count; i += LANES) save(to + i, load(from + i, count - i));
 }
 
-OUT_OF_LINE void transpose(Matrix to, Matrix from, i64 rows, i64 columns) {
-  typedef float Four __attribute__((vector_size(16), aligned(4), may_alias));
-  i64 r = 0;
-  for (; r + 4 <= rows; r += 4) {
-    const float *a = from[r], *b = from[r + 1], *c = from[r + 2], *d = from[r + 3];
-    for (i64 i = 0; i < columns; i++) *(Four *)(to[i] + r) = Four{a[i], b[i], c[i], d[i]};
-  }
-  for (; r < rows; r++)
-    for (i64 i = 0; i < columns; i++) to[i][r] = from[r][i];
-}
+inline Strided strided(Matrix m) { return {m.at, 0, 0, m.stride, 1}; }
 
-// ---- products of matrices; the last vector in a row of b is read as a whole
+// ---- the small products of attention; the last vector in a row of b is read as a whole
 
 enum { ROWS = LANES == 16 ? 8 : 6 };  // whose sums stay in registers, with WIDE vectors in each
 
@@ -83,7 +89,7 @@ inline i64 blocks(Matrix out, Matrix a, Matrix b, i64 row, i64 rows, i64 inner, 
     V sum[R][N];
     UNROLL for (int r = 0; r < R; r++) UNROLL for (int n = 0; n < N; n++) {
       sum[r][n] = V{};
-      __builtin_prefetch(out[row + r] + n * LANES, 1);
+      if (n * LANES % PANEL == 0) __builtin_prefetch(out[row + r] + n * LANES, 1);
     }
     const float *factors = TRANSPOSED ? a.at + row : a[row], *vectors = b.at;
     _Pragma("GCC unroll 4") for (i64 k = 0; k < inner; k++, factors += TRANSPOSED ? a.stride : 1, vectors += b.stride) {
@@ -119,20 +125,44 @@ OUT_OF_LINE void product(Matrix out, Matrix a, Matrix b, i64 rows, i64 inner, i6
   for (; i < columns; i += LANES) panel<TRANSPOSED, 1>(out.from(0, i), a, b.from(0, i), rows, inner, columns - i, adds);
 }
 
-// ---- embeddings and sums
+// ---- slopes and gradients
 
-void embed(const Operation &o, const Pass &p) {
-  for (i64 r = 0; r < p.rows; r++) {
-    const i64 entry = o.kind == POSITIONS ? r % p.context : p.tokens[r];
-    copy_row(p.values(o.y)[r], p.model + o.weight + entry * o.outputs, o.outputs);
-  }
+inline void give_slope(Operand to, float *at, V slope) { save(at, to.has_slopes ? load(at) + slope : slope); }
+
+void ensure_slopes(Operand of, const Pass &p) {  // they begin at 0
+  if (of.has_slopes) return;
+  p.team.run(pieces(p.rows, JOB), [&](i64 job, float *) {
+    const Range rows = Range{0, p.rows}.piece(job, JOB);
+    clear(p.matrix(of.slopes, of.stride)[rows.first], rows.size * of.stride);
+  });
 }
 
-void embed_back(const Operation &o, const Pass &p) {
-  for (i64 r = 0; r < p.rows; r++) {
-    const i64 entry = o.kind == POSITIONS ? r % p.context : p.tokens[r];
-    add_row(p.gradient + o.weight + entry * o.outputs, p.slopes(o.y)[r], o.outputs);
-  }
+// Add sums over all rows to a gradient with so many columns. add_term(sum, row, column) gives the next sum.
+template <class AddTerm> void sum_rows(float *gradient, i64 columns, const Pass &p, AddTerm add_term) {
+  enum { N = PANEL / LANES };
+  p.team.run(pieces(columns, PANEL), [&](i64 job, float *) {
+    PIECES(group, (Range{0, p.rows}), p.group) {
+      const i64 column = job * PANEL;
+      V sums[N] = {};
+      for (i64 r = group.first; r < group.end(); r++)
+        UNROLL for (int n = 0; n < N; n++) sums[n] = add_term(sums[n], r, column + n * LANES);
+      for (i64 n = 0, i = column; n < N && i < columns; n++, i += LANES) add(gradient + i, sums[n], columns - i);
+    }
+  });
+}
+
+// ---- embeddings and sums
+
+inline i64 entry_of(const Operation &o, const Pass &p, i64 row) {  // where it starts in the vector of weights
+  return o.weight + (o.kind == POSITIONS ? (p.first + row) % p.context : p.tokens[row]) * o.outputs;
+}
+
+void embed(const Operation &o, const Pass &p) {
+  for (i64 r = 0; r < p.rows; r++) copy_row(p.values(o.y)[r], p.model + entry_of(o, p, r), o.outputs);
+}
+
+void embedding_gradient(const Operation &o, const Pass &p) {
+  for (i64 r = 0; r < p.rows; r++) add_row(p.gradient + entry_of(o, p, r), p.slopes(o.y)[r], o.outputs);
 }
 
 void sum(const Operation &o, const Pass &p) {
@@ -142,17 +172,31 @@ void sum(const Operation &o, const Pass &p) {
 }
 
 void sum_back(const Operation &o, const Pass &p) {
-  add_row(p.slopes(o.x).at, p.slopes(o.y).at, p.rows * o.y.stride);
-  add_row(p.slopes(o.second).at, p.slopes(o.y).at, p.rows * o.y.stride);
+  const Operand a = o.x, b = o.second;
+  float *dy = p.slopes(o.y).at, *da = p.slopes(a).at, *db = p.slopes(b).at;
+  for (i64 i = 0, size = p.rows * o.y.stride; i < size; i += LANES) {
+    give_slope(a, da + i, load(dy + i));
+    give_slope(b, db + i, load(dy + i));
+  }
 }
 
 // ---- layer norm; it keeps the mean and the inverse of the deviation of each row
 
-void norm(const Operation &o, const Pass &p) {
+struct Norm {
+  Matrix x;
+  float *means, *scales;
+
+  Norm(const Operation &o, const Pass &p)
+      : x(p.values(o.x)), means(p.matrix(o.kept, 1).at), scales(p.matrix(o.kept + 1, 1).at) {}
+  V standard(i64 row, i64 column) const { return (load(x[row] + column) - means[row]) * scales[row]; }
+};
+
+void normalise(const Operation &o, const Pass &p) {
   const i64 n = o.outputs, rows = p.rows;
-  const Matrix x = p.values(o.x), y = p.values(o.y);
+  const Norm norm(o, p);
+  const Matrix x = norm.x, y = p.values(o.y);
   const float *gain = p.model + o.weight, *bias = o.bias < 0 ? nullptr : p.model + o.bias, share = 1.0f / (float)n;
-  float *means = p.arena + o.kept, *scales = means + padded(rows);
+  float *means = norm.means, *scales = norm.scales;
   for (i64 r = 0; r < rows; r++) means[r] = share * sum_of(n, [&](i64 i) { return load(x[r] + i); });
   for (i64 r = 0; r < rows; r++)
     scales[r] = share * sum_of(n, [&](i64 i) {
@@ -161,75 +205,70 @@ void norm(const Operation &o, const Pass &p) {
     });
   for (i64 r = 0; r < rows; r += LANES) save(scales + r, 1.0f / sqrt(load(scales + r) + (float)o.number));
   for (i64 r = 0; r < rows; r++)
-    for (i64 i = 0; i < n; i += LANES) {
-      const V standard = (load(x[r] + i) - means[r]) * scales[r];
-      save(y[r] + i, fma(standard, load(gain + i, n - i), bias ? load(bias + i, n - i) : V{}));
-    }
+    for (i64 i = 0; i < n; i += LANES)
+      save(y[r] + i, fma(norm.standard(r, i), load(gain + i, n - i), bias ? load(bias + i, n - i) : V{}));
 }
 
-void norm_back(const Operation &o, const Pass &p) {
+void normalise_back(const Operation &o, const Pass &p) {
   const i64 n = o.outputs, rows = p.rows;
-  const Matrix x = p.values(o.x), dx = p.slopes(o.x), dy = p.slopes(o.y);
-  const float *gain = p.model + o.weight, *means = p.arena + o.kept, *scales = means + padded(rows);
-  const float share = 1.0f / (float)n;
-  float *of_gain = p.gradient + o.weight, *level = p.scratch, *tilt = level + rows;
-  const auto standard = [&](i64 r, i64 i) { return (load(x[r] + i) - means[r]) * scales[r]; };
+  const Norm norm(o, p);
+  const Operand x = o.x;
+  const Matrix dx = p.slopes(x), dy = p.slopes(o.y);
+  const float *gain = p.model + o.weight, share = 1.0f / (float)n;
   const auto slope = [&](i64 r, i64 i) { return load(dy[r] + i) * load(gain + i, n - i); };
+  float level[JOB], tilt[JOB];
   for (i64 r = 0; r < rows; r++) {
     level[r] = share * sum_of(n, [&](i64 i) { return slope(r, i); });
-    tilt[r] = share * sum_of(n, [&](i64 i) { return slope(r, i) * standard(r, i); });
+    tilt[r] = share * sum_of(n, [&](i64 i) { return slope(r, i) * norm.standard(r, i); });
   }
-  for (i64 i = 0; i < n; i += LANES) {
-    V sum = {};
-    for (i64 r = 0; r < rows; r++) {
-      sum = fma(load(dy[r] + i), standard(r, i), sum);
-      add(dx[r] + i, (slope(r, i) - fma(standard(r, i), all(tilt[r]), all(level[r]))) * scales[r]);
-    }
-    add(of_gain + i, sum, n - i);
-  }
+  for (i64 r = 0; r < rows; r++)
+    for (i64 i = 0; i < n; i += LANES)
+      give_slope(x, dx[r] + i, (slope(r, i) - fma(norm.standard(r, i), all(tilt[r]), all(level[r]))) * norm.scales[r]);
 }
 
-// ---- dense layers; they keep their weights and the transpose, with padded rows
-
-Matrix weights_of(const Operation &o, float *kept) { return {kept + o.kept, stride_for(o.inputs)}; }
-
-Matrix transposed_weights_of(const Operation &o, float *kept) {
-  return {weights_of(o, kept)[o.outputs], stride_for(o.outputs)};
+void gain_gradient(const Operation &o, const Pass &p) {
+  const Norm norm(o, p);
+  const Matrix dy = p.slopes(o.y);
+  const auto add_term = [=](V sum, i64 r, i64 i) { return fma(load(dy[r] + i), norm.standard(r, i), sum); };
+  sum_rows(p.gradient + o.weight, o.outputs, p, add_term);
 }
 
-void keep_weights(const Operation &o, const float *model, float *kept) {
-  const Matrix weights = weights_of(o, kept);
-  for (i64 r = 0; r < o.outputs; r++) copy_row(weights[r], model + o.weight + r * o.inputs, o.inputs);
-  for (i64 r = 0; r < o.outputs; r += 16)
-    transpose(transposed_weights_of(o, kept).from(0, r), weights.from(r, 0), smaller(16, o.outputs - r), o.inputs);
+// ---- dense layers
+
+inline Strided weights_in(const float *vector, const Operation &o) {
+  return strided({const_cast<float *>(vector) + o.weight, o.inputs});
+}
+
+void copy_bias(const Operation &o, const Pass &p) {
+  for (i64 r = 0; r < p.rows; r++) copy_row(p.values(o.y)[r], p.model + o.bias, o.outputs);
 }
 
 void linear(const Operation &o, const Pass &p) {
-  const Matrix y = p.values(o.y);
-  for (i64 r = 0; o.bias >= 0 && r < p.rows; r++) copy_row(y[r], p.model + o.bias, o.outputs);
-  product(y, p.values(o.x), transposed_weights_of(o, p.weights), p.rows, o.inputs, padded(o.outputs), o.bias >= 0);
+  if (o.bias >= 0) by_rows(o, p, copy_bias);
+  const Strided x = strided(p.values(o.x)), y = strided(p.values(o.y));
+  matmul(p.team, {1, p.rows, o.inputs, o.outputs, x, weights_in(p.model, o).transposed(), y, o.bias >= 0, o.inputs});
 }
 
 void linear_back(const Operation &o, const Pass &p) {
-  const Matrix dy = p.slopes(o.y);
-  product<true>({p.gradient + o.weight, o.inputs}, dy, p.values(o.x), o.outputs, p.rows, o.inputs, true);
-  product(p.slopes(o.x), dy, weights_of(o, p.weights), p.rows, o.outputs, padded(o.inputs), true);
+  const Strided dx = strided(p.slopes(o.x)), dy = strided(p.slopes(o.y));
+  matmul(p.team, {1, p.rows, o.outputs, o.inputs, dy, weights_in(p.model, o), dx, o.x.has_slopes, o.outputs});
 }
 
-void bias_back(const Operation &o, const Pass &p) {
-  const Matrix dy = p.slopes(o.y);
-  for (i64 i = 0; i < o.outputs; i += LANES) {
-    V sum = {};
-    for (i64 r = 0; r < p.rows; r++) sum += load(dy[r] + i);
-    add(p.gradient + o.bias + i, sum, o.outputs - i);
-  }
+void linear_gradient(const Operation &o, const Pass &p) {
+  const Strided x = strided(p.values(o.x)), dy = strided(p.slopes(o.y));
+  matmul(p.team, {1, o.outputs, p.rows, o.inputs, dy.transposed(), x, weights_in(p.gradient, o), true, p.group});
 }
 
-// ---- activation functions; they keep their derivative
+void bias_gradient(const Operation &o, const Pass &p) {
+  const Matrix dy = p.slopes(o.y);
+  sum_rows(p.gradient + o.bias, o.outputs, p, [=](V sum, i64 r, i64 i) { return sum + load(dy[r] + i); });
+}
+
+// ---- activation functions; they keep their derivative, perhaps in the place of their inputs
 
 template <Activated function(V)>
 void activate(const Operation &o, const Pass &p) {
-  const Matrix x = p.values(o.x), y = p.values(o.y), derivatives = {p.arena + o.kept, o.y.stride};
+  const Matrix x = p.values(o.x), y = p.values(o.y), derivatives = p.matrix(o.kept, o.y.stride);
   for (i64 r = 0, rows = p.rows, n = o.outputs; r < rows; r++)
     for (i64 i = 0; i < n; i += LANES) {
       const Activated found = function(load(x[r] + i));
@@ -239,10 +278,11 @@ void activate(const Operation &o, const Pass &p) {
 }
 
 void activate_back(const Operation &o, const Pass &p) {
-  const float *dy = p.slopes(o.y).at, *derivatives = p.arena + o.kept;
+  const float *dy = p.slopes(o.y).at, *derivatives = p.matrix(o.kept, o.y.stride).at;
   float *dx = p.slopes(o.x).at;
+  const bool adds = o.x.has_slopes;
   for (i64 i = 0, size = p.rows * o.y.stride; i < size; i += LANES)
-    save(dx + i, fma(load(dy + i), load(derivatives + i), load(dx + i)));
+    save(dx + i, fma(load(dy + i), load(derivatives + i), adds ? load(dx + i) : V{}));
 }
 
 // ---- causal attention
@@ -273,50 +313,57 @@ inline void softmax_back(Matrix slopes, Matrix shares, i64 keys, float factor) {
   for (i64 k = 0; k < keys; k++) save(slopes[k], load(shares[k]) * (load(slopes[k]) - mean) * factor);
 }
 
-Matrix shares_of(const Operation &o, const Pass &p, i64 row, i64 head) {
-  const i64 stride = stride_for(p.context);
-  return {p.arena + o.kept + (row * o.heads + head * p.context) * stride, stride};
+Matrix shares_of(const Operation &o, const Pass &text, i64 head) {
+  const i64 stride = stride_for(text.context);
+  return {text.matrix(o.kept, o.heads * stride).at + head * text.context * stride, stride};
 }
 
-void attend(const Operation &o, const Pass &p) {
-  const i64 t = p.context, n = o.outputs / o.heads;
-  const Matrix queries = {p.scratch, stride_for(t)};  // transposed
-  for (i64 row = 0; row < p.rows; row += t)
-    for (i64 head = 0; head < o.heads; head++) {
-      const auto own = [&](Operand of) { return p.values(of).from(row, head * n); };
-      transpose(queries, own(o.x), t, n);
-      for (i64 first = 0; first < t; first += 16) {
-        const i64 keys = smaller(first + 16, t);
-        const Matrix shares = shares_of(o, p, row, head).from(0, first);
-        product(shares, own(o.second), queries.from(0, first), keys, n, 16, false);
-        for (i64 i = 0; i < 16; i += LANES) softmax(shares.from(0, i), first + i, keys, (float)o.number);
-        product<true>(own(o.y).from(first, 0), shares, own(o.third), keys - first, keys, n, false);
-      }
-    }
+void attend(const Operation &o, const Pass &text, i64 head, float *scratch) {
+  const i64 t = text.context, n = o.outputs / o.heads;
+  const auto own = [&](Operand of) { return text.values(of).from(0, head * n); };
+  const Matrix queries = {scratch, stride_for(t)};  // transposed
+  pack(queries, strided(own(o.x)).transposed(), n, t);
+  for (i64 first = 0; first < t; first += 16) {
+    const i64 keys = smaller(first + 16, t);
+    const Matrix shares = shares_of(o, text, head).from(0, first);
+    product(shares, own(o.second), queries.from(0, first), keys, n, 16, false);
+    for (i64 i = 0; i < 16; i += LANES) softmax(shares.from(0, i), first + i, keys, (float)o.number);
+    product<true>(own(o.y).from(first, 0), shares, own(o.third), keys - first, keys, n, false);
+  }
 }
 
-void attend_back(const Operation &o, const Pass &p) {
-  const i64 t = p.context, n = o.outputs / o.heads;
-  const Matrix dy = {p.scratch, stride_for(t)}, scores = dy.from(n, 0);  // both are transposed slopes
-  for (i64 row = 0; row < p.rows; row += t)
-    for (i64 head = 0; head < o.heads; head++) {
-      const auto own = [&](Operand of, i64 first) { return p.values(of).from(row + first, head * n); };
-      const auto slopes = [&](Operand of, i64 first) { return p.slopes(of).from(row + first, head * n); };
-      const Matrix shares = shares_of(o, p, row, head);
-      transpose(dy, slopes(o.y, 0), t, n);
-      for (i64 first = 0; first < t; first += 16) {
-        const i64 keys = smaller(first + 16, t);
-        product(scores.from(0, first), own(o.third, 0), dy.from(0, first), keys, n, 16, false);
-        for (i64 i = first; i < first + 16; i += LANES)
-          softmax_back(scores.from(0, i), shares.from(0, i), keys, (float)o.number);
-        product<true>(slopes(o.x, first), scores.from(0, first), own(o.second, 0), keys - first, keys, n, true);
-      }
-      for (i64 first = 0; first < t; first += 16) {  // keys, and the queries that see them
-        const i64 keys = smaller(16, t - first);
-        product(slopes(o.second, first), scores.from(first, first), own(o.x, first), keys, t - first, n, true);
-        product(slopes(o.third, first), shares.from(first, first), slopes(o.y, first), keys, t - first, n, true);
-      }
-    }
+void attend_back(const Operation &o, const Pass &text, i64 head, float *scratch) {
+  const i64 t = text.context, n = o.outputs / o.heads;
+  const auto own = [&](Operand of, i64 first) { return text.values(of).from(first, head * n); };
+  const auto slopes = [&](Operand of, i64 first) { return text.slopes(of).from(first, head * n); };
+  const Matrix dy = {scratch, stride_for(t)}, scores = dy.from(n, 0);  // both are transposed slopes
+  const Matrix shares = shares_of(o, text, head);
+  pack(dy, strided(slopes(o.y, 0)).transposed(), n, t);
+  for (i64 first = 0; first < t; first += 16) {
+    const i64 keys = smaller(first + 16, t);
+    product(scores.from(0, first), own(o.third, 0), dy.from(0, first), keys, n, 16, false);
+    for (i64 i = first; i < first + 16; i += LANES)
+      softmax_back(scores.from(0, i), shares.from(0, i), keys, (float)o.number);
+    product<true>(slopes(o.x, first), scores.from(0, first), own(o.second, 0), keys - first, keys, n, true);
+  }
+  for (i64 first = 0; first < t; first += 16) {  // keys, and the queries that see them
+    const i64 keys = smaller(16, t - first);
+    product(slopes(o.second, first), scores.from(first, first), own(o.x, first), keys, t - first, n, true);
+    product(slopes(o.third, first), shares.from(first, first), slopes(o.y, first), keys, t - first, n, true);
+  }
+}
+
+// Different heads can be computed at once, unless they have some of the same inputs.
+template <class Compute> void by_heads(const Operation &o, const Pass &p, Compute compute) {
+  const auto overlap = [&](Operand a, Operand b) {
+    return a.values == b.values && a.column != b.column && larger(a.column - b.column, b.column - a.column) < o.outputs;
+  };
+  const i64 parts = overlap(o.x, o.second) || overlap(o.x, o.third) || overlap(o.second, o.third) ? 1 : o.heads;
+  p.team.run(p.rows / p.context * parts, [&](i64 job, float *scratch) {
+    const Pass text = p.part({job / parts * p.context, p.context});
+    const Range heads = Range{0, o.heads}.part(job % parts, parts);
+    for (i64 head = heads.first; head < heads.end(); head++) compute(o, text, head, scratch);
+  });
 }
 
 // ---- the loss
@@ -338,20 +385,29 @@ i64 counted(const Network &network, const i64 *targets, i64 size) {
   return count;
 }
 
-// The part that the texts of a pass have in the loss of a batch with so many `texts` and `tokens` that count
-double loss_of(const Network &network, const Pass &p, const i64 *targets, i64 texts, i64 tokens) {
+// Add the part that the texts of a pass have in the loss of a batch with so many `texts` and `tokens` that count.
+void add_loss(double &total, const Network &network, const Pass &p, const i64 *targets, i64 texts, i64 tokens) {
   const Operation &last = network.operations[network.depth - 1];
-  double loss = 0;
-  for (i64 row = 0; row < p.rows; row += p.context) {
-    const double whole = (double)(network.by_text ? texts * counted(network, targets + row, p.context) : tokens);
-    double sum = 0;
-    for (i64 r = row; r < row + p.context; r++)
-      if (targets[r] != network.ignored)
-        sum += cross_entropy(p.values(last.y)[r], p.slopes(last.y)[r], last.outputs, targets[r],
-                             (float)network.smoothing, (float)(1 / whole));
-    loss += sum / whole;  // a mean over nothing is NaN, as in PyTorch
+  float *losses = p.matrix(network.arena, 1).at, smoothing = (float)network.smoothing;
+  const auto whole = [&](i64 row) {
+    return (double)(network.by_text ? texts * counted(network, targets + row - row % p.context, p.context) : tokens);
+  };
+  by_rows(last, p, [&](const Operation &o, const Pass &some) {
+    for (i64 r = some.first; r < some.first + some.rows; r++) {
+      float *logits = p.values(o.y)[r], *slopes = p.slopes(o.y)[r];
+      if (targets[r] == network.ignored) losses[r] = 0, clear(slopes, o.outputs);
+      else losses[r] = cross_entropy(logits, slopes, o.outputs, targets[r], smoothing, (float)(1 / whole(r)));
+    }
+  });
+  PIECES(group, (Range{0, p.rows}), p.group) {
+    double loss = 0;
+    PIECES(text, group, p.context) {
+      double sum = 0;
+      for (i64 r = text.first; r < text.end(); r++) sum += losses[r];
+      loss += sum / whole(text.first);  // a mean over nothing is NaN, as in PyTorch
+    }
+    total += loss;
   }
-  return loss;
 }
 
 // ---- the network
@@ -359,29 +415,49 @@ double loss_of(const Network &network, const Pass &p, const i64 *targets, i64 te
 void forward(const Operation &o, const Pass &p) {
   switch (o.kind) {
     case EMBEDDING:
-    case POSITIONS: return embed(o, p);
-    case SUM: return sum(o, p);
-    case NORM: return norm(o, p);
+    case POSITIONS: return by_rows(o, p, embed);
+    case SUM: return by_rows(o, p, sum);
+    case NORM: return by_rows(o, p, normalise);
     case LINEAR: return linear(o, p);
-    case ATTENTION: return attend(o, p);
-    case RELU: return activate<relu>(o, p);
-    case GELU: return activate<gelu>(o, p);
-    case TANH_GELU: return activate<tanh_gelu>(o, p);
+    case ATTENTION: return by_heads(o, p, attend);
+    case RELU: return by_rows(o, p, activate<relu>);
+    case GELU: return by_rows(o, p, activate<gelu>);
+    case TANH_GELU: return by_rows(o, p, activate<tanh_gelu>);
   }
 }
 
-void backward(const Operation &o, const Pass &p) {
+void pass_slopes_back(const Operation &o, const Pass &p) {
   switch (o.kind) {
     case EMBEDDING:
-    case POSITIONS: embed_back(o, p); break;
-    case SUM: sum_back(o, p); break;
-    case NORM: norm_back(o, p); break;
-    case LINEAR: linear_back(o, p); break;
-    case ATTENTION: attend_back(o, p); break;
-    default: activate_back(o, p);
+    case POSITIONS: return;
+    case SUM: return by_rows(o, p, sum_back);
+    case NORM: return by_rows(o, p, normalise_back);
+    case LINEAR: return linear_back(o, p);
+    case ATTENTION:
+      ensure_slopes(o.x, p), ensure_slopes(o.second, p), ensure_slopes(o.third, p);
+      return by_heads(o, p, attend_back);
+    default: return by_rows(o, p, activate_back);
   }
-  if (o.bias >= 0) bias_back(o, p);
-  clear(p.slopes(o.y).at, p.rows * o.y.stride);
+}
+
+void add_gradients(const Operation &o, const Pass &p) {
+  if (o.kind == EMBEDDING || o.kind == POSITIONS) embedding_gradient(o, p);
+  if (o.kind == NORM) gain_gradient(o, p);
+  if (o.kind == LINEAR) linear_gradient(o, p);
+  if (o.bias >= 0) bias_gradient(o, p);
+}
+
+// Tied weights get all terms of one group before those of the next. Their operations keep their slopes for that.
+void backward(const Network &network, const Pass &p) {
+  for (i64 place = network.depth - 1; place >= 0; place--) {
+    const Operation &o = network.operations[place];
+    ensure_slopes(o.y, p);
+    if (!o.is_tied) add_gradients(o, p);
+    pass_slopes_back(o, p);
+  }
+  PIECES(group, (Range{0, p.rows}), p.group)
+    for (i64 place = network.depth - 1; place >= 0; place--)
+      if (network.operations[place].is_tied) add_gradients(network.operations[place], p.part(group));
 }
 
 bool in_range(const Network &network, const i64 *tokens, const i64 *targets, i64 size) {
@@ -396,66 +472,42 @@ bool in_range(const Network &network, const i64 *tokens, const i64 *targets, i64
 
 struct Texts {  // as in transformer.py
   const Network *network;
-  i64 count;
+  i64 count, at_once;  // texts, and the most tokens in a pass unless a group has more
   const float *model;
   float *gradient;
   const i64 *tokens, *targets;  // [count, context]
   double loss;
 };
 
-// Several threads compute passes at once. These add to each gradient in their order, as on one thread.
-struct Turns {
-  struct alignas(64) Count { i64 passes; } *done;  // for each operation, the passes that have finished its gradients
-
-  void wait(i64 operation, i64 pass) const {
-    while (__atomic_load_n(&done[operation].passes, __ATOMIC_ACQUIRE) < pass) relax();
-  }
-  void finish(i64 operation, i64 pass) const { __atomic_store_n(&done[operation].passes, pass + 1, __ATOMIC_RELEASE); }
-};
-
-void backward_in_turn(const Network &network, const Pass &p, i64 number, Turns turns, double loss, double &total) {
-  for (i64 place = network.depth - 1; place >= 0; place--) {
-    const Operation &o = network.operations[place];
-    if (o.weight >= 0) turns.wait(o.first_user, number);
-    backward(o, p);
-    if (place == 0) total += loss;  // the first operation always has weights
-    turns.finish(place, number);
-  }
-}
-
 }  // namespace
 
-// Add the gradient of a batch, and its loss. The loss becomes NaN if a token or a target is out of range. The team's
-// memory is 0 before the first call, and no other kernel uses it.
+// Add the gradient of a batch, and its loss. The loss becomes NaN if a token or a target is out of range.
 extern "C" bool manyhands_transformer(Team *team, Texts *texts) {
   const Network &network = *texts->network;
-  const i64 size = texts->count * network.context, most = network.together * network.context;
-  const i64 passes = pieces(size, most), at_once = smaller(passes, team->threads);
-  const i64 weights = network.weights + PANEL, arena = network.arena + PANEL;  // vectors are read as a whole
-  if (!team->reserve(network.depth * PANEL + weights + at_once * arena, 0)) return false;
+  const i64 context = network.context, group = network.group, size = texts->count * context;
+  const i64 groups = pieces(size, group), most = larger(1, texts->at_once / group);
+  const i64 rows = pieces(groups, pieces(groups, most)) * group, capacity = padded(rows);
+  i64 widest = 0, widest_head = 0;
+  for (const Operation *o = network.operations; o < network.operations + network.depth; o++) {
+    widest = larger(widest, o->outputs);
+    if (o->kind == ATTENTION) widest_head = larger(widest_head, o->outputs / o->heads);
+  }
+  const i64 strips = matmul_shared(larger(widest, group));
+  const i64 scratch = (padded(widest_head) + context) * stride_for(context);
+  const i64 floats = (network.arena + 1) * capacity;  // with the loss of each token
+  if (!team->reserve(strips + floats, larger(scratch, matmul_own(group)))) return false;
   if (!in_range(network, texts->tokens, texts->targets, size)) {
     texts->loss = __builtin_nan("");
     return true;
   }
-  const Turns turns{(Turns::Count *)team->memory};
-  float *kept = team->memory + network.depth * PANEL;
-  team->run(network.depth, [&](i64 place, float *) {
-    turns.done[place].passes = 0;
-    if (network.operations[place].kind == LINEAR) keep_weights(network.operations[place], texts->model, kept);
-  });
   const i64 count = counted(network, texts->targets, size);
-  i64 begun = 0;
-  team->run(at_once, [&](i64 job, float *) {
-    float *own = kept + weights + job * arena;
-    for (i64 number; (number = __atomic_fetch_add(&begun, 1, __ATOMIC_RELAXED)) < passes;) {
-      const Range rows = Range{0, size}.piece(number, most);
-      const i64 *tokens = texts->tokens + rows.first;
-      float *scratch = own + network.scratch;
-      const Pass pass{texts->model, texts->gradient, kept, own, scratch, tokens, network.context, rows.size};
-      for (i64 place = 0; place < network.depth; place++) forward(network.operations[place], pass);
-      const double loss = loss_of(network, pass, texts->targets + rows.first, texts->count, count);
-      backward_in_turn(network, pass, number, turns, loss, texts->loss);
-    }
-  });
+  float *arena = team->memory + strips;
+  PIECES(some, (Range{0, size}), rows) {
+    const i64 *tokens = texts->tokens + some.first;
+    const Pass pass{*team, texts->model, texts->gradient, arena, tokens, context, group, capacity, 0, some.size};
+    for (i64 place = 0; place < network.depth; place++) forward(network.operations[place], pass);
+    add_loss(texts->loss, network, pass, texts->targets + some.first, texts->count, count);
+    backward(network, pass);
+  }
   return true;
 }

@@ -1,4 +1,4 @@
-"""Gradients of small transformers, computed by `transformer.cpp`."""
+"""Gradients of transformers, computed by `transformer.cpp`."""
 
 import ctypes
 from collections.abc import Sequence
@@ -11,13 +11,17 @@ from manyhands.plugins.kernels.team import Team, fields
 from manyhands.plugins.kernels.transformer_table import NativeNetwork, describe_transformer
 from manyhands.tasks.task import Task
 
+SHORT_PASS, LONG_PASS = 256, 512
+"""The kernels take the tokens of a micro-batch at once, within these limits. Several threads get twice the upper one.
+Fewer tokens would be slow, and more would only need memory."""
+
 
 class _Texts(ctypes.Structure):
     """``Texts`` in `transformer.cpp`."""
 
     _fields_: ClassVar = [
         ("network", ctypes.POINTER(NativeNetwork)),
-        ("count", ctypes.c_int64),
+        *fields(ctypes.c_int64, "count at_once"),
         *fields(ctypes.c_void_p, "model gradient tokens targets"),
         ("loss", ctypes.c_double),
     ]
@@ -31,8 +35,7 @@ class TransformerGradient:
 
     def __init__(self, module: nn.Module, task: Task, loss: object, team: Team) -> None:
         self._network = describe_transformer(module, task, loss)
-        self._team = Team()  # the kernel needs its memory as it has left it
-        self._team.threads = lambda: team.threads()
+        self._team = team
 
     def add(self, gradient: Tensor, weights: Tensor, parts: Sequence[Sequence[Tensor]]) -> Tensor | None:
         """Add the gradient of a whole batch to ``gradient``, float32 [T], and return its loss, a scalar.
@@ -45,6 +48,7 @@ class TransformerGradient:
         if any(one.dtype != torch.int64 or one.shape != (len(part[0]), context) for part in parts for one in part):
             return None
         tokens, targets = (torch.cat(tensors).contiguous() for tensors in zip(*parts, strict=True))
-        texts = _Texts(ctypes.pointer(self._network), len(tokens))
+        at_once = min(max(parts[0][0].numel(), SHORT_PASS), LONG_PASS * min(self._team.threads(), 2))
+        texts = _Texts(ctypes.pointer(self._network), len(tokens), at_once)
         self._team.run("transformer", texts, model=weights, gradient=gradient, tokens=tokens, targets=targets)
         return torch.tensor(texts.loss, dtype=torch.float32)

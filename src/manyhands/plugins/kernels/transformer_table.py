@@ -2,6 +2,7 @@
 
 import ctypes
 from bisect import bisect
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate
@@ -21,9 +22,10 @@ from manyhands.tasks.tokens import IGNORED
 from manyhands.utils.system.tensors import trainable
 
 EMBEDDING, POSITIONS, SUM, NORM, LINEAR, ATTENTION, RELU, GELU, TANH_GELU = range(9)
-TOKENS = 128
-"""that the kernels compute at once, if texts are shorter; more would not stay in the processor's caches"""
+GROUP = 128
+"""the most tokens in a group of several texts. Gradients are added up by groups, so their bits depend on it"""
 
+_ACTIVATIONS = RELU, GELU, TANH_GELU
 _VIEWS = {
     *("view", "reshape", "flatten", "unflatten", "contiguous", "squeeze", "unsqueeze", "expand"),
     *("transpose", "permute", "chunk", "split", "unbind", "__getitem__"),
@@ -35,7 +37,7 @@ _QUESTIONS = {"size", "dim", "numel", "__len__", "__get__"}
 class Operand(ctypes.Structure):
     """``Operand`` in `transformer.cpp`."""
 
-    _fields_: ClassVar = [(name, ctypes.c_int64) for name in ("values", "slopes", "stride")]
+    _fields_: ClassVar = fields(ctypes.c_int64, "values slopes stride column has_slopes")
 
 
 class Operation(ctypes.Structure):
@@ -44,7 +46,7 @@ class Operation(ctypes.Structure):
     _fields_: ClassVar = [
         ("kind", ctypes.c_int64),
         *((name, Operand) for name in ("x", "second", "third", "y")),
-        *fields(ctypes.c_int64, "inputs outputs heads weight bias kept first_user"),
+        *fields(ctypes.c_int64, "inputs outputs heads weight bias kept is_tied"),
         ("number", ctypes.c_double),
     ]
 
@@ -54,7 +56,7 @@ class NativeNetwork(ctypes.Structure):
 
     _fields_: ClassVar = [
         ("operations", ctypes.POINTER(Operation)),
-        *fields(ctypes.c_int64, "depth context together weights arena scratch ignored by_text"),
+        *fields(ctypes.c_int64, "depth context group arena ignored by_text"),
         ("smoothing", ctypes.c_double),
     ]
 
@@ -94,12 +96,11 @@ def describe_transformer(module: nn.Module, task: Task, loss: object) -> NativeN
         raise Unsupported("there are kernels only for texts of int64 with a target for each token")
     functions = _functions(module, tokens)
     context = tokens.shape[1]
-    together = max(1, TOKENS // context)
-    operations, weights, arena, scratch = _lay_out(functions, context, together * context)
-    _note_first_users(operations, module)
+    group = max(1, GROUP // context) * context
+    operations, arena = _lay_out(functions, context, _tied(functions, module))
     table = (Operation * len(operations))(*operations)
     ignored, smoothing = (-100, loss.label_smoothing) if isinstance(loss, CrossEntropy) else (IGNORED, 0.0)
-    return NativeNetwork(table, len(table), context, together, weights, arena, scratch, ignored, by_text, smoothing)
+    return NativeNetwork(table, len(table), context, group, arena, ignored, by_text, smoothing)
 
 
 def _functions(module: nn.Module, tokens: Tensor) -> list[Function]:
@@ -277,59 +278,62 @@ def _are_same(one: Tensor, other: Tensor) -> bool:
     return all(size == 1 or a == b for size, a, b in zip(one.shape, one.stride(), other.stride(), strict=True))
 
 
-def _lay_out(functions: list[Function], context: int, rows: int) -> tuple[list[Operation], int, int, int]:
-    """The operations for so many tokens at once, and the fields ``weights``, ``arena`` and ``scratch`` of the network.
+def _lay_out(functions: list[Function], context: int, tied: set[int]) -> tuple[list[Operation], int]:
+    """The operations, and the floats that each token needs in the arena.
 
-    Results have their slopes in the same memory if they are as wide, and are not needed at the same time.
+    Results have their slopes in the same memory if they are as wide, and are not needed at the same time. The ``tied``
+    functions need theirs until the end.
     """
-    last_use = {one.function: place for place, function in enumerate(functions) for one in function.given}
-    end, weights, operations = 0, 0, list[Operation]()
+    uses = Counter(one.function for function in functions for one in function.given)
+    uses_left, end, operations = uses.copy(), 0, list[Operation]()
     unused: dict[int, list[int]] = {}
 
     def reserve(numbers: int) -> int:
         nonlocal end
-        start, end = end, end + _padded(numbers)
+        start, end = end, end + numbers
         return start
 
     for place, function in enumerate(functions):
         stride = _stride(function.outputs)
-        slopes = unused[stride].pop() if unused.get(stride) else reserve(rows * stride)
-        operation = Operation(kind=function.kind, y=Operand(reserve(rows * stride), slopes, stride))
-        for name, one in zip(("x", "second", "third"), function.given, strict=False):
-            whole = operations[one.function].y
-            setattr(operation, name, Operand(whole.values + one.first, whole.slopes + one.first, whole.stride))
+        slopes = unused[stride].pop() if unused.get(stride) and place not in tied else reserve(stride)
+        is_used = place in uses or place == len(functions) - 1
+        y = Operand(reserve(stride), slopes, stride, has_slopes=is_used)
+        operation = Operation(kind=function.kind, y=y, is_tied=place in tied)
+        if function.kind in _ACTIVATIONS and uses[function.given[0].function] == 1:
+            operation.kept = operations[function.given[0].function].y.values  # no backward pass needs these
+        else:
+            operation.kept = reserve(_kept(function, context))
         for name in ("inputs", "outputs", "heads", "weight", "bias", "number"):
             setattr(operation, name, getattr(function, name))
-        if function.kind == LINEAR:  # all threads read these
-            operation.kept, weights = weights, weights + _kept(function, context, rows)
-        else:
-            operation.kept = reserve(_kept(function, context, rows))
+        for name, one in reversed(list(zip(("x", "second", "third"), function.given, strict=False))):
+            whole = operations[one.function].y
+            uses_left[one.function] -= 1
+            has_slopes = uses_left[one.function] > 0
+            setattr(operation, name, Operand(whole.values, whole.slopes, whole.stride, one.first, has_slopes))
+            if not has_slopes and one.function not in tied:
+                unused.setdefault(whole.stride, []).append(whole.slopes)
         operations.append(operation)
-        for done in sorted({one.function for one in function.given if last_use[one.function] == place}):
-            unused.setdefault(operations[done].y.stride, []).append(operations[done].y.slopes)
-    widest = max(function.outputs for function in functions)
-    scratch = reserve(max(2 * rows, (widest + context) * _stride(context)))
-    return operations, weights, end, scratch
+    return operations, end
 
 
-def _note_first_users(operations: list[Operation], module: nn.Module) -> None:
-    """Tell each operation with weights which is the first that has one of its parameters."""
+def _tied(functions: list[Function], module: nn.Module) -> set[int]:
+    """The places of the functions that have a parameter in common with another."""
     ends = list(accumulate(parameter.numel() for parameter in trainable(module)))
-    first_users: dict[int, int] = {}
-    for place, operation in enumerate(operations):
-        parameters = [bisect(ends, start) for start in (operation.weight, operation.bias) if start >= 0]
-        operation.first_user = min((first_users.setdefault(number, place) for number in parameters), default=place)
+    users: dict[int, list[int]] = {}
+    for place, function in enumerate(functions):
+        for start in (function.weight, function.bias):
+            if start >= 0:
+                users.setdefault(bisect(ends, start), []).append(place)
+    return {place for places in users.values() if len(places) > 1 for place in places}
 
 
-def _kept(function: Function, context: int, rows: int) -> int:
-    """How many numbers a function keeps for the backward pass, apart from its inputs."""
-    if function.kind == LINEAR:
-        return function.outputs * _stride(function.inputs) + function.inputs * _stride(function.outputs)
+def _kept(function: Function, context: int) -> int:
+    """How many numbers a function keeps of each token for the backward pass, apart from its inputs."""
     if function.kind == ATTENTION:
-        return rows * function.heads * _stride(context)
+        return function.heads * _stride(context)
     if function.kind == NORM:
-        return 2 * _padded(rows)
-    return rows * _stride(function.outputs) if function.kind in (RELU, GELU, TANH_GELU) else 0
+        return 2
+    return _stride(function.outputs) if function.kind in _ACTIVATIONS else 0
 
 
 def _padded(count: int) -> int:

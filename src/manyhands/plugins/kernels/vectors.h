@@ -8,7 +8,7 @@
 typedef int64_t i64;
 
 // LANES: floats in a vector. SUMS: vectors that can stay in registers, such as those of TALL outputs and WIDE vectors.
-// zip: the numbers of a and b in turns, as two vectors. bits: one for each lane of a comparison, the first lowest.
+// bits: one for each lane of a comparison, the first lowest.
 #if defined(__AVX512F__)
 #include <immintrin.h>
 enum { LANES = 16, TALL = 12, WIDE = 2, SUMS = 24 };
@@ -18,11 +18,6 @@ static inline V all(float a) { return (V)_mm512_set1_ps(a); }
 static inline V fma(V a, V b, V c) { return (V)_mm512_fmadd_ps((__m512)a, (__m512)b, (__m512)c); }
 static inline V sqrt(V a) { return (V)_mm512_sqrt_ps((__m512)a); }
 static inline int bits(M m) { return _mm512_test_epi32_mask((__m512i)m, (__m512i)m); }
-static inline void zip(V *to, V a, V b) {
-  const M first = {0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23};
-  to[0] = (V)_mm512_permutex2var_ps((__m512)a, (__m512i)first, (__m512)b);
-  to[1] = (V)_mm512_permutex2var_ps((__m512)a, (__m512i)(first + 8), (__m512)b);
-}
 #elif defined(__AVX2__) && defined(__FMA__)
 #include <immintrin.h>
 enum { LANES = 8, TALL = 6, WIDE = 2, SUMS = 12 };
@@ -32,11 +27,6 @@ static inline V all(float a) { return (V)_mm256_set1_ps(a); }
 static inline V fma(V a, V b, V c) { return (V)_mm256_fmadd_ps((__m256)a, (__m256)b, (__m256)c); }
 static inline V sqrt(V a) { return (V)_mm256_sqrt_ps((__m256)a); }
 static inline int bits(M m) { return _mm256_movemask_ps((__m256)m); }
-static inline void zip(V *to, V a, V b) {
-  const __m256 low = _mm256_unpacklo_ps((__m256)a, (__m256)b), high = _mm256_unpackhi_ps((__m256)a, (__m256)b);
-  to[0] = (V)_mm256_permute2f128_ps(low, high, 0x20);
-  to[1] = (V)_mm256_permute2f128_ps(low, high, 0x31);
-}
 #elif defined(__aarch64__)
 #include <arm_neon.h>
 enum { LANES = 4, TALL = 6, WIDE = 4, SUMS = 24 };
@@ -46,10 +36,6 @@ static inline V all(float a) { return (V)vdupq_n_f32(a); }
 static inline V fma(V a, V b, V c) { return (V)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b); }
 static inline V sqrt(V a) { return (V)vsqrtq_f32((float32x4_t)a); }
 static inline int bits(M m) { return vaddvq_s32((int32x4_t)(m & M{1, 2, 4, 8})); }
-static inline void zip(V *to, V a, V b) {
-  to[0] = (V)vzip1q_f32((float32x4_t)a, (float32x4_t)b);
-  to[1] = (V)vzip2q_f32((float32x4_t)a, (float32x4_t)b);
-}
 #else
 #error "these kernels need AVX-512, AVX2 with FMA, or 64-bit ARM"
 #endif
@@ -76,17 +62,14 @@ static inline void save(float *to, V v, i64 count) {
   if (count >= LANES) return save(to, v);
   for (i64 i = 0; i < count; i++) to[i] = v[i];
 }
+// Move a pointer so that the compiler cannot follow it. In an unrolled loop, GCC would keep each address on the stack.
+static INLINE void advance(const float *&pointer, i64 floats) {
+  pointer += floats;
+  __asm__("" : "+r"(pointer));
+}
 static inline i64 smaller(i64 a, i64 b) { return a < b ? a : b; }
 static inline i64 larger(i64 a, i64 b) { return a > b ? a : b; }
 static inline i64 pieces(i64 whole, i64 piece) { return (whole + piece - 1) / piece; }
-
-static INLINE void transpose(V *rows) {  // LANES of them
-  UNROLL for (int width = 1; width < LANES; width *= 2) {
-    V zipped[LANES];
-    UNROLL for (int i = 0; i < LANES / 2; i++) zip(zipped + 2 * i, rows[i], rows[i + LANES / 2]);
-    UNROLL for (int i = 0; i < LANES; i++) rows[i] = zipped[i];
-  }
-}
 
 // Lane i of the result is lane Choice::of(i) of a, or that minus LANES of b.
 template <class Choice, int... I> static INLINE V shuffle(V a, V b) {
@@ -101,6 +84,31 @@ template <int A, int B> struct InTurns { static constexpr int of(int i) { return
 template <int A, int B> struct EveryOther {
   static constexpr int of(int i) { return 2 * i + (i < LANES / 2 ? A : B); }
 };
+
+template <int FIRST> struct InFours {  // in each four lanes: two numbers of a and two of b, in turns
+  static constexpr int of(int i) { return i / 4 * 4 + FIRST + i % 4 / 2 + i % 2 * LANES; }
+};
+template <int FIRST> struct ByFours {  // four numbers of a, then four of b, and so on
+  static constexpr int of(int i) { return FIRST + i / 8 * 4 + i % 4 + i / 4 % 2 * LANES; }
+};
+
+// Of LANES rows. It first transposes squares of four numbers, because it is cheap to move a number among these.
+static INLINE void transpose(V *rows) {
+  UNROLL for (V *four = rows; four < rows + LANES; four += 4)
+    UNROLL for (int round = 0; round < 2; round++) {
+      const V a = four[0], b = four[1], c = four[2], d = four[3];
+      four[0] = shuffle<InFours<0>>(a, c), four[1] = shuffle<InFours<2>>(a, c);
+      four[2] = shuffle<InFours<0>>(b, d), four[3] = shuffle<InFours<2>>(b, d);
+    }
+  UNROLL for (int width = 4; width < LANES; width *= 2) {
+    V next[LANES];
+    UNROLL for (int i = 0; i < LANES / 2; i++) {
+      next[i / 4 * 8 + i % 4] = shuffle<ByFours<0>>(rows[i], rows[i + LANES / 2]);
+      next[i / 4 * 8 + i % 4 + 4] = shuffle<ByFours<LANES / 2>>(rows[i], rows[i + LANES / 2]);
+    }
+    UNROLL for (int i = 0; i < LANES; i++) rows[i] = next[i];
+  }
+}
 
 // Transpose [LANES, N] to [N, LANES], for an odd N. Each perfect shuffle of all numbers moves one bit of their index.
 template <int N> static INLINE void deinterleave(V *v) {
@@ -127,8 +135,8 @@ template <int N> static INLINE void interleave(V *v) {  // the inverse
 }
 
 static inline float total(float *parts) {  // of 16 numbers
-  for (int half = 8; half; half /= 2)
-    for (int i = 0; i < half; i++) parts[i] += parts[i + half];
+  UNROLL for (int half = 8; half; half /= 2)
+    UNROLL for (int i = 0; i < half; i++) parts[i] += parts[i + half];
   return parts[0];
 }
 
@@ -145,7 +153,7 @@ static inline V exp(V x) {  // of numbers up to 0
   const V rounded = fma(x, all(1.44269504f), all(12582912.0f)), twos = rounded - 12582912.0f;
   const V rest = fma(twos, all(2.12194440e-4f), fma(twos, all(-0.693359375f), x));
   V sum = all(1.9875691500e-4f);
-  for (float factor : factors) sum = fma(sum, rest, all(factor));
+  UNROLL for (float factor : factors) sum = fma(sum, rest, all(factor));
   return sum * (V)(((M)rounded - 0x4B400000 + 127) << 23);
 }
 
@@ -155,6 +163,6 @@ static inline V log(V x) {  // of numbers from 1
   const M bits = (M)x - 0x3F3504F3;  // so that the mantissa is from 0.707 to 1.414
   const V twos = __builtin_convertvector(bits >> 23, V), rest = (V)((bits & 0x7FFFFF) + 0x3F3504F3) - 1.0f;
   V sum = all(7.0376836292e-2f);
-  for (float factor : factors) sum = fma(sum, rest, all(factor));
+  UNROLL for (float factor : factors) sum = fma(sum, rest, all(factor));
   return fma(twos, all(0.693147181f), fma(sum * rest, rest, rest)) + (x - x);  // NaN for NaN and infinity
 }

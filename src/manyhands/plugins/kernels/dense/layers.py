@@ -27,12 +27,12 @@ class _Strided(ctypes.Structure):
 
 
 class _Matmul(ctypes.Structure):
-    """``Matmul`` in `matmul.cpp`."""
+    """``Matmul`` in `matmul.h`."""
 
     _fields_: ClassVar = [
         *fields(ctypes.c_int64, "samples rows depth columns"),
         *fields(_Strided, "a b c"),
-        ("adds", ctypes.c_int64),
+        *fields(ctypes.c_int64, "adds chain"),
     ]
 
 

@@ -1,101 +1,145 @@
-// Products of matrices of any size and layout. The order of each sum depends only on the depth.
-#include "strided.h"
+// See matmul.h. The blocks are those of Goto & van de Geijn (2008): all threads copy b into narrow strips, and each
+// multiplies some rows of `a`, which stay in its cache, with one strip after the other.
+#include "matmul.h"
 
 namespace {
 
-struct Matmul {  // as in layers.py: c = (c +) a b for each sample
-  i64 samples, rows, depth, columns;
-  Strided a, b, c;
-  i64 adds;
+enum { HEIGHT = 128, DEPTH = 512 };                  // the most rows of a job, and its depth unless a chain is longer
+enum { WIDEST = SUMS / 6, STRIP = WIDEST * LANES };  // vectors and floats in a row of a strip
+enum { PACKED = 1 << 20 };                           // the most floats of b that are copied at once
+
+i64 strip_floats(i64 depth) { return spread(padded(depth) * STRIP); }
+
+struct Job {  // c = (c +) a b, where b is a strip
+  Matrix a, c;
+  const float *b;
+  i64 rows, depth, columns, chain;
+  bool adds;
 };
 
-enum { BLOCK = 256, DEPTH = 384, STRIP = 64 };         // the most rows, depth and columns that are packed at once
-enum { LEFT = DEPTH | PANEL, RIGHT = STRIP | PANEL };  // the strides of the packed parts of a and b
-enum { N = SUMS / 6, WIDTH = N * LANES };              // vectors and floats in a row of the sums in registers
-
-// The rows of a matrix that is needed next. Fetching a few now and then hides the time of the memory.
-struct Ahead {
-  Matrix rest;
-  i64 rows, columns;
-
-  void fetch_some() {
-    for (i64 floats = 0; floats < 3 * STRIP && rows > 0 && columns; floats += columns) {
-      for (i64 c = 0; c < columns; c += PANEL) __builtin_prefetch(rest.at + c, 0, 2);
-      rows--, rest.at += rest.stride;
-    }
-  }
-};
-
-// c = (c +) a b, for packed matrices, WIDTH columns at a time. Unlike `multiply`, it knows its strides. That saves a
-// fifth of the instructions, which matters if another thread has the same core.
-template <int ROWS>
-OUT_OF_LINE void multiply_rows(const float *a, const float *b, Matrix c, i64 depth, i64 columns, bool adds,
-                               Ahead &ahead) {
-  for (i64 column = 0; column < columns; column += WIDTH, c.at += WIDTH) {
-    ahead.fetch_some();
-    V sums[ROWS][N];
-    UNROLL for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N; n++) {
-      sums[r][n] = V{};
-      if (n * LANES % PANEL == 0) __builtin_prefetch(c[r] + n * LANES);
-    }
-    for (const float *left = a, *right = b + column; left < a + depth; left += PANEL, right += PANEL * RIGHT)
-      UNROLL for (int k = 0; k < PANEL; k++) {
-        V vectors[N];
-        UNROLL for (int n = 0; n < N; n++) vectors[n] = load(right + k * RIGHT + n * LANES);
-        UNROLL for (int r = 0; r < ROWS; r++) {
-          const V factor = all(left[r * LEFT + k]);
-          UNROLL for (int n = 0; n < N; n++) sums[r][n] = fma(factor, vectors[n], sums[r][n]);
-        }
-      }
-    UNROLL for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N; n++)
-      save(c[r] + n * LANES, adds ? load(c[r] + n * LANES) + sums[r][n] : sums[r][n]);
+template <int ROWS, int N> INLINE void add_terms(V (&sums)[ROWS][N], const float *(&a)[ROWS], int k, const float *b) {
+  V vectors[N];
+  UNROLL for (int n = 0; n < N; n++) vectors[n] = load(b + k * STRIP + n * LANES);
+  UNROLL for (int r = 0; r < ROWS; r++) {
+    const V factor = all(a[r][k]);
+    UNROLL for (int n = 0; n < N; n++) sums[r][n] = fma(factor, vectors[n], sums[r][n]);
   }
 }
 
-struct Own {  // the memory of a thread
-  alignas(64) i64 packed;  // the number of the block of `a` that is in `left`
-  alignas(64) float left[BLOCK][LEFT], right[DEPTH][RIGHT], edge[BLOCK][RIGHT];
-};
-
-// c = (c +) a b, for the block of `a` that is packed, and the first strip of the `columns` of b and c
-void multiply_strip(Own &own, Strided b, Strided c, i64 rows, i64 depth, i64 columns, bool adds) {
-  const i64 width = smaller(STRIP, columns), next = smaller(STRIP, columns - width);
-  pack({own.right[0], RIGHT}, b, depth, width);
-  float *following = b.from(0, width).at;
-  Ahead ahead = b.right == 1 ? Ahead{{following, b.down}, depth, next} : Ahead{{following, b.right}, next, depth};
-  const bool is_whole = width % WIDTH == 0;
-  const Matrix sums = is_whole ? Matrix{c.at, c.down} : Matrix{own.edge[0], RIGHT};
-  if (!is_whole && adds) pack(sums, c, rows, width);
-  for (i64 row = 0, size; row < rows; row += size) {
-    const i64 rest = rows - row;
-    size = rest >= 6 && rest != 8 ? 6 : rest >= 4 ? 4 : 1;
-    const auto compute = size == 6 ? multiply_rows<6> : size == 4 ? multiply_rows<4> : multiply_rows<1>;
-    compute(own.left[row], own.right[0], sums.from(row, 0), padded(depth), width, adds, ahead);
+// ROWS rows and N vectors of c, whose sums stay in registers. The loop has few other instructions, which matters if
+// another thread has the same core. It fetches a sixteenth of the next strip, from `ahead` on.
+template <int ROWS, int N> OUT_OF_LINE void tile(const Job &job, i64 row, i64 column, const float *&ahead) {
+  const Matrix c = job.c.from(row, column);
+  const float *a[ROWS], *b = job.b + column, *fetched = ahead;
+  UNROLL for (int r = 0; r < ROWS; r++) {
+    a[r] = job.a[row + r];
+    UNROLL for (int n = 0; n < N * LANES; n += PANEL) __builtin_prefetch(c[r] + n);
   }
-  if (!is_whole) unpack(c, sums, rows, width);
+  for (i64 done = 0; done < job.depth; done += job.chain) {
+    V sums[ROWS][N];
+    UNROLL for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N; n++) sums[r][n] = V{};
+    i64 left = smaller(job.chain, job.depth - done);
+    for (; left >= PANEL; left -= PANEL, b += PANEL * STRIP) {
+      UNROLL for (int n = 0; n < N * LANES; n += PANEL) __builtin_prefetch(fetched, 0, 2), fetched += PANEL;
+      UNROLL for (int k = 0; k < PANEL; k++) add_terms(sums, a, k, b);
+      UNROLL for (int r = 0; r < ROWS; r++) advance(a[r], PANEL);
+    }
+    for (; left; left--, b += STRIP) {
+      add_terms(sums, a, 0, b);
+      UNROLL for (int r = 0; r < ROWS; r++) advance(a[r], 1);
+    }
+    const i64 count = N > 1 ? (i64)LANES : job.columns - column;
+    if (job.adds || done)
+      UNROLL for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N; n++)
+        sums[r][n] += load(c[r] + n * LANES, count);
+    UNROLL for (int r = 0; r < ROWS; r++) UNROLL for (int n = 0; n < N; n++) save(c[r] + n * LANES, sums[r][n], count);
+  }
+  ahead = fetched;
+}
+
+template <int N> void multiply_columns(const Job &job, i64 column) {
+  const float *ahead = job.b + strip_floats(job.depth);
+  for (i64 row = 0, left; (left = job.rows - row);) {
+    if (left >= 6 && left != 8) tile<6, N>(job, row, column, ahead), row += 6;
+    else if (left >= 4) tile<4, N>(job, row, column, ahead), row += 4;
+    else tile<1, N>(job, row++, column, ahead);
+  }
+}
+
+// Copy b into strips [samples, strips, depth, STRIP] at the start of the team's memory. Jobs read neighbouring numbers.
+void pack_strips(const Team &team, const Matmul &m) {
+  const i64 strips = pieces(m.columns, STRIP), size = strip_floats(m.depth);
+  const bool by_rows = m.b.right == 1;
+  const i64 jobs = by_rows ? pieces(m.depth, PANEL) : strips;
+  team.run(m.samples * jobs, [&](i64 job, float *) {
+    const Strided b = m.b.of(job / jobs, 0);
+    float *to = team.memory + job / jobs * strips * size;
+    if (!by_rows) {
+      const Range columns = Range{0, m.columns}.piece(job % jobs, STRIP);
+      return pack({to + job % jobs * size, STRIP}, b.from(0, columns.first), m.depth, columns.size);
+    }
+    const Range rows = Range{0, m.depth}.piece(job % jobs, PANEL);
+    for (i64 r = rows.first, columns = m.columns; r < rows.end(); r++) {
+      const float *from = b.from(r, 0).at;
+      float *row = to + r * STRIP;
+      for (i64 c = 0; c < columns; c += STRIP, row += size)
+        UNROLL for (int i = 0; i < STRIP; i += LANES) {
+          if (i % PANEL == 0) __builtin_prefetch(from + 2 * b.down + c + i);
+          save(row + i, load(from + c + i, columns - c - i));
+        }
+    }
+  });
+}
+
+// The memory of a thread begins with the number of the block of `a` that it has copied. The copy follows.
+i64 &copied_block(float *memory) { return *(i64 *)memory; }
+
+// Jobs are small, so that a fast thread can help a slow one. Those of a thread mostly have the same block of `a`.
+void multiply_strips(const Team &team, const Matmul &m, bool copies_a) {
+  const i64 strips = pieces(m.columns, STRIP), blocks = pieces(m.rows, HEIGHT), height = padded(pieces(m.rows, blocks));
+  for (i64 thread = 0; copies_a && thread < team.threads; thread++) copied_block(team.memory_of(thread)) = -1;
+  team.run(m.samples * blocks * strips, [&](i64 number, float *memory) {
+    const i64 block = number / strips, strip = number % strips, sample = block / blocks;
+    const Range rows = Range{0, m.rows}.piece(block % blocks, height);
+    const Range columns = Range{0, m.columns}.piece(strip, STRIP);
+    const Strided a = m.a.of(sample, 0).from(rows.first, 0), c = m.c.of(sample, 0).from(rows.first, columns.first);
+    const float *b = team.memory + (sample * strips + strip) * strip_floats(m.depth);
+    Job job{{a.at, a.down}, {c.at, c.down}, b, rows.size, m.depth, columns.size, m.chain, m.adds != 0};
+    if (copies_a) {
+      job.a = {memory + PANEL, spread(padded(m.depth))};
+      if (copied_block(memory) != block) pack(job.a, a, rows.size, m.depth);
+      copied_block(memory) = block;
+    }
+    if (columns.size == STRIP) multiply_columns<WIDEST>(job, 0);
+    else for (i64 column = 0; column < columns.size; column += LANES) multiply_columns<1>(job, column);
+  });
 }
 
 }  // namespace
 
-// A job multiplies a block of rows with a strip of columns. Jobs are small, so that a fast thread can help a slow one.
-// A thread's jobs mostly have the same block, which it packs once.
-extern "C" bool manyhands_matmul(Team *team, const Matmul *m) {
-  if (!team->reserve(0, sizeof(Own) / sizeof(float))) return false;
-  const i64 strips = pieces(m->columns, STRIP);
-  const i64 wanted = smaller(pieces(4 * team->threads, m->samples * strips), pieces(m->rows, 64));
-  const i64 height = padded(pieces(m->rows, larger(wanted, pieces(m->rows, BLOCK)))), blocks = pieces(m->rows, height);
-  PIECES(deep, (Range{0, m->depth}), padded(pieces(m->depth, pieces(m->depth, DEPTH)))) {
-    for (i64 thread = 0; thread < team->threads; thread++) ((Own *)team->memory)[thread].packed = -1;
-    team->run(m->samples * blocks * strips, [&](i64 job, float *memory) {
-      Own &own = *(Own *)memory;
-      const i64 block = job / strips, sample = block / blocks, column = job % strips * STRIP;
-      const Range rows = Range{0, m->rows}.piece(block % blocks, height);
-      if (own.packed != block)
-        pack({own.left[0], LEFT}, m->a.of(sample, 0).from(rows.first, deep.first), rows.size, deep.size);
-      own.packed = block;
-      const Strided b = m->b.of(sample, 0).from(deep.first, column), c = m->c.of(sample, 0).from(rows.first, column);
-      multiply_strip(own, b, c, rows.size, deep.size, m->columns - column, m->adds || deep.first > 0);
-    });
-  }
+i64 matmul_shared(i64 chain) { return larger(PACKED, strip_floats(chain)); }
+i64 matmul_own(i64 chain) { return PANEL + HEIGHT * spread(padded(larger(DEPTH, chain))); }
+
+void matmul(const Team &team, const Matmul &m) {
+  const i64 chains = pieces(m.depth, m.chain), most_chains = larger(1, DEPTH / m.chain);
+  const i64 depth = m.chain * pieces(chains, pieces(chains, most_chains));
+  const i64 strips = larger(1, PACKED / strip_floats(depth));
+  PIECES(samples, (Range{0, m.samples}), larger(1, strips / pieces(m.columns, STRIP)))
+    PIECES(columns, (Range{0, m.columns}), strips * STRIP)
+      PIECES(deep, (Range{0, m.depth}), depth) {
+        const Strided a = m.a.of(samples.first, 0).from(0, deep.first);
+        const Strided b = m.b.of(samples.first, 0).from(deep.first, columns.first);
+        const Strided c = m.c.of(samples.first, 0).from(0, columns.first);
+        const Matmul part{samples.size, m.rows, deep.size, columns.size, a, b, c, m.adds || deep.first, m.chain};
+        pack_strips(team, part);
+        multiply_strips(team, part, a.right != 1 || deep.size < m.depth);
+      }
+}
+
+// It chooses the chains itself.
+extern "C" bool manyhands_matmul(Team *team, Matmul *m) {
+  m->chain = padded(pieces(m->depth, pieces(m->depth, DEPTH)));
+  if (!team->reserve(matmul_shared(m->chain), matmul_own(m->chain))) return false;
+  matmul(*team, *m);
   return true;
 }
