@@ -297,12 +297,12 @@ def _lay_out(functions: list[Function], context: int, tied: set[int]) -> tuple[l
         stride = _stride(function.outputs)
         slopes = unused[stride].pop() if unused.get(stride) and place not in tied else reserve(stride)
         is_used = place in uses or place == len(functions) - 1
-        y = Operand(reserve(stride), slopes, stride, has_slopes=is_used)
-        operation = Operation(kind=function.kind, y=y, is_tied=place in tied)
-        if function.kind in _ACTIVATIONS and uses[function.given[0].function] == 1:
-            operation.kept = operations[function.given[0].function].y.values  # no backward pass needs these
-        else:
-            operation.kept = reserve(_kept(function, context))
+        # No backward pass needs the inputs of a sum or an activation function, so these may overwrite them.
+        spare = [operations[one.function].y.values for one in function.given if uses[one.function] == 1]
+        values = spare[0] if spare and function.kind == SUM else reserve(stride)
+        kept = spare[0] if spare and function.kind in _ACTIVATIONS else reserve(_kept(function, context))
+        y = Operand(values, slopes, stride, has_slopes=is_used)
+        operation = Operation(kind=function.kind, y=y, kept=kept, is_tied=place in tied)
         for name in ("inputs", "outputs", "heads", "weight", "bias", "number"):
             setattr(operation, name, getattr(function, name))
         for name, one in reversed(list(zip(("x", "second", "third"), function.given, strict=False))):
