@@ -338,6 +338,15 @@ def out_of_order(folder):
     return {"early": early, "late": said(accelerator.backward, model(torch.ones(1)).sum())}
 
 
+def without_the_cpu_option(folder):
+    """The libraries then take each process for the only one."""
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+    messages = {"cpu": said(Accelerator)}
+    messages["use_cpu"] = said(LIBRARIES["trainer"].fit, RESUMED, folder, use_cpu=False, ddp_backend=None)
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+    return messages
+
+
 def said(call, *arguments, **named):
     with redirect_stderr(io.StringIO()) as printed:
         try:
@@ -410,6 +419,7 @@ def first(folder):
         "swa": said(library.fit, RESUMED, folder / "unused", callbacks=[average_over_time]),
         **out_of_order(folder / "out-of-order"),
         "of ddp": said(LIBRARIES["accelerate"].fit, RESUMED, folder / "unused", resume=folder / "accelerate-ddp"),
+        **without_the_cpu_option(folder / "unused"),
     }
     torch.save(results, folder / f"first-{dist.get_rank()}.pt")
     trainer.fit(RESUMED, folder / "killed", callbacks=[Kill()])

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the
 LIBRARIES = ("trainer", "lightning", "accelerate")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
+    "CUDA_VISIBLE_DEVICES": "",
     "GLOO_SOCKET_IFNAME": loopback_interface(),
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_TELEMETRY": "1",
@@ -168,6 +169,8 @@ def test_the_run_folder_has_losses_and_bytes(library, first, folder):
         ("of ddp", "lacks the workers' own states"),
         ("early", "give accelerator.prepare() the optimizer"),
         ("late", "must come before accelerator.run.finish()"),
+        ("cpu", "on CPUs, give Accelerator `cpu=True`"),
+        ("use_cpu", "on CPUs, give TrainingArguments `use_cpu=True`"),
     ],
 )
 def test_what_cannot_work_is_named(name, words, first):

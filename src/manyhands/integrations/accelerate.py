@@ -9,7 +9,7 @@ import accelerate
 import torch
 from torch import Tensor, nn
 
-from manyhands.integrations.library_run import LibraryRun, RunOptions, read_strategy, refuse
+from manyhands.integrations.library_run import LibraryRun, RunOptions, check_processes, read_strategy, refuse
 from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.run import DistributedRun
 from manyhands.strategies import Strategy
@@ -58,6 +58,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         super().__init__(*arguments, **named)
         kind = self.distributed_type.value
         refuse({kind: not kind.startswith(WITHOUT_SHARDING), "`parallelism_config`": self.parallelism_config})
+        check_processes("Accelerate", self.num_processes, cpu_option="give Accelerator `cpu=True`")
 
     @property
     def run(self) -> DistributedRun:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
@@ -15,6 +16,7 @@ from manyhands.own_loop.job import in_script, watch_exit
 from manyhands.own_loop.run import distribute, hooks_of
 from manyhands.strategies import Strategy
 from manyhands.utils.errors import UserError
+from manyhands.utils.system import launcher
 
 RUN_FOLDER = "manyhands-run"
 """in the library's own folder, unless the user chooses one"""
@@ -47,6 +49,21 @@ def refuse(features: Mapping[str, object]) -> None:
     for name, is_on in features.items():
         if is_on:
             raise UserError(f"manyhands cannot train with {name}: switch it off, or use the library without manyhands")
+
+
+def check_processes(library: str, known: int, *, cpu_option: str) -> None:
+    """Raise UserError if a library knows of fewer processes than run the script. It would not divide the data."""
+    launcher.adopt_slurm()
+    started = 1
+    if dist.is_initialized():
+        started = dist.get_world_size()
+    elif launcher.is_launched():
+        started = launcher.number("WORLD_SIZE", range(1, 2**31))
+    if known < started:
+        raise UserError(
+            f"{library} does not know that {started} processes run this script, so all would train on the same "
+            f"batches: start the script with torchrun, and on CPUs, {cpu_option}"
+        )
 
 
 class LibraryRun:

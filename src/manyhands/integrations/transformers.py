@@ -9,7 +9,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import Tensor, nn
 from transformers.trainer_utils import get_last_checkpoint
 
-from manyhands.integrations.library_run import LibraryRun, RunOptions, read_strategy, refuse
+from manyhands.integrations.library_run import LibraryRun, RunOptions, check_processes, read_strategy, refuse
 from manyhands.own_loop.checks import keeps_replicas_equal
 from manyhands.strategies import Strategy
 
@@ -63,6 +63,7 @@ class TrainerMixin:
                 "DataParallel, which Trainer uses for several GPUs without torchrun": self.args.n_gpu > 1,
             }
         )
+        check_processes("Trainer", self.accelerator.num_processes, cpu_option="give TrainingArguments `use_cpu=True`")
         self._base.add_callback(self._training)
         self.callback_handler.callbacks.insert(0, _Finish(self._training))
 
