@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 
-from manyhands.advice.evidence import CANDIDATES, PUBLISHED, ExtraSteps, extra_steps, is_worth, verdict
+from manyhands.advice.evidence import CANDIDATES, PUBLISHED, ExtraSteps, candidates, extra_steps, is_worth, verdict
 from manyhands.strategies import parse_strategy
 
 JOB = {"workers": 8, "parameters": 2.4e9, "pretrains_language": True}
@@ -35,6 +35,22 @@ def test_the_range_has_the_runs_of_charles_et_al(parameters, extra_loss):
 
 def test_all_candidates_are_covered():
     assert not any(steps_of(text).outside for text in CANDIDATES)
+
+
+@pytest.mark.parametrize(
+    ("changes", "momentum"),
+    [
+        ({}, 0.9),
+        ({"parameters": 70e9, "steps": 100_000}, 0.9),
+        ({"pretrains_language": False}, 0.6),
+        ({"parameters": 100_000}, 0.6),
+        ({"steps": 500}, 0.6),
+        ({"tokens": 1e9}, 0.6),
+    ],
+)
+def test_only_long_pretrainings_get_the_outer_step_of_the_paper(changes, momentum):
+    job = {"steps": None, "parameters": 1e9, "pretrains_language": True, "tokens": None}
+    assert {strategy.outer_momentum for strategy in candidates(**job | changes)} == {momentum}
 
 
 @pytest.mark.parametrize(

@@ -69,6 +69,17 @@ def test_steps_take_as_long_as_a_ring_needs_and_the_line_runs(recorded: Path, tm
     train(tmp_path, 2, advice.recommendation["distribute"])
 
 
+def test_a_short_training_of_trainer_gets_a_mild_outer_step_and_a_warning(recorded: Path, tmp_path: Path) -> None:
+    small = {"seconds": 0.03, "low": 0.03, "high": 0.03, "shapes": [[100_000]], "leads": [0.0]}
+    with_step(recorded, tmp_path, **small)["run"].rename(tmp_path / "manyhands-run")
+    advice = advise(run=tmp_path, hosts=2, network="100Mbit/s", steps=1000, out=tmp_path / "advice")
+    assert advice.sentence.startswith("Try DiLoCo with period 30")
+    text = " ".join(str(advice).split())
+    for words in ("outer_momentum=0.6", "divide its steps by 2.", "compare the held-out loss"):
+        assert words in text
+    assert "--pretraining" not in str(advice.content)
+
+
 def test_gradients_travel_from_the_moment_at_which_the_script_had_them(recorded: Path, tmp_path: Path) -> None:
     advice = advise(**with_step(recorded, tmp_path, leads=[0.0, 0.2, 0.4, 0.6]), hosts=2, strategy="all-reduce")
     assert advice.ways[1]["step_seconds"]["value"] == pytest.approx(0.4 + 400e6 / LINK, rel=0.02)

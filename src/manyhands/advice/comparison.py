@@ -92,11 +92,11 @@ class Comparison:
             saved = numbers.percent(1 - 1 / speedup.value, 0) + " of the time"
             if self.length:
                 saved = numbers.duration(self._saving(choice, first))
-            gain = _as_fast(speedup, first)
+            verb, gain = "Use", _as_fast(speedup, first)
             if choice.extra_steps and choice.extra_steps.outside:  # its time has no extra steps
                 gain = f"up to {numbers.factor(speedup.value)} times as fast as {first.phrase}"
-                saved = f"up to {saved}"
-            return f"Use {choice.phrase}: {self._where}it {does} {gain}. That saves {saved}."
+                verb, saved = "Try", f"up to {saved}"
+            return f"{verb} {choice.phrase}: {self._where}it {does} {gain}. That saves {saved}."
         if first.kind != "alone":
             way = f"{first.phrase} {self._where}".rstrip(", ")
             return f"Use {way}: {self.why_missing}."

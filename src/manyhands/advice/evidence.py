@@ -14,6 +14,11 @@ CANDIDATES = tuple(
     f"diloco:period={period},compression={compression}" for compression in ("bf16", "e3m0") for period in (30, 100, 300)
 )
 """the methods with little communication that are worth timing, the most cautious first"""
+MILD_OUTER_STEP = "outer_lr=1,outer_momentum=0.6"
+"""The paper's outer step suits long pretrainings. Others learn more with this one; see ``docs/evidence/advice.md``."""
+MILD_CANDIDATES = tuple(f"{candidate},{MILD_OUTER_STEP}" for candidate in CANDIDATES)
+LONG_PRETRAINING = 2000
+"""the fewest steps of a worker that get the paper's outer step"""
 LEAST_PERIODS = 10
 """that a training of known length must have"""
 TOO_SHORT = f"The training is too short for DiLoCo, which needs {LEAST_PERIODS} periods of 30 steps."
@@ -74,9 +79,18 @@ class ExtraSteps:
     """why no published run is like the job; then the factors are a guess that can only rank periods"""
 
 
-def candidates(steps: float | None) -> list[Strategy]:
-    """The `CANDIDATES` whose period suits a training of so many steps; all if the length is unknown."""
-    strategies = map(parse_strategy, CANDIDATES)
+def candidates(
+    steps: float | None, *, parameters: float, pretrains_language: bool, tokens: float | None
+) -> list[Strategy]:
+    """The `CANDIDATES`, or their mild variants, whose period suits a training.
+
+    ``steps`` are of each worker, and ``tokens`` of all. Both are None if the length is unknown.
+    """
+    has_few_steps = steps is not None and steps < LONG_PRETRAINING
+    has_few_tokens = tokens is not None and tokens < LEAST_TOKENS * parameters
+    is_large_pretraining = pretrains_language and parameters >= FEWEST_PARAMETERS
+    suits_paper = is_large_pretraining and not (has_few_steps or has_few_tokens)
+    strategies = map(parse_strategy, CANDIDATES if suits_paper else MILD_CANDIDATES)
     return [strategy for strategy in strategies if not steps or LEAST_PERIODS * strategy.cycle(2) <= steps]
 
 
@@ -137,12 +151,12 @@ def _unusual_job(
     workers: int, parameters: float, pretrains_language: bool, optimizer: str, tokens: float | None
 ) -> str:
     """Why no published run is like a job; empty if some are."""
+    if not FEWEST_PARAMETERS <= parameters <= MOST_PARAMETERS:
+        return "their models have 35 million to 10 billion parameters"
     if not pretrains_language:
         return "they all pretrain language models"
     if workers > MOST_WORKERS:
         return f"they have at most {MOST_WORKERS} workers"
-    if not FEWEST_PARAMETERS <= parameters <= MOST_PARAMETERS:
-        return "their models have 35 million to 10 billion parameters"
     if optimizer != "adamw":
         return "they all use AdamW"
     if tokens is not None and tokens < LEAST_TOKENS * parameters:

@@ -15,7 +15,7 @@ import torch
 
 from manyhands.advice.commands import script_lines
 from manyhands.advice.comparison import WHOLE_TRAINING, Alternative, Comparison, Kind
-from manyhands.advice.evidence import TOO_SHORT, candidates, extra_steps
+from manyhands.advice.evidence import FEWEST_PARAMETERS, TOO_SHORT, candidates, extra_steps
 from manyhands.advice.resources import Resources, blank_content
 from manyhands.advice.settings import Setting
 from manyhands.advice.stand_in import StandInModel
@@ -23,6 +23,7 @@ from manyhands.advice.step import GLOO, MeasuredStep
 from manyhands.advice.timing import Range, most_promising
 from manyhands.clusters.simulated.gpus import GPUS, UNCHECKED
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.integrations.library_run import RUN_FOLDER
 from manyhands.learner.inspection.profiling import profile_of
 from manyhands.own_loop.checks import check_period, read_strategy
 from manyhands.report import numbers
@@ -66,7 +67,12 @@ class Script:
 
     @classmethod
     def read(cls, folder: Path) -> "Script":
-        """Raises UserError unless the folder is from `manyhands.distribute`, and has the times of its steps."""
+        """Read the folder of `manyhands.distribute`, or that of a library around it, such as Trainer's ``output_dir``.
+
+        Raises UserError unless it is the run of a script, and has the times of its steps.
+        """
+        if not (folder / "run.json").exists() and (folder / RUN_FOLDER).is_dir():
+            folder /= RUN_FOLDER
         record = read_record(folder / "run.json", "run", RunRecord)
         run, file = record["specification"], folder / "step.json"
         if "script" not in record:
@@ -151,8 +157,14 @@ def advise_script(
             f"the script had {script.ranks_per_worker} ranks in a worker, so it tells only about such hosts: use "
             f"--per-host {script.ranks_per_worker}, or run it without `ranks_per_worker`"
         )
+    pretrains_language = pretrains_language and not script.frozen
     model = _ScriptModel(script, resources, pretrains_language, tokens)
-    strategies = strategies or candidates(steps * script.ranks / resources.size if steps else None)
+    strategies = strategies or candidates(
+        steps * script.ranks / resources.size if steps else None,
+        parameters=script.parameters,
+        pretrains_language=pretrains_language,
+        tokens=tokens,
+    )
     possible, refused = model.with_strategies(strategies, resources.network)
 
     def on(network: NetworkKind) -> list[Alternative]:
@@ -180,13 +192,15 @@ def advise_script(
         details.append(f"Only {numbers.count(script.step['steps'], 'step')} were timed, so this is uncertain.")
     if resources.size > script.ranks:
         details.append(
-            "Each rank keeps its batch, so more ranks take fewer steps. That assumes that the larger total batch "
-            "needs no more samples."
+            "More ranks take fewer steps for the same samples, and may learn less. In a short training, that can "
+            "cancel the whole gain, so compare the held-out loss."
         )
     content = blank_content(script.name, "run", resources.network, model.profile) | comparison.to_json(details)
     content["steps"] = steps
     content["not_predicted"] = [{"strategy": str(strategy), "why": why} for strategy, why in refused.items()]
-    if possible and not (pretrains_language or script.frozen):
+    if possible and not steps:
+        content["notes"].append("Give your training's --steps, so that DiLoCo's period suits its length.")
+    if possible and script.parameters >= FEWEST_PARAMETERS and not (pretrains_language or script.frozen):
         content["notes"].append("If your script pretrains a language model, add --pretraining.")
     content["notes"] += [*model.notes(), *(f"Skipped {strategy}: {why}." for strategy, why in refused.items())]
     return content
@@ -289,7 +303,7 @@ class _ScriptModel:
             strategy,
             workers=resources.hosts,
             parameters=self.script.parameters + self.script.frozen,
-            pretrains_language=self.pretrains_language and not self.script.frozen,
+            pretrains_language=self.pretrains_language,
             optimizer=self.script.optimizer,
             tokens=self.tokens,
         )
@@ -316,6 +330,8 @@ class _ScriptModel:
         waiting = max(0.0, seconds - computing.value)
         ranks_per_worker = self.resources.in_host if kind == "local" else self.script.ranks_per_worker
         lines = script_lines(str(strategy), ranks_per_worker if ranks_per_worker > 1 else None)
+        if (growth := devices / self.script.ranks) > 1:
+            lines["setup"] = [f"keep the batch size and the epochs, or divide its steps by {growth:.3g}"]
         return Alternative(
             kind=kind,
             setting=Setting(strategy, devices, self.script.batch_size or 0),

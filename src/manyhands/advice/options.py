@@ -29,7 +29,7 @@ class AdviceOptions:
     model: str | None = None
     """a well-known model such as llama-3.2-1b, a Hugging Face config.json or name, or the model of a task"""
     run: Path | None = None
-    """the folder of your script, as in manyhands.distribute(…, out=FOLDER)"""
+    """the folder of your script, as in manyhands.distribute(…, out=FOLDER), or Trainer's output_dir"""
     gpu: str | None = None
     """a100, h100, l40s, rtx4090 and the others of manyhands plan; default: a100 for a model, otherwise as measured"""
     hosts: Count | None = None

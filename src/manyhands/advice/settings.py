@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from math import log2
 
-from manyhands.advice.evidence import CANDIDATES
+from manyhands.advice.evidence import CANDIDATES, MILD_CANDIDATES, MILD_OUTER_STEP
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Single, Strategy, StreamingDiLoCo, parse_strategy
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.updates.compression import Uncompressed
@@ -12,8 +12,6 @@ from manyhands.utils.config.json_files import Json
 PERIODS = (4, 16, 64)
 LONG_PERIOD, LONG_TRAINING = 256, 5000
 """one more period, if one worker takes at least so many steps"""
-OUTER_STEP = "outer_lr=1,outer_momentum=0.6"
-"""of DiLoCo. The paper's values need hundreds of outer steps; see ``docs/evidence/results.md``"""
 _NAMES: dict[type[Strategy], str] = {
     AllReduce: "DDP",
     LocalSGD: "local SGD",
@@ -29,7 +27,7 @@ def usual_strategies(steps: int) -> list[Strategy]:
     for period in (*PERIODS, LONG_PERIOD) if steps >= LONG_TRAINING else PERIODS:
         for compression in ("none", "bf16"):
             options = f"period={period},compression={compression}"
-            texts += [f"local-sgd:{options}", f"diloco:{options},{OUTER_STEP}"]
+            texts += [f"local-sgd:{options}", f"diloco:{options},{MILD_OUTER_STEP}"]
     return list(map(parse_strategy, texts))
 
 
@@ -122,5 +120,5 @@ class Setting:
         return "one worker" if self.is_single else f"{self.method} on {self.workers} workers"
 
 
-_USUAL = [*usual_strategies(LONG_TRAINING), *map(parse_strategy, CANDIDATES)]
+_USUAL = [*usual_strategies(LONG_TRAINING), *map(parse_strategy, CANDIDATES + MILD_CANDIDATES)]
 """the strategies whose names leave out their other options"""

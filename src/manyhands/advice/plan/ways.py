@@ -160,7 +160,10 @@ def ways_of(
     advised = with_room(job, plans) or plans[0]
     fitting = [advised, *(plan for plan in plans if plan.fits)]
     steps = tokens / job.tokens_per_step if tokens else None
-    return Ways(job, fitting, on_fewer_gpus(job, advised.seconds), strategies or candidates(steps), tokens)
+    strategies = strategies or candidates(
+        steps, parameters=job.model.parameters, pretrains_language=job.pretrains_language, tokens=tokens
+    )
+    return Ways(job, fitting, on_fewer_gpus(job, advised.seconds), strategies, tokens)
 
 
 def is_long(layout: ParallelLayout) -> bool:
