@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.namespaces]
 
 BLOCKS = blocks(ROOT / "docs" / "how-to" / "two-machines.md")
 (SCRIPT,) = (block.content for block in BLOCKS if block.language == "python")
-FIRST, SECOND, REPORT, STORE, ELASTIC = (block.content for block in BLOCKS if block.language == "shell")
+FIRST, SECOND, REPORT, _, STORE, ELASTIC = (block.content for block in BLOCKS if block.language == "shell")
 
 
 class Machine:
