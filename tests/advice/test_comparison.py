@@ -61,6 +61,11 @@ def test_the_choice_and_its_reason(exchange: float, length: float, extra: ExtraS
     assert words in " ".join(comparison.sentence.split())
 
 
+def test_a_way_that_saves_too_little_does_not_rule_out_a_faster_one() -> None:
+    """The exact way would save 4.8 s, and the local one 5.97 s, which is no clear lead."""
+    assert compared(0.6, 2, UNKNOWN).sentence.startswith("Try local: ")
+
+
 def test_the_chart_and_the_range_have_the_choice_for_each_bandwidth() -> None:
     content = compared(30).to_json()
     chart, span = content["by_bandwidth"], content["recommendation"]["bandwidths"]

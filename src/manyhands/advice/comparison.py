@@ -61,13 +61,14 @@ class Comparison:
         return self._choose(self.alternatives)
 
     def _choose(self, alternatives: Sequence[Alternative]) -> Alternative:
-        """The simplest that no other beats. Fewer devices are simpler."""
-        first = best = alternatives[0]
-        for other in sorted(alternatives[1:], key=lambda alternative: alternative.setting.workers):
+        """The simplest that no other beats, of those that save enough time. Fewer devices are simpler."""
+        first, *others = alternatives
+        if first.kind == "alone" and self.length:
+            others = [other for other in others if self._saving(other, first) >= LEAST_SAVING]
+        best = first
+        for other in sorted(others, key=lambda alternative: alternative.setting.workers):
             if other.beats(best):
                 best = other
-        if first.kind == "alone" and self.length and self._saving(best, first) < LEAST_SAVING:
-            return first
         return best
 
     def _saving(self, alternative: Alternative, first: Alternative) -> float:
