@@ -207,6 +207,37 @@ def test_torchscript_that_only_evaluations_use_rules_out_the_kernels(tmp_path):
     assert kernels_of(tmp_path)["chosen"] == "channels-last"
 
 
+class Padded(nn.Module):
+    """Its frozen encoder gives zeros for padding, which only batches of more than four images have."""
+
+    def __init__(self):
+        super().__init__()
+        layer = nn.TransformerEncoderLayer(16, 2, 16, dropout=0.0, batch_first=True)
+        self.encoder = nn.TransformerEncoder(layer, 1).requires_grad_(False)
+        self.first, self.second = nn.Conv2d(3, 16, 3).requires_grad_(False), nn.Conv2d(16, 16, 3)
+        self.last = nn.Linear(64, 3)
+
+    def forward(self, x):
+        padding = torch.arange(16) >= 16 - torch.arange(len(x))[:, None] // 4 * 3
+        pixels = self.encoder.eval()(self.first(x).flatten(2).mT, src_key_padding_mask=padding)
+        return self.last(self.second(pixels.mT.unflatten(2, (4, 4))).flatten(1))
+
+
+def weighted(net, batch):
+    return F.cross_entropy(net(batch[0]), batch[1], torch.arange(1.0, 4))
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize(("kernels", "tests"), [("winograd", None), ("channels-last", None), ("torch", weighted)])
+def test_an_encoder_skips_padding_as_in_the_plain_loop(kernels, tests, tmp_path):
+    task, specification = replace(TASK, model=Padded, step=weighted, test_step=tests), specify(kernels=kernels)
+    wanted = own_loop(specification, task, Padded, lambda net, rows: weighted(net, (IMAGES[rows], Y[rows])))
+    assert_same(trained(specification, task, tmp_path), wanted)
+    (net := Padded().eval()).load_state_dict(wanted)
+    loss = weighted(net, (IMAGES[48:], Y[48:])).item()
+    assert RunFolder(tmp_path).read_history()[-1]["test_loss"] == pytest.approx(loss, rel=1e-4)
+
+
 class Awkward(nn.Module):
     def __init__(self, middle):
         super().__init__()

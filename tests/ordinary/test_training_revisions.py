@@ -16,6 +16,15 @@ ROWS = TensorDataset(*DATA["train"])
 STEPPED = {"optimizer": sgd, "scheduler": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 1)}
 
 
+def encoder():
+    layers = nn.TransformerEncoder(nn.TransformerEncoderLayer(6, 2, 4, batch_first=True), 1)
+    return nn.Sequential(nn.Unflatten(1, (1, 6)), layers, nn.Flatten(), mlp())
+
+
+def step(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
 def source(way="fedavg", **fields):
     run = lab.prepare(specify(way), Task(**{"model": mlp, **DATA, **fields}))
     return make_fingerprint(run.specification, run.task, run.architecture.meta_module)
@@ -28,6 +37,7 @@ def source(way="fedavg", **fields):
         ("frozen", {"model": lambda: mlp().append(nn.BatchNorm1d(3).eval())}, {"model": lambda: mlp().eval()}),
         ("class weights", {"loss": nn.CrossEntropyLoss(torch.arange(1.0, 4))}, {"loss": nn.CrossEntropyLoss()}),
         ("schedulers", STEPPED, STEPPED | {"way": "all-reduce"}),
+        ("padding", {"model": encoder, "step": step}, {"model": encoder}),
     ],
 )
 def test_a_correction_concerns_only_its_runs(words, concerned, spared):

@@ -336,6 +336,16 @@ def _split_people(specification: Specification, task: "Task", model: "nn.Module"
     return task.encoding.revised or bool(specification.validation and task.encoding.people is not None)
 
 
+def _computed_padding(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """An encoder did not skip padding inside the modes that watch an own step, compute images or redirect a GPU."""
+    from manyhands.tasks.profile import Traits
+    from manyhands.utils.system.optional_modes import can_skip_padding
+
+    traits, has_images = task.traits or Traits(), any(weight.dim() == 4 for weight in model.parameters())
+    had_mode = not traits.direct or task.test_step or traits.devices or has_images
+    return bool(had_mode) and any(map(can_skip_padding, model.modules()))
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -395,6 +405,7 @@ REVISIONS: dict[int, Revision] = {
     CHUNKED: Revision("compresses in chunks, which changes the rounding and the time", _compressed_whole_vectors),
     30: Revision("clips long gradients exactly for differential privacy", _clipped_inexactly),
     31: Revision("keeps each person of a table on one side of the split, and skips subheaders", _split_people),
+    32: Revision("lets nn.TransformerEncoder skip padding as in a plain loop", _computed_padding),
 }
 
 

@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
+
+from manyhands.utils.system.optional_modes import OptionalMode
 
 _OVER_CLASSES = {F.cross_entropy, F.nll_loss}
 _LOSSES = {
@@ -35,7 +36,7 @@ class _Call(NamedTuple):
         return self.function in _SUMS or self.arguments.get("reduction") == "sum"
 
 
-class LossCalls(TorchFunctionMode):
+class LossCalls(OptionalMode):
     """Notes the calls of torch's losses inside a ``with`` block, and other operations that give a scalar."""
 
     def __init__(self) -> None:

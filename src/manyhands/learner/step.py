@@ -28,6 +28,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.utils.config.own_code import in_one_line, is_own_fault
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system.optional_modes import skipping_padding
 from manyhands.utils.system.redirection import redirected
 from manyhands.utils.system.tensors import trainable
 
@@ -70,7 +71,7 @@ class TaskStep:
 
     def __call__(self, model: nn.Module, batch: Any, *, look: bool = True) -> StepOutput:
         """Compute the loss of a batch. Without ``look``, the other fields of the result may be missing."""
-        with self._redirected_to(model.parameters()):
+        with self._redirected_to(model.parameters()), skipping_padding(model):
             return self._compute(model, batch, look)
 
     def _redirected_to(self, tensors: Iterable[Tensor]) -> AbstractContextManager[Any]:
@@ -128,7 +129,12 @@ class TaskStep:
         calls = LossCalls() if look else None
         needs_gradient = {parameter: parameter.requires_grad for parameter in model.parameters()}
         modes = {layer: layer.training for layer in model.modules()}
-        with self._redirected_to(needs_gradient.keys()), calls or nullcontext(), torch.enable_grad():
+        with (
+            self._redirected_to(needs_gradient.keys()),
+            skipping_padding(model),
+            calls or nullcontext(),
+            torch.enable_grad(),
+        ):
             returned = update(model, batch)
         for layer, training in modes.items():  # the next step may be that of another worker
             layer.training = training

@@ -34,7 +34,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.utils.system.redirection import redirected
-from manyhands.utils.system.tensors import evaluation_mode
+from manyhands.utils.system.tensors import evaluation_mode, is_compiled
 
 FETCHED = 2**20
 """the most numbers in the inputs of several batches that are fetched at once: they stay in the processor's cache"""
@@ -185,7 +185,7 @@ class LayerLearner(FastLearner):
     _mode: AbstractContextManager[Any]
 
     def _prepare(self) -> None:
-        if any(map(_is_compiled, self.module.modules())):
+        if any(map(is_compiled, self.module.modules())):
             raise Unsupported("the model is compiled")
         super()._prepare()
 
@@ -272,10 +272,6 @@ class DenseLearner(LayerLearner, TeamLearner):
     def _differentiate(self, loss: Tensor, batch: Batch) -> None:
         with super()._computing():
             super()._differentiate(loss, batch)
-
-
-def _is_compiled(layer: nn.Module) -> bool:
-    return isinstance(layer, torch.jit.ScriptModule) or hasattr(layer, "_orig_mod") or bool(layer._compiled_call_impl)
 
 
 class CompiledLearner(VectorLearner):

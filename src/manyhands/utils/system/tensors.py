@@ -151,6 +151,13 @@ def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, T
         yield tensor, part.view(tensor.shape)
 
 
+def is_compiled(layer: "nn.Module") -> bool:
+    """Whether TorchScript or ``torch.compile`` computes a layer."""
+    import torch
+
+    return isinstance(layer, torch.jit.ScriptModule) or hasattr(layer, "_orig_mod") or bool(layer._compiled_call_impl)
+
+
 def training_mode(module: "nn.Module") -> "nn.Module":
     """The model in training mode. If it is so already, the frozen parts that it has in evaluation mode stay there."""
     kept = [layer for part in left_evaluating(module) for layer in part.modules() if not layer.training]
