@@ -22,3 +22,7 @@ static inline void add_parts(const Team &team, const Convolution &c, Matrix grad
     add_rows(c.dweight + some.first, gradients.from(0, some.first), parts, some.size);
   });
 }
+
+// As multiply and multiply_transposed, for matrices without gaps between their rows
+void multiply_packed(const Product &product, Upcoming &upcoming);
+void multiply_packed_transposed(const Product &product, Upcoming &upcoming);

@@ -245,7 +245,8 @@ class Winograd {
         expect(upcoming, c.x, true, {block.end(), block.size}, inputs);
         expect(upcoming, c.y, false, block, outputs);
         read_x(c, block, inputs, v);
-        for (i64 p = 0; p < points; p++) multiply({block.size, c.inputs, c.outputs, v[p], u[p], m[p], {}}, upcoming);
+        for (i64 p = 0; p < points; p++)
+          multiply_packed({block.size, c.inputs, c.outputs, v[p], u[p], m[p], {}}, upcoming);
         write_y(c, block, outputs, m);
       }
     });
@@ -278,8 +279,9 @@ class Winograd {
         if (c.dweight) read_x(c, block, inputs, v);
         for (i64 p = 0; p < points; p++) {
           const Matrix before = block.first > some.first ? du[p] : Matrix{};
-          if (c.dx) multiply({block.size, c.outputs, c.inputs, dm[p], u[p], dv[p], {}}, upcoming);
-          if (c.dweight) multiply_transposed({c.outputs, block.size, c.inputs, dm[p], v[p], du[p], before}, upcoming);
+          if (c.dx) multiply_packed({block.size, c.outputs, c.inputs, dm[p], u[p], dv[p], {}}, upcoming);
+          if (c.dweight)
+            multiply_packed_transposed({c.outputs, block.size, c.inputs, dm[p], v[p], du[p], before}, upcoming);
         }
         if (c.dx) write_dx(c, block, inputs, dv);
         if (c.dbias) add_biases(gradients[part] + count, block);
@@ -327,7 +329,7 @@ class Winograd {
           else expect(upcoming, c.y, false, block, out);
           read_weights_transposed(weights.from(out.first, in.first * taps), out.size, in.size, u);
           for (i64 p = 0; p < points; p++)
-            multiply({block.size, in.size, out.size, v[p], u[p], m[p], in.first ? m[p] : Matrix{}}, upcoming);
+            multiply_packed({block.size, in.size, out.size, v[p], u[p], m[p], in.first ? m[p] : Matrix{}}, upcoming);
         }
         write_y(c, block, out, m);
       });
@@ -355,9 +357,10 @@ class Winograd {
           if (c.dweight) upcoming.add(gradients.from(out.first, in.first * taps), out.size, in.size * taps);
           if (c.dx) read_weights(weights.from(out.first, in.first * taps), out.size, in.size, u);
           for (i64 p = 0; p < points; p++) {
-            if (c.dx)
-              multiply({block.size, out.size, in.size, dm[p], u[p], dv[p], out.first ? dv[p] : Matrix{}}, upcoming);
-            if (c.dweight) multiply_transposed({out.size, block.size, in.size, dm[p], v[p], du[p], {}}, upcoming);
+            const Matrix before = out.first ? dv[p] : Matrix{};
+            if (c.dx) multiply_packed({block.size, out.size, in.size, dm[p], u[p], dv[p], before}, upcoming);
+            if (c.dweight)
+              multiply_packed_transposed({out.size, block.size, in.size, dm[p], v[p], du[p], {}}, upcoming);
           }
           if (c.dweight) add_weights(gradients.from(out.first, in.first * taps), out.size, in.size, du);
         }
