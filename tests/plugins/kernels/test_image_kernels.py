@@ -36,7 +36,7 @@ def images(draw, channels, least):
 
 def convolution(draw):
     side, stride, least = draw.choice([(3, 1, 1), (3, 1, 3), (3, 2, 7), (5, 1, 7), (1, 1, 1), (1, 2, 1), (1, 3, 1)])
-    inputs, outputs = (draw.choice([16, 16, 32, 48, 80, 144 if side > 1 else 400]) for _ in range(2))
+    inputs, outputs = (draw.choice([16, 16, 32, 64, 48, 80, 144 if side > 1 else 400]) for _ in range(2))
     padding = tuple(draw.randrange(least < side, side) for _ in range(2))
     tensors = images(draw, inputs, least), torch.randn(outputs, inputs, side, side), torch.randn(outputs)
     return partial(F.conv2d, stride=stride, padding=padding), tensors[: draw.choice([2, 3])]
@@ -149,6 +149,8 @@ def test_second_derivatives(kind):
         lambda y: (y.reshape(-1), y.relu_())[0],
         lambda y: (y > 0).view(-1) * y.double().view(-1),
         lambda y: checkpoint(lambda x: F.group_norm(x, 2).relu(), y, use_reentrant=False),
+        lambda y: y[1:, 3:, ::2, :2],
+        lambda y: (y[:, :4, 1:, ::2].mul_(3), y)[1],
         lambda y: (torch.manual_seed(0), F.dropout(y, inplace=True), y)[2],
     ],
 )

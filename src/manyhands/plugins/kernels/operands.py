@@ -9,6 +9,12 @@ from torch import Tensor, nn
 Function = Callable[..., Any]
 
 
+class KernelFunction(torch.autograd.Function):
+    """A layer for calls that are `is_eager`. It skips the Python with which ``apply`` prepares for vmap."""
+
+    apply = vars(torch._C._FunctionBase)["apply"]
+
+
 def is_eager() -> bool:
     """Whether functions compute just what they say: not under autocast, vmap, torch.compile or checkpointing."""
     transformed = torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active()

@@ -1,6 +1,7 @@
 """Small helpers for tensors: which of a model's make up its weights, how vectors are cut, and what GPUs need."""
 
 from contextlib import contextmanager
+from itertools import accumulate, compress, pairwise
 from math import prod
 from typing import TYPE_CHECKING, Any
 
@@ -88,14 +89,17 @@ def without_gradient(gradient: "Tensor", shapes: "Sequence[Sequence[int]]") -> l
     Gradients start as -0.0, and adding 0.0 makes that 0.0. Means of workers keep the sign too, so nothing else has to
     be sent to say that no worker has used a tensor.
     """
-    import torch
-
-    parts = gradient.split_with_sizes([prod(shape) for shape in shapes])
-    starts = torch.cat([part[:1] if len(part) else part.new_ones(1) for part in parts])
-    suspects = ((starts == 0) & starts.signbit()).tolist()
+    bounds = list(pairwise(accumulate(map(prod, shapes), initial=0)))
+    firsts = [start for start, end in bounds if start < end]
+    suspects = set(compress(firsts, _is_negative_zero(gradient[firsts]).tolist()))
     return [
-        suspect and bool(((part == 0) & part.signbit()).all()) for suspect, part in zip(suspects, parts, strict=True)
+        start < end and start in suspects and bool(_is_negative_zero(gradient[start:end]).all())
+        for start, end in bounds
     ]
+
+
+def _is_negative_zero(numbers: "Tensor") -> "Tensor":
+    return (numbers == 0) & numbers.signbit()
 
 
 def depends_on_all(loss: "Tensor", parameters: "Sequence[Tensor]") -> bool:
@@ -148,7 +152,7 @@ def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, T
     """Each of some tensors, with its part of a vector in its own shape: a view."""
     parts = vector.split_with_sizes([tensor.numel() for tensor in like])
     for tensor, part in zip(like, parts, strict=True):
-        yield tensor, part.view(tensor.shape)
+        yield tensor, part if tensor.dim() == 1 else part.view(tensor.shape)
 
 
 def is_compiled(layer: "nn.Module") -> bool:

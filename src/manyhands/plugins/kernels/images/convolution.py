@@ -9,7 +9,7 @@ from torch import Tensor
 
 from manyhands.plugins.kernels.images.layout import channels_last, empty_images
 from manyhands.plugins.kernels.images.updates import clear
-from manyhands.plugins.kernels.operands import differentiable_gradients, takes_sums
+from manyhands.plugins.kernels.operands import KernelFunction, differentiable_gradients, takes_sums
 from manyhands.plugins.kernels.team import PANEL, Team, fields
 
 WINOGRAD = {(3, 1): 1, (3, 2): 3, (5, 1): 3}
@@ -44,7 +44,7 @@ def convolve(
             return None
         tile = 2 if min(rows, columns) <= 2 else 4
     layer = _Arguments(samples, *x.shape[2:], inputs, rows, columns, outputs, side, stride, top, left, tile)
-    y: Tensor = _Convolution.apply(channels_last(x), weight.contiguous(), bias, team, layer)  # type: ignore[no-untyped-call]
+    y: Tensor = _Convolution.apply(channels_last(x), weight.contiguous(), bias, team, layer)
     return y
 
 
@@ -54,11 +54,11 @@ def dense(team: Team, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor 
     if inputs % PANEL or outputs % PANEL or x.shape[1] != inputs:
         return None
     layer = _Arguments(len(x), 1, 1, inputs, 1, 1, outputs, 1, 1)
-    y: Tensor = _Convolution.apply(x.contiguous(), weight.contiguous(), bias, team, layer)  # type: ignore[no-untyped-call]
+    y: Tensor = _Convolution.apply(x.contiguous(), weight.contiguous(), bias, team, layer)
     return y
 
 
-class _Convolution(torch.autograd.Function):
+class _Convolution(KernelFunction):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, team: Team, layer: _Arguments) -> Tensor:
         ctx.team, ctx.layer, ctx.kernel = team, layer, "winograd" if layer.tile else "direct"

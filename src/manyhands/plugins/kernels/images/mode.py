@@ -59,6 +59,8 @@ class ImageKernels(ChannelsLast):
         if result is not None:
             return result
         self._fill_all()
+        if function is Tensor.__getitem__ and _slices_output(*arguments):
+            return _slice(*arguments)
         return super().__torch_function__(function, types, arguments, options)
 
     # ---- layers, with PyTorch's arguments; each returns None to leave the call to PyTorch
@@ -167,6 +169,18 @@ _LAYERS: dict[Function, Callable[..., Tensor | None]] = {
     F.batch_norm: ImageKernels._batch_norm,
     F.group_norm: ImageKernels._group_norm,
 }
+
+
+def _slices_output(x: Tensor, index: Any) -> bool:
+    """Whether an index has only slices, of images whose gradient a kernel will get."""
+    are_slices = type(index) is tuple and len(index) == 4 and all(type(part) is slice for part in index)
+    return are_slices and hasattr(x.grad_fn, "team") and x.dim() == 4
+
+
+def _slice(images: Tensor, index: tuple[slice, ...]) -> Tensor:
+    """The view ``images[index]``, whose gradient is stored pixel by pixel, as the kernels need it."""
+    samples, channels, rows, columns = index
+    return images.permute(0, 2, 3, 1)[samples, rows, columns, channels].permute(0, 3, 1, 2)
 
 
 def _are_wide_images(x: Tensor) -> bool:

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.plugins.kernels.images.layout import channels_last, empty_images
-from manyhands.plugins.kernels.operands import differentiable_gradients
+from manyhands.plugins.kernels.operands import KernelFunction, differentiable_gradients
 from manyhands.plugins.kernels.team import PANEL, Team, fields
 
 
@@ -69,7 +69,7 @@ class Norm:
 
     def output(self, replaced: Tensor | None = None) -> Tensor:
         """A tensor with its place in the backward pass, but no values. It can be one that is ``replaced`` in place."""
-        y: Tensor = _Norm.apply(replaced, self.x, self.gain, self.bias, self.other, self)  # type: ignore[no-untyped-call]
+        y: Tensor = _Norm.apply(replaced, self.x, self.gain, self.bias, self.other, self)
         return y
 
     def fill(self, y: Tensor, *, relu: bool = False) -> Tensor:
@@ -82,7 +82,7 @@ class Norm:
         return y
 
 
-class _Norm(torch.autograd.Function):
+class _Norm(KernelFunction):
     @staticmethod
     def forward(
         ctx: Any, y: Tensor | None, x: Tensor, gain: Tensor, bias: Tensor, other: Tensor | None, norm: Norm

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from manyhands.plugins.kernels.images.layout import channels_last, empty_images
+from manyhands.plugins.kernels.operands import KernelFunction
 from manyhands.plugins.kernels.team import Team, fields
 
 
@@ -26,11 +27,11 @@ def max_pool(team: Team, x: Tensor, side: int, stride: int, padding: int) -> Ten
     if min(rows, columns, side) < 1 or 2 * padding > side:
         return None
     layer = _Arguments(samples, height, width, channels, rows, columns, side, stride, padding)
-    y: Tensor = _Pooling.apply(channels_last(x), team, layer)  # type: ignore[no-untyped-call]
+    y: Tensor = _Pooling.apply(channels_last(x), team, layer)
     return y
 
 
-class _Pooling(torch.autograd.Function):
+class _Pooling(KernelFunction):
     @staticmethod
     def forward(ctx: Any, x: Tensor, team: Team, layer: _Arguments) -> Tensor:
         y = empty_images(layer.samples, layer.channels, layer.rows, layer.columns)

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from manyhands.plugins.kernels.images.layout import channels_last
+from manyhands.plugins.kernels.operands import KernelFunction
 from manyhands.plugins.kernels.team import Team, fields
 
 LEAST = 2**16
@@ -23,7 +24,7 @@ def relu(team: Team, x: Tensor) -> Tensor | None:
     """Compute ``F.relu`` for float32 images [b, c, h, w]; None if they are few or have another layout."""
     if x.numel() < LEAST or not x.is_contiguous(memory_format=torch.channels_last):
         return None
-    y: Tensor = _ReLU.apply(x, team)  # type: ignore[no-untyped-call]
+    y: Tensor = _ReLU.apply(x, team)
     return y
 
 
@@ -33,7 +34,7 @@ def _gate(team: Team, signs: Tensor, values: Tensor) -> Tensor:
     return result
 
 
-class _ReLU(torch.autograd.Function):
+class _ReLU(KernelFunction):
     @staticmethod
     def forward(ctx: Any, x: Tensor, team: Team) -> Tensor:
         ctx.team, y = team, _gate(team, x, x)
