@@ -207,6 +207,33 @@ def test_torchscript_that_only_evaluations_use_rules_out_the_kernels(tmp_path):
     assert kernels_of(tmp_path)["chosen"] == "channels-last"
 
 
+class Watching(Net):
+    """It changes the gradient of a norm's output so little that the gate would not notice."""
+
+    def __init__(self, watch):
+        super().__init__()
+        self.watch = watch
+
+    def forward(self, x):
+        x = self.first(x)
+        y = self.norm2(self.second(x))
+        logits = self.last(self.depthwise((y + x).tanh() * y).flatten(1))
+        return logits + self.watch(y, logits) if self.training else logits
+
+
+WATCHES = {
+    "hook": lambda y, logits: y.register_hook(lambda gradient: 1.02 * gradient) and 0,
+    "grad": lambda y, logits: torch.autograd.grad(logits.sum(), y, retain_graph=True)[0].flatten(1)[:, :3] / 20,
+}
+
+
+@pytest.mark.parametrize("watch", WATCHES)
+def test_a_model_sees_the_whole_gradient_of_a_norm(watch, tmp_path):
+    task = replace(TASK, model=partial(Watching, WATCHES[watch]))
+    assert_same(trained(specify(), task, tmp_path), own_loop(specify(), task, task.model, step))
+    assert "between a norm and the sum" in kernels_of(tmp_path)["why"]
+
+
 class Padded(nn.Module):
     """Its frozen encoder gives zeros for padding, which only batches of more than four images have."""
 

@@ -12,6 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from manyhands.learner.fallback import Unsupported
 from manyhands.plugins.kernels.images.convolution import convolve, dense
 from manyhands.plugins.kernels.images.layout import ChannelsLast, channels_last
 from manyhands.plugins.kernels.images.norm import Norm
@@ -19,11 +20,15 @@ from manyhands.plugins.kernels.images.pooling import max_pool
 from manyhands.plugins.kernels.images.relu import relu
 from manyhands.plugins.kernels.operands import Function, is_eager, is_plain
 from manyhands.plugins.kernels.team import PANEL, Team
+from manyhands.tasks.batches import tensors_in
+from manyhands.utils.errors import RunError
 
 _READS_NO_VALUES = {Tensor.dim, Tensor.size, Tensor.shape.__get__, Tensor.ndim.__get__}  # type: ignore[attr-defined]
 _IN_PLACE = {torch.relu_, Tensor.relu_, Tensor.add_, Tensor.__iadd__}
 _RELUS = {F.relu, torch.relu, torch.relu_, Tensor.relu, Tensor.relu_}
 _SUMS = {torch.add, Tensor.add, Tensor.add_, Tensor.__add__, Tensor.__iadd__}
+_WATCHES_GRADIENTS: dict[Function, int] = {Tensor.register_hook: 0, Tensor.retain_grad: 0, torch.autograd.grad: 1}
+"""with the position of the tensors whose gradients they get"""
 
 
 class ImageKernels(ChannelsLast):
@@ -59,6 +64,8 @@ class ImageKernels(ChannelsLast):
         if result is not None:
             return result
         self._fill_all()
+        if function in _WATCHES_GRADIENTS:
+            _check_watched(arguments[_WATCHES_GRADIENTS[function]])
         if function is Tensor.__getitem__ and _slices_output(*arguments):
             return _slice(*arguments)
         return super().__torch_function__(function, types, arguments, options)
@@ -130,7 +137,9 @@ class ImageKernels(ChannelsLast):
             return relu(self.team, y) if _are_wide_images(y) and not in_place else None
         if in_place:
             del self._unfilled[id(y)]
-        return norm.fill(y if in_place else norm.output(), relu=True)
+            return norm.fill(y, relu=True)
+        _bypass(y)
+        return norm.fill(norm.output(), relu=True)
 
     def _sum(self, y: Tensor, other: Any, in_place: bool) -> Tensor | None:
         if not (in_place or self._norm_of(y)):
@@ -139,6 +148,8 @@ class ImageKernels(ChannelsLast):
         if not (norm and norm.other is None and is_plain(other) and other.shape == y.shape) or other is y:
             return None
         self._fill(other)
+        if not in_place:
+            _bypass(y)
         return self._defer(replace(norm, other=channels_last(other)), y if in_place else None)
 
     def _defer(self, norm: Norm, replaced: Tensor | None = None) -> Tensor:
@@ -169,6 +180,19 @@ _LAYERS: dict[Function, Callable[..., Tensor | None]] = {
     F.batch_norm: ImageKernels._batch_norm,
     F.group_norm: ImageKernels._group_norm,
 }
+
+
+def _bypass(y: Tensor) -> None:
+    """Note that a part of the gradient of a norm's output goes straight to the norm's inputs."""
+    if node := y.grad_fn:
+        node.is_bypassed = True  # type: ignore[attr-defined]
+
+
+def _check_watched(tensors: Any) -> None:
+    """Raise RunError if the model would see only a part of these tensors' gradients."""
+    if any(hasattr(tensor.grad_fn, "is_bypassed") for tensor in tensors_in(tensors)):
+        reason = Unsupported("the model needs the gradient between a norm and the sum or ReLU that follows it")
+        raise RunError(f"{reason}: use --kernels torch") from reason
 
 
 def _slices_output(x: Tensor, index: Any) -> bool:
