@@ -22,6 +22,7 @@ from manyhands.plugins.kernels.learners import learner_for
 from manyhands.plugins.zoo.models.text import gpt, lstm, next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.trainer.cluster import Processes
 from manyhands.trainer.kernel_choice import kernels_for
 from manyhands.utils.errors import RunError, UserError
 
@@ -184,18 +185,20 @@ def test_pytorch_computes_texts_of_another_length() -> None:
 # ---- which models have kernels
 
 
-def choice(model, wanted="auto", steps=200, context=24):
-    specification = Specification(workers=1, batch_size=20, epochs=steps, kernels=wanted)
+def choice(model, wanted="auto", steps=200, context=24, workers=1, **options):
+    specification = Specification(workers=workers, batch_size=20 // workers, epochs=steps, kernels=wanted, **options)
     return kernels_for(lab.prepare(specification, make_task(model, context)))
 
 
 @pytest.mark.slow
-def test_auto_uses_the_kernels_for_small_transformers_unless_the_run_is_short() -> None:
+def test_auto_uses_the_kernels_for_transformers_unless_the_run_is_short() -> None:
     assert choice(Written).name == choice(Written, "native", steps=1).name == "native"
     assert choice(Written, steps=199).why == "auto: native kernels gain little in fewer than 200 steps"
     assert choice(partial(gpt, 24, TOKENS), steps=20).name == "native"
-    assert choice(partial(gpt, 24, TOKENS, width=256), steps=20).name == "dense"
-    assert choice(partial(gpt, 24, TOKENS, width=256), steps=19).name == "torch"
+    large = partial(gpt, 24, TOKENS, width=256)
+    assert choice(large, steps=20).name == "native"
+    assert choice(large, steps=19).name == "torch"
+    assert choice(large, steps=20, workers=2, cluster=Processes()).name != "native"
     assert choice(partial(gpt, 300, TOKENS, width=8), context=300).name != "native"
     assert choice(partial(lstm, 24, TOKENS, width=256)).name == "torch"
 

@@ -46,8 +46,10 @@ L = TypeVar("L", bound=Learner)
 
 MOST_WEIGHTS = 500_000
 """``auto`` leaves larger models to PyTorch, which computes them about as fast as the native kernels"""
-MOST_TRANSFORMER_WEIGHTS, LONGEST_TEXT = 2_000_000, 256
-"""``auto`` leaves larger transformers to PyTorch, and longer texts, whose attention it computes in less memory"""
+MOST_SENT_WEIGHTS = 2_000_000
+"""``auto`` leaves a larger transformer to autograd on real workers, which can then send during the backward pass"""
+LONGEST_TEXT = 256
+"""``auto`` leaves longer texts to other kernels, which compute their attention in less memory"""
 FEWEST_TRANSFORMER_STEPS, FEWEST_LARGE_STEPS = 200, 20
 """``auto`` leaves a transformer to PyTorch in a run with fewer gradients, which would not make up for the gate. The
 second number is for batches with at least `FEWEST_SHARED_FLOPS`."""
@@ -237,7 +239,8 @@ class _Trial:
         if if_faster:
             self._check_gain(tokens)
         self._admit(self.learner(TransformerLearner if tokens else NativeLearner))
-        return Kernels(name="native", why="auto: faster than PyTorch for small models")
+        models = "transformers" if tokens else "small models"
+        return Kernels(name="native", why=f"auto: faster than PyTorch for {models}")
 
     def graph(self, *, if_safe: bool) -> Kernels:
         if self.device.type != "cuda":
@@ -245,9 +248,7 @@ class _Trial:
         check_whole_model(self.experiment)
         if self.precision.name == "fp16":
             raise Unsupported("the loss scale of fp16 changes during the run")
-        specification = self.experiment.specification
-        communicates = isinstance(specification.cluster, Processes) and specification.size > 1
-        if if_safe and communicates and batch_flops(self.experiment) > MOST_RECORDED_FLOPS:
+        if if_safe and self._communicates() and batch_flops(self.experiment) > MOST_RECORDED_FLOPS:
             raise Unsupported("steps this long gain little from a CUDA graph, which cannot overlap with communication")
         check_features(GraphLearner, traits := self.experiment.task.traits)
         if if_safe and not (traits and traits.known):  # no recording is checked again during a run
@@ -281,14 +282,20 @@ class _Trial:
             raise Unsupported("--cluster.executor cohorts computes with vmap")
 
     def _check_gain(self, tokens: bool) -> None:
-        most = MOST_TRANSFORMER_WEIGHTS if tokens else MOST_WEIGHTS
-        if self.experiment.layout.parameters > most:
-            raise Unsupported(f"native kernels are no faster above {most:,} weights")
+        weights = self.experiment.layout.parameters
+        if not tokens and weights > MOST_WEIGHTS:
+            raise Unsupported(f"native kernels are no faster above {MOST_WEIGHTS:,} weights")
+        if weights > MOST_SENT_WEIGHTS and self._communicates():
+            raise Unsupported("native kernels cannot overlap with communication")
         if tokens and self.experiment.task.example(FEW)[0].shape[1] > LONGEST_TEXT:
             raise Unsupported(f"PyTorch needs less memory for texts of more than {LONGEST_TEXT} tokens")
         self._check_threads()
         if tokens:
             self._check_steps()
+
+    def _communicates(self) -> bool:
+        specification = self.experiment.specification
+        return isinstance(specification.cluster, Processes) and specification.size > 1
 
     def _check_threads(self) -> None:
         if self.threads > MOST_THREADS:

@@ -125,7 +125,7 @@ class TeamDispatcher(Dispatcher):
 
 
 class TransformerDispatcher(TeamDispatcher, VectorDispatcher):
-    """For the native kernels of small transformers, if there are several cores for each worker.
+    """For the native kernels of transformers, if there are several cores for each worker.
 
     A gradient keeps its threads until it is done, so it gets only those that the other workers will not need.
     """
