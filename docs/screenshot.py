@@ -8,7 +8,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from PIL import Image
+from PIL import Image, ImageOps
 from playwright.sync_api import sync_playwright
 
 
@@ -22,7 +22,10 @@ def screenshot(page: str, picture: str, selector: str = "") -> None:
             window.locator(selector).scroll_into_view_if_needed()
         window.wait_for_timeout(10_000)  # charts are drawn when they come into view
         png = (window.locator(selector) if selector else window).screenshot()
-    Image.open(io.BytesIO(png)).convert("RGB").quantize(method=Image.Quantize.FASTOCTREE).save(picture, optimize=True)
+    image = Image.open(io.BytesIO(png)).convert("RGB")
+    if selector:  # an element has no margin
+        image = ImageOps.expand(image, border=24, fill="white")
+    image.quantize(method=Image.Quantize.FASTOCTREE).save(picture, optimize=True)
 
 
 if __name__ == "__main__":
