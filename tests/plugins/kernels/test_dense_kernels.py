@@ -54,6 +54,10 @@ def matrices(draw, *shape):
     return draw.choice(layouts)()
 
 
+def dense_layer_of_gpt2(x, weight, bias):
+    return torch.addmm(bias, x.flatten(0, -2), weight)
+
+
 def product(draw):
     rows, depth, columns = (draw.choice([1, 2, 7, 16, 48, 65, 130, 200, 530]) for _ in range(3))
     samples = draw.choice([(), (), (3,)])
@@ -64,6 +68,7 @@ def product(draw):
             (torch.matmul, (a, b)),
             (lambda a, b, bias: plus(bias, a, b), (a, b, torch.randn(columns))),
             (F.linear, (a, matrices(draw, columns, depth), torch.randn(columns))),
+            (dense_layer_of_gpt2, (a, matrices(draw, depth, columns), torch.randn(columns))),
         ]
     )
 

@@ -16,50 +16,60 @@ from manyhands.plugins.kernels.team import Team
 
 
 class WholeLinears(TorchFunctionMode):
-    """The kernels compute ``F.linear`` inside a ``with`` block, and later its gradients."""
+    """The kernels compute ``F.linear`` and GPT-2's ``addmm`` inside a ``with`` block, and later their gradients."""
 
     def __init__(self, team: Team) -> None:
         super().__init__()
         self._team = team
 
     def __torch_function__(self, function: Function, types: Any, arguments: Any = (), options: Any = None) -> Any:
-        if function is F.linear and not options and _suits(*arguments):
+        layer = None
+        if function is F.linear and not options:
+            layer = 1, *arguments
+        elif function is torch.addmm and not options and len(arguments) == 3 and arguments[1].dim() == 2:
+            layer = 0, *arguments[1:], arguments[0]
+        if layer and _suits(*layer):
             with torch._C._DisableTorchDispatch():
-                return _Linear.apply(self._team, *arguments)  # type: ignore[no-untyped-call]
+                return _Linear.apply(self._team, *layer)  # type: ignore[no-untyped-call]
         return function(*arguments, **(options or {}))
 
 
-def _suits(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> bool:
-    if not (is_plain(x) and is_plain(weight) and weight.dim() == 2 and x.shape[-1:] == weight.shape[1:]):
+def _suits(axis: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> bool:
+    """``axis``: that of the weights which belongs to the inputs."""
+    if not (is_plain(x) and is_plain(weight) and weight.dim() == 2 and x.shape[-1:] == (weight.shape[axis],)):
         return False
     has_tangents = torch.autograd.forward_ad._current_level >= 0
-    return (bias is None or (is_plain(bias) and bias.shape == weight.shape[:1])) and is_eager() and not has_tangents
+    bias_suits = bias is None or (is_plain(bias) and bias.shape == (weight.shape[1 - axis],))
+    return bias_suits and is_eager() and not has_tangents
 
 
 class _Linear(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, team: Team, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-        ctx.team, ctx.shape = team, x.shape
+    def forward(ctx: Any, team: Team, axis: int, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+        ctx.team, ctx.axis, ctx.shape = team, axis, x.shape
         ctx.save_for_backward(x if weight.requires_grad else None, weight)
-        y = multiply(team, _rows(x), weight.T, (*x.shape[:-1], len(weight)))
+        y = multiply(team, _rows(x), weight.T if axis else weight, (*x.shape[:-1], weight.shape[1 - axis]))
         return y if bias is None else y.add_(bias)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         with torch._C._DisableTorchDispatch():
             (x, weight), dy, team = ctx.saved_tensors, _rows(gradients[0]), ctx.team
-            _, needs_x, needs_weight, *needs_bias = ctx.needs_input_grad
+            _, _, needs_x, needs_weight, *needs_bias = ctx.needs_input_grad
             uses_kernels = is_plain(dy) and is_eager() and not torch.is_grad_enabled()  # no second derivatives
             dx = dweight = None
             if needs_x:
-                dx = multiply(team, dy, weight, ctx.shape) if uses_kernels else (dy @ weight).view(ctx.shape)
-            if needs_weight and not uses_kernels:
-                dweight = dy.T @ _rows(x)
-            elif needs_weight and takes_sums(weight):
-                multiply(team, dy.T, _rows(x), weight.shape, added_to=weight.grad)
-            elif needs_weight:
-                dweight = multiply(team, dy.T, _rows(x), weight.shape)
-            return None, dx, dweight, *(dy.sum(0) if needed else None for needed in needs_bias)
+                factor = weight if ctx.axis else weight.T
+                dx = multiply(team, dy, factor, ctx.shape) if uses_kernels else (dy @ factor).view(ctx.shape)
+            if needs_weight:
+                left, right = (dy.T, _rows(x)) if ctx.axis else (_rows(x).T, dy)
+                if not uses_kernels:
+                    dweight = left @ right
+                elif takes_sums(weight):
+                    multiply(team, left, right, weight.shape, added_to=weight.grad)
+                else:
+                    dweight = multiply(team, left, right, weight.shape)
+            return None, None, dx, dweight, *(dy.sum(0) if needed else None for needed in needs_bias)
 
 
 def _rows(tensor: Tensor) -> Tensor:
