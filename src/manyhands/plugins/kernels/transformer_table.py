@@ -282,7 +282,7 @@ def _lay_out(functions: list[Function], context: int, tied: set[int]) -> tuple[l
     """The operations, and the floats that each token needs in the arena.
 
     Results have their slopes in the same memory if they are as wide, and are not needed at the same time. The ``tied``
-    functions need theirs until the end.
+    functions need theirs until the end of the backward pass, so no earlier function has these.
     """
     uses = Counter(one.function for function in functions for one in function.given)
     uses_left, end, operations = uses.copy(), 0, list[Operation]()
@@ -310,7 +310,7 @@ def _lay_out(functions: list[Function], context: int, tied: set[int]) -> tuple[l
             uses_left[one.function] -= 1
             has_slopes = uses_left[one.function] > 0
             setattr(operation, name, Operand(whole.values, whole.slopes, whole.stride, one.first, has_slopes))
-            if not has_slopes and one.function not in tied:
+            if not has_slopes:
                 unused.setdefault(whole.stride, []).append(whole.slopes)
         operations.append(operation)
     return operations, end
