@@ -2,9 +2,9 @@
 
 https://arxiv.org/abs/2501.18512. Fragment p is a slice of the weights, and t_p = p · H / P.
 
-Not as in the paper: fragments are equal slices instead of groups of layers. Their exchanges already begin during the
-first period. `outer_lr` is 0.7 instead of 0.4. With four bits, both the parts and their means are rounded, with error
-feedback.
+Not as in the paper: fragments are equal slices instead of groups of layers. Workers already exchange fragments during
+the first period. `outer_lr` is 0.7 instead of 0.4. With four bits, workers round both the parts of a fragment and the
+means of these parts, with error feedback.
 """
 
 import torch

@@ -43,11 +43,11 @@ def train(
     If ``out`` already has this run, the training continues from its last checkpoint. A finished run is left as it is.
     So you can repeat the call until it succeeds. By default, ``out`` is a new folder in ``runs/``.
 
-    ``task`` replaces the task that the specification names. If you give a ``pool`` of processes, the run uses them
-    instead of starting its own. ``fleet`` is a deprecated name for ``pool``.
+    ``task`` replaces the task that the specification names. If you give a ``pool`` of processes, the run uses these
+    processes instead of starting new ones. ``fleet`` is a deprecated name for ``pool``.
 
-    The ``observer`` is a `Callback`, or a function that gets each new row of the history. Without one, the run prints
-    its summary and progress. ``quiet`` hides everything but the warnings.
+    The ``observer`` is a `Callback`, or a function that gets each new row of the history. Without an observer, the run
+    prints its summary and progress. ``quiet`` hides everything but the warnings.
 
     Raises UserError before anything is written if the specification is impossible, or if ``out`` contains something
     else. Raises RunError if the run has to stop early.
@@ -95,12 +95,13 @@ def replay(
 ) -> RunPath:
     """Repeat a real run in simulation, with its recorded order of messages, crashes and absences.
 
-    Use it to reproduce a result that depends on timing. It returns the folder of a new run, which has simulated times
-    and ends with the same weights, up to rounding. A run that stopped early is repeated up to its last evaluation.
+    Use it to reproduce a result that depends on timing. It returns the folder of a new run. That run has simulated
+    times, and ends with the same weights except for rounding errors. A run that stopped early is repeated up to its
+    last evaluation.
 
-    A run at sites needs a ``task`` with the data of all sites. Give the task one dataset for each site by name. If the
-    sites used ``--part``, give it the whole dataset instead. ``trust`` allows running the Python files that the folder
-    names.
+    A run at sites needs a ``task`` with the data of all sites. Give the task a dict that maps each site's name to its
+    dataset. If the sites used ``--part``, give the task the whole dataset instead. ``trust`` allows running the Python
+    files that the folder names.
 
     Raises UserError if the run has no recorded order, or if the model differs. A run with asynchronous servers cannot
     be replayed if it was resumed.

@@ -47,7 +47,7 @@ class Advice:
 
     @property
     def ways(self) -> list[Json]:
-        """The ways that were compared: one device or host, the best exact method, and the best that sends little."""
+        """The compared options: one device or host, the best exact method, and the best low-communication method."""
         return list(self.content.get("ways", ()))
 
     def __repr__(self) -> str:

@@ -85,7 +85,7 @@ class Predict:
     jitter: NotNegative = 0.0
     """standard deviation of the logarithm of the duration of a computation"""
     cpus: NotNegative = 0.0
-    """share of a core that each node may use, as on emulated hosts; 0: a whole core"""
+    """share of a core that each node may use, as on emulated hosts; 0 means a whole core"""
     epochs: Annotated[int, Bounds(least=1, most=1000)] | None = None
     """epochs of the training, all of which are simulated; the times are means per epoch; default: a long training"""
     samples: FirstSamples = None

@@ -59,7 +59,7 @@ class Train:
     trust: bool = False
     """allow --from, --resume or --replay to run the Python files of the stored run, such as its task or strategy"""
     grace: NotNegative = 5.0
-    """seconds that a run still has after SIGTERM to reach its next checkpoint"""
+    """seconds for which a run may continue after SIGTERM, to reach its next checkpoint"""
     export: tuple[Tool, ...] = ()
     """also write the run for these tools at the end; see manyhands export"""
     output: Output = field(default_factory=Output, metadata=FLAT)

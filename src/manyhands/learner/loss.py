@@ -31,9 +31,9 @@ class CrossEntropy:
     """
 
     label_smoothing: WithinOne = 0.0
-    """share of each target that is spread over all classes"""
+    """label smoothing: the share of each target's probability that is spread evenly over all classes"""
     one_hot: bool = False
-    """compute with one-hot vectors as targets"""
+    """pass one-hot vectors to the loss instead of class numbers; the loss stays the same"""
 
     def __post_init__(self) -> None:
         accept_fields(self, "--loss.")

@@ -28,7 +28,7 @@ _GRADIENT = "gradient of "
 
 
 class LocalRound:
-    """What the hooks ``local_loss`` and ``local_step`` of a federated method know about a client's round."""
+    """Information about a client's round, for the hooks ``local_loss`` and ``local_step`` of a federated method."""
 
     def __init__(self, learner: Learner, weights: Tensor, rank: int, kept: dict[str, Tensor]) -> None:
         self._learner, self._weights = learner, weights.clone()

@@ -142,7 +142,7 @@ class Node:
         return [vector[self.layout.shard(place, count)] for place in range(count)]
 
     def kept(self, name: str, initial: Tensor | None = None) -> Tensor:
-        """A tensor that outlives the epoch or round, and is saved in checkpoints.
+        """A tensor that keeps its values from one epoch or round to the next, and is saved in checkpoints.
 
         It starts as a copy of ``initial``, such as ``torch.zeros_like(node.weights)`` or ``node.initial_weights``. If
         you omit ``initial``, you get a warning, and the tensor starts as the initial weights.
@@ -356,8 +356,8 @@ class Node:
     ) -> list[int]:
         """Draw ``size`` candidates without replacement, and return them in ascending order.
 
-        All nodes get the same result for the same ``purpose``, such as ``"cohort", round``. ``shares`` has each
-        candidate's probability of being drawn first; by default, all are equal.
+        ``purpose`` is a key for the random choice, such as ``"cohort", round``. All nodes get the same result for the
+        same key. ``shares`` has each candidate's probability of being drawn first; by default, all are equal.
         """
         chosen = seeds.stream(self.seed, *purpose).choice(len(candidates), size, replace=False, p=shares)
         return [candidates[i] for i in sorted(chosen.tolist())]
@@ -555,8 +555,9 @@ class Node:
 
         The steps minimise F(w) + ⟨offset, w⟩ + pull/2 · ‖w − anchor‖², where F is the task's loss. ``anchor`` and
         ``offset`` are float32 [T]. ``fixed`` has the positions of parameters that must not change. ``contrast`` has the
-        fields of a `Contrast`, which adds MOON's term to the loss. If a node keeps its weights between rounds and is
-        halted, it gets back the weights from before this call.
+        fields of a `Contrast`, which adds MOON's term to the loss. A server can halt the steps, for example at a
+        deadline. A halted node that keeps its weights between rounds returns to the weights that it had before this
+        call.
         """
         await self._act_for(*batches)
         self._note_optimizer()
@@ -691,7 +692,7 @@ class Node:
     """how the strategy compresses its updates"""
 
     def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
-        """Compress an update. What is lost is added to the next update of the same ``stream`` (error feedback).
+        """Compress an update. The compression error is added to the next update of this ``stream`` (error feedback).
 
         Buffers are not compressed. If the vector is only a part of the weights, ``statistics`` says how many numbers at
         its end are buffers.
@@ -731,7 +732,7 @@ class Node:
         decay: float = 1.0,
         over: MeanOver = "workers",
     ) -> Tensor:
-        """The mean of all workers' updates. They are sent with the strategy's compression.
+        """The mean of all workers' updates. The updates are sent with the strategy's compression.
 
         ``decay`` is the share of the previous compression error that is added to this update. With ``block-top-k`` and
         ``over="senders"``, each number is averaged over only the workers that have sent it.

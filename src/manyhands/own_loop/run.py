@@ -55,15 +55,17 @@ def distribute(
 ) -> "DistributedRun":
     """Train a model in your own loop, together with the other ranks. All ranks begin with the weights of rank 0.
 
-    Call this at every rank, once the model is on its device. It uses your process group, or creates one under torchrun
-    or srun. If you start the script with plain ``python``, there is a single worker.
+    Call this function on every rank, after the model is on its device. It uses your process group, or creates one under
+    torchrun or srun. If you start the script with plain ``python``, there is a single worker.
 
-    ``steps`` counts the steps of the optimizer in the whole training, including those that your ``scaler`` skips. Most
-    strategies work without it. If the strategy's period is an epoch, give ``epochs`` and ``steps_per_epoch`` instead.
+    ``steps`` is the total number of optimizer steps in the training, including those that your ``scaler`` skips. Most
+    strategies do not need this number. If the strategy's period is an epoch, give ``epochs`` and ``steps_per_epoch``
+    instead.
 
     Each worker consists of ``ranks_per_worker`` consecutive ranks; "host" makes each machine one worker. Within a
-    worker, DDP averages the gradients, or FSDP2 does if you have sharded the model. The strategy runs between workers,
-    and each rank exchanges only its part of the model. A worker counts in each mean in proportion to its ``weight``.
+    worker, DDP averages the gradients. If you have sharded the model, FSDP2 averages them instead. The strategy runs
+    between workers, and each rank exchanges only its part of the model. When the strategy averages over workers, each
+    worker counts in proportion to its ``weight``.
 
     Rank 0 writes a run folder to ``out``. If you give the ``batch_size`` of one rank, reports show samples per
     second. ``seed`` is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds without
@@ -288,7 +290,7 @@ class DistributedRun:
         self._logger = journal
         self._hooks = LoopHooks(worker)
         self.model = DistributedModel(worker.weights.model, self._hooks)
-        """call this instead of your model when you train it"""
+        """the wrapped model. During training, call it instead of your original model"""
         self.rank = worker.node.rank
         """the number of this process, from 0"""
         self.workers = worker.node.grid.world

@@ -48,7 +48,7 @@ class _FromOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class Strategy(Component):
-    """How the nodes of a cluster train together. Each role has one coroutine, which works only through its node.
+    """How the nodes of a cluster train together. Workers and servers each run a coroutine that acts through a node.
 
     Without servers, every worker loops over ``node.batches()`` or ``node.epochs()``. With servers, the servers loop
     over ``node.epochs()`` or ``node.rounds()``, and the workers answer their messages. The nodes that loop are the

@@ -22,7 +22,7 @@ class FedAsync(Asynchronous):
     """
 
     alpha: Share = 0.6
-    """share of the client's weights in the mixture (α in the paper)"""
+    """how much a client's weights count when the server mixes them into its own weights (α in the paper)"""
     rho: NotNegative = 0.005
     """how strongly clients are pulled back to the weights that they received (ρ in the paper)"""
 

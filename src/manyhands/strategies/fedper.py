@@ -92,7 +92,7 @@ class FedPer(Personal):
     """
 
     layers: Whole = 1
-    """number of last linear layers that stay with the clients (K_P in the paper)"""
+    """how many of the model's last linear layers stay with the clients (K_P in the paper)"""
 
     paper = "Arivazhagan et al. 2019, Federated Learning with Personalization Layers"
     url = "https://arxiv.org/abs/1912.00818"

@@ -22,7 +22,7 @@ class FedRep(Personal):
     """
 
     layers: Whole = 1
-    """number of last linear layers that stay with the clients"""
+    """how many of the model's last linear layers stay with the clients"""
     head_epochs: Annotated[int, Bounds(least=0, most=limits.LOCAL_EPOCHS.most)] = 1
     """number of local epochs in which a client trains its head; the paper mostly uses 10"""
 

@@ -68,8 +68,8 @@ class Gossip(Decentralised):
     order: Order = "adapt-with-combine"
     """average while computing the gradient (adapt-with-combine, D-PSGD), or after the step (adapt-then-combine)"""
     consensus_step: Share | Literal["auto"] = "auto"
-    """how far to move towards the neighbours' mean (γ in CHOCO-SGD). With auto, it is 1, or smaller if the compression
-    is strong"""
+    """how far to move towards the neighbours' mean (γ in CHOCO-SGD). auto chooses 1, or a smaller value if the
+    compression is strong"""
 
     paper = "Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?"
     url = "https://arxiv.org/abs/1705.09056"

@@ -18,9 +18,9 @@ class SlowMomentum(Periodic):
     """
 
     slow_momentum: Decay = 0.5
-    """share of the velocity to keep from the previous average (β in the paper)"""
+    """momentum factor for the change of the averaged weights (β in the paper)"""
     slow_lr: Positive = 1.0
-    """step size along the velocity (α in the paper)"""
+    """learning rate of the step with slow momentum (α in the paper)"""
 
     paper = "Wang et al. 2020, SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum"
     url = "https://arxiv.org/abs/1910.00643"

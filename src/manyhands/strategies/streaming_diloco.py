@@ -24,8 +24,8 @@ class StreamingDiLoCo(OuterNesterov):
     fragments: Count = 3
     """number of parts of the weights, which are averaged at different times"""
     overlap: Whole = 2
-    """number of steps that workers take while a fragment travels, at most until the next fragment leaves. With 0, they
-    wait for the fragment"""
+    """number of steps that workers take while a fragment is being sent. The overlap ends at the latest when the next
+    fragment is sent. With 0, workers wait for the fragment"""
     own_share: WithinOne = 0.5
     """the share of its own weights that a worker keeps when a fragment arrives; not used without overlap"""
 

@@ -388,8 +388,8 @@ class Tuning:
     """a list of functions. Each gets a method's best run so far, and returns the runs to try next. It must return the
     same number of runs for every method"""
     task: str = ""
-    """a task for the trials, whose test set must be validation data. By default, the trials use each run's own task,
-    and are scored on its validation data"""
+    """the task that the trials use. Its test set must consist of validation data. By default, the trials use each run's
+    own task, and are scored on its validation data"""
     validation: float | None = None
     """the share of the training samples to hold out if a run has no validation data. Without this share, such a run is
     refused"""

@@ -38,7 +38,7 @@ class Metric(Measure):
 
     higher_is_better: bool = _UNSTATED
     """whether higher values are better. By default, this comes from torchmetrics, or from a word in the name, such as
-    "error". If it is unknown, you cannot use the metric for ``--keep best`` or to stop a run"""
+    "error". If neither tells the direction, you cannot use the metric for ``--keep best`` or to stop a run"""
     of: Any
     """a function of the outputs and targets, or a metric of torchmetrics. If the function returns one number per
     sample, the metric is their mean. A function that returns a single number is called once, with all samples"""

@@ -111,7 +111,7 @@ class Task:
     """``test_step(model, batch)`` is for test and validation data. It returns the same as ``step``, or only
     ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
     test_batch_size: int | None = None
-    """the batch size of evaluations; default: that of the test or validation DataLoader, or as many as fit"""
+    """the batch size of evaluations; default: that of the test or validation DataLoader, or else at most 500"""
     update: Callable[[Any, Any, Any], Any] | None = None
     """``update(model, optimizer, batch)`` runs the backward passes and optimizer steps of one iteration, and returns
     the loss. It needs one worker, or a strategy that exchanges only weights"""
@@ -119,13 +119,13 @@ class Task:
     """the task's name in reports; default: ``custom/`` and the model's name"""
     classes: tuple[str, ...] = ()
     """the names of the classes, in the order of the model's outputs; default: those in the data, or the class numbers.
-    Datasets that name their classes, such as an ``ImageFolder``, are renumbered to fit"""
+    If a dataset names its classes, as an ``ImageFolder`` does, its targets are renumbered to match this order"""
     loss: Callable[[Any, Any], Tensor] | None = None
     """compares outputs with targets, and returns one number for the batch or for each sample; default: the loss that
     the model returns, or the cross-entropy"""
     reduction: Literal["mean", "sum"] | None = None
-    """whether your loss or step returns the ``mean`` or the ``sum`` over a batch. By default, the run finds this
-    out by trying it"""
+    """whether your loss or step returns the ``mean`` or the ``sum`` over a batch. By default, the run tries the
+    function to find out"""
     metrics: tuple[Measure, ...] = ()
     """metrics of torchmetrics, functions of all outputs and targets, or `Metric` objects. Reports and ``--until`` use
     the first one. Default: the accuracy if there are classes, otherwise the loss"""
@@ -139,7 +139,7 @@ class Task:
     """when the scheduler steps: after each step of the optimizer, or after each epoch or round"""
     statistics: tuple[str, ...] = ()
     """the names of buffers and frozen parameters that the model changes itself; ``*`` matches any text. List only those
-    that start to change late in the training, because the run finds the others itself"""
+    that start to change late in the training. The run detects the others automatically"""
     scale_inputs: bool | None = None
     """whether to divide the first input by 255 if its type is uint8. By default, the run does so unless the model
     already scales this input. Your own ``step`` gets the unscaled input, unless the task has ``mean`` or

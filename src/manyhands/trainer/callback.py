@@ -30,7 +30,7 @@ class Callback:
     """
 
     def on_start(self, record: Json, *, resumed: bool) -> None:
-        """Called once the run has its folder. ``record`` is the content of ``run.json``."""
+        """Called when the run's folder has been created. ``record`` is the content of ``run.json``."""
 
     def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
         """Called when the nodes begin to train. By then, ``record`` also names the device and the kernels.

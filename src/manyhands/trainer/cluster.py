@@ -93,7 +93,8 @@ class Simulated(Cluster):
     latency: str = "50us"
     """latency from host to host"""
     racks: Count = 1
-    """number of racks, each with its own switch; neighbouring workers share a rack, servers are spread over all"""
+    """number of racks, each with its own switch; neighbouring workers share a rack, and servers are spread over all
+    racks"""
     uplink: str = ""
     """bandwidth between each rack and the others, in each direction; default: that of --cluster.bandwidth"""
     profile: str = "nominal"
@@ -103,11 +104,11 @@ class Simulated(Cluster):
     jitter: Annotated[float, Bounds(least=0, most=10)] = 0.0
     """random variation of computation times: the standard deviation of their logarithm"""
     cpus: WithinOne = 0.0
-    """share of a core that each node may use, as on emulated hosts; 0: a whole core"""
+    """share of a core that each node may use, as on emulated hosts; 0 means a whole core"""
     threads: Annotated[int, Bounds(least=1, most=1024)] | None = None
     """computations to run at once; default: one per core. The result does not depend on it"""
     collectives: Literal["rounds", "messages"] = "rounds"
-    """how to simulate collective operations: as a whole, in rounds, or message by message"""
+    """how to simulate collective operations: each as a whole (rounds), or message by message (messages)"""
     executor: Literal["auto", "threads", "processes", "cohorts", "ray"] = "auto"
     """what computes the workers' steps. If steps are short, processes can be faster than threads. The value ray uses a
     Ray cluster, and cohorts computes many workers at once with vmap. The value stacked is a deprecated name for auto"""
@@ -187,7 +188,8 @@ class Processes(Cluster):
     delay: str = ""
     """additional latency between emulated hosts, e.g. 5ms; needs a kernel with netem"""
     cpus: NotNegative = 0.0
-    """cores that each emulated host may use; 0 divides the cores of the machine, with at most one per host"""
+    """cores that each emulated host may use; 0 divides the machine's cores among the hosts, with at most one core per
+    host"""
     slow: OrText[tuple[str, ...]] = ()
     """nodes whose emulated host is slower, as RANK:FACTOR, e.g. 3:4 gives node 3 a quarter of the cores"""
 
@@ -238,7 +240,7 @@ class Sites(Cluster):
     """A server on this machine, to which sites connect with manyhands join. Each site keeps its own data."""
 
     keys: str = "server-keys"
-    """folder of the server's keys, from manyhands invite; all sites that are invited there take part"""
+    """folder of the server's keys, from manyhands invite; all sites that were invited with these keys take part"""
     listen: str = LOOPBACK
     """IP address on which the server listens. Use 0.0.0.0 to let other machines reach it"""
     port: Port = 0
@@ -247,7 +249,8 @@ class Sites(Cluster):
     """number of sites that must have joined before the run starts; 0 means all. The others can join later. If --workers
     is more than the number of invited sites, you can also invite sites later"""
     keep_quorum: bool = False
-    """every round needs the replies of --cluster.quorum sites; with fewer, the server waits for the others to return"""
+    """every round needs the replies of --cluster.quorum sites; if fewer reply, the server waits for the missing sites
+    to return"""
     timeout: Annotated[float, Bounds(above=0, most=7 * 86_400)] = 600.0
     """seconds that a site has for each reply"""
     grace: Annotated[float, Bounds(least=0, most=7 * 86_400)] = 60.0

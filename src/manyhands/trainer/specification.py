@@ -61,8 +61,8 @@ class Variables:
     """What a study compares: its runs can differ in these options."""
 
     task: str = "mnist-mini/lenet5"
-    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME. The model quicknet brings its
-    own defaults for the training"""
+    """dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME. The model quicknet has its own
+    defaults for training"""
     strategy: OrText[Strategy] = field(default_factory=AllReduce)
     """training strategy"""
     cluster: OrText[Cluster] = field(default_factory=Simulated)
@@ -90,10 +90,11 @@ class Training:
     rounds: Count | None = None
     """communication rounds of federated strategies, instead of --epochs"""
     until: Finite | None = None
-    """stop once the accuracy, or the task's first metric, reaches this value, e.g. 0.95. It is measured on the
+    """stop once the accuracy, or the task's first metric, reaches this value, e.g. 0.95. The metric is measured on the
     validation data, or else on the test set. --epochs or --rounds is then the upper limit"""
     validation: Annotated[float, Bounds(above=0, below=1)] | None = None
-    """share of the training samples to hold out as validation data, e.g. 0.1; default: those of the task, if any"""
+    """share of the training samples to hold out as validation data, e.g. 0.1; default: the task's own validation data,
+    if any"""
     patience: Count | None = None
     """stop if the validation score has not improved for this many evaluations"""
     keep: Literal["last", "best"] = "last"
@@ -123,8 +124,8 @@ class Training:
     """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
     loss: OrText[CrossEntropy] = _CROSS_ENTROPY
     loss_mean: Literal["workers", "global"] = "workers"
-    """how to average the workers' gradients. With workers, all count the same, as in DDP. With global, each counts in
-    proportion to its tokens or class weights"""
+    """how to average the workers' gradients. With the value workers, every worker counts the same, as in DDP. With
+    global, each worker counts in proportion to its tokens or class weights"""
     pretrained: str = ""
     """start with the final weights of the run in this folder, instead of random weights"""
     samples: Count | None = None
@@ -149,13 +150,14 @@ class Training:
     """cpu, cuda or mps; auto measures whether cpu or cuda is faster"""
     gpu_algorithms: Literal["repeatable", "strict", "autotuned"] = "repeatable"
     """which algorithms CUDA may use. repeatable uses deterministic algorithms, except for attention. strict uses them
-    everywhere, and fails if one is missing. autotuned uses the fastest algorithms, so results vary between runs"""
+    everywhere, and fails if an operation has no deterministic algorithm. autotuned uses the fastest algorithms, so
+    results vary between runs"""
     readers: Annotated[int, Bounds(least=0, most=256)] | None = None
-    """number of processes that load data, like num_workers of a DataLoader. Each real worker has this many, and a
-    simulation has this many in total. The default is the num_workers of the task's DataLoader; without one, it depends
-    on how slow the loading is"""
+    """number of processes that load data, like num_workers of a DataLoader. The number applies to each real worker, or
+    to a whole simulation. The default is the num_workers of the task's DataLoader. Without a DataLoader, the default
+    depends on how slow the loading is"""
     evaluate_every: int | float | str = 1
-    """number of epochs or rounds between two evaluations, each of which writes a checkpoint. To also evaluate within
+    """number of epochs or rounds between two evaluations. Each evaluation writes a checkpoint. To also evaluate within
     epochs, give a fraction such as 0.1, or steps such as 50steps"""
     evaluate_early: bool = unstated(True)
     """evaluate within the first epochs. These early evaluations make the time to a target more exact"""
@@ -216,7 +218,7 @@ class Specification(Training, Variables):
     same as ``strategy={"name": "local-sgd", "period": 8}``, and ``Specification(**config)`` takes a YAML or Hydra
     configuration. The keywords ``network``, ``profile`` and ``slow`` are passed on to the cluster.
 
-    Some models, such as quicknet, bring their own defaults. Raises UserError for a wrong option.
+    Some models, such as quicknet, have their own defaults for these options. Raises UserError for a wrong option.
     """
 
     if TYPE_CHECKING:
