@@ -249,6 +249,22 @@ def test_an_accuracy_that_falls_again(run: Write, said: Said, tmp_path: Path) ->
     assert said() == "gossip reaches 90 % accuracy in 4.00 s (simulated), but ends with 60.00 %."
 
 
+@pytest.mark.parametrize(("tested", "ending"), [(0.87, "(simulated)."), (0.8, "ends with 80.00 % on the test set.")])
+def test_a_test_result_a_little_below_a_validation_target_is_no_fall(
+    tested: float, ending: str, run: Write, said: Said, tmp_path: Path
+) -> None:
+    run("gossip", 4)
+    (history,) = tmp_path.glob("*/history.jsonl")
+    rows = [json.loads(line) for line in history.read_text().splitlines()]
+    for row in rows:
+        row |= {"validation_loss": 1.0, "validation_accuracy": row["test_accuracy"], "test_accuracy": tested}
+    history.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    record = json.loads((file := history.with_name("run.json")).read_text())
+    record["specification"] |= {"until": 0.9, "validation": 0.1}
+    file.write_text(json.dumps(record))
+    assert said().endswith(ending)
+
+
 def test_nobody_reaches_the_target(run: Write, said: Said) -> None:
     run("single", 12)
     run("gossip", 4, reached=0.7)

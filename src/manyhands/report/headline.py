@@ -23,6 +23,8 @@ COSTLY = 1.25
 """the sentence explains a speedup that is at least this many times smaller than it could be"""
 FALLEN = 0.02
 """how much worse than the target the final model can be until the sentence says so, as a share"""
+FALLEN_ON_OTHER_DATA = 0.04
+"""the same for a target on validation data. The test result of any strategy is usually a little below it"""
 SEEDS_VARY = "Returns vary much from seed to seed: use --seed 0 1 2."
 
 
@@ -243,9 +245,10 @@ def _fallen(row: Row, ends: str) -> str:
     if row.score is None or row.target is None:
         return ""
     headline = row.series.headline
-    room = FALLEN if headline.share else FALLEN * abs(row.target)
+    has_same_data = data_of([row.series]) == "test"
+    share, where = (FALLEN, "") if has_same_data else (FALLEN_ON_OTHER_DATA, " on the test set")
+    room = share if headline.share else share * abs(row.target)
     allowed = row.target - room if headline.higher_is_better else row.target + room
-    where = "" if data_of([row.series]) == "test" else " on the test set"
     return "" if headline.is_reached(row.score.mean, allowed) else f", but {ends} with {_score(row)}{where}"
 
 
