@@ -25,7 +25,7 @@ SYMBOLS = {
     "X": "bytes of the samples and targets in a worker's batch",
     "C": "share of the clients that take part in a round",
     "d": "number of neighbours to which a worker sends in a step",
-    "f": "share of the training before the switch",
+    "f": "share of the training before post-local SGD begins its local steps",
     "k": "steps of a worker between two exchanges",
     "s": "number of servers",
 }

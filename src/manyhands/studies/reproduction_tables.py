@@ -67,5 +67,5 @@ def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]
         f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
         f"{counts['close']} and misses {counts['missed']}. We have not run {counts['not run']}. The rest cannot be "
         f"compared fairly: {unknown} depend on unpublished settings, and {scale} need a larger scale. Our results "
-        f"differ from {'all' if differ == unknown + scale else differ} of these numbers."
+        f"differ from {'all' if differ == unknown + scale else differ} of these {unknown + scale} numbers."
     )
