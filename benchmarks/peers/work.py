@@ -19,7 +19,7 @@ WEIGHT_DECAY, OUTER_LR, OUTER_MOMENTUM = 0.01, 0.7, 0.9
 
 @dataclass(frozen=True)
 class Model:
-    """One of the package's models, which are ordinary modules of PyTorch."""
+    """One of the package's models, or `OwnResNet`. All are ordinary modules of PyTorch."""
 
     name: str
     shape: tuple[int, ...]
@@ -39,7 +39,10 @@ class Model:
 
     def build(self) -> "nn.Module":
         from manyhands.plugins.zoo.models import build
+        from own_resnet import OwnResNet
 
+        if self.name == "own":
+            return OwnResNet()
         return build(self.name, self.shape, CHARACTERS if self.has_texts else CLASSES, **self.options)
 
 
@@ -100,6 +103,7 @@ WORKS = {
     "gpt-10m": single(LARGE_GPT, batch=4),
     "gpt-0.8m": single(SMALL_GPT, batch=12),
     "resnet20": single(Model("resnet20", CIFAR, 272_474, 243_994_368), batch=32),
+    "own-resnet20": single(Model("own", CIFAR, 272_474, 243_994_368), batch=32),
     "resnet18": single(Model("resnet18", CIFAR, 11_173_962, 3_328_997_376), batch=32),
     "diloco-gpt-10m": diloco(LARGE_GPT, batch=4, period=2),
     "diloco-gpt-0.8m": diloco(SMALL_GPT, batch=12, period=4),
