@@ -68,7 +68,7 @@ class Column:
 
 @dataclass(frozen=True, kw_only=True)
 class Schema:
-    """The names, types, categories, classes, fill values and scaling of a table.
+    """Describes the columns of a table: their names, types, categories, fill values and scaling, and the classes.
 
     Raises UserError if a column or a category is there twice, or if a model would have nothing to learn from.
     """
