@@ -167,6 +167,11 @@ class TransformerLearner(VectorLearner, TeamLearner):
         super()._prepare()
         self._native = TransformerGradient(self.module, self.task, self.loss, self.team)
 
+    def gradients(self, requests: Sequence[Request]) -> list[tuple[Tensor, Tensor]]:
+        found = super().gradients(requests)
+        self.team.free_memory()  # the gate needs as much for PyTorch's pass
+        return found
+
     def _evaluating(self) -> AbstractContextManager[Any]:
         return nullcontext() if self.evaluates_eagerly or self.fallbacks.kernels else DenseKernels(self.team)
 

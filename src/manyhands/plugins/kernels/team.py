@@ -59,6 +59,10 @@ class Team:
             self._memory = np.zeros(team.capacity + PANEL, np.float32)  # unlike torch, NumPy asks for huge pages
             team.memory = -(-self._memory.ctypes.data // 64) * 64
 
+    def free_memory(self) -> None:
+        """Give back the working memory. The next kernel gets what it needs."""
+        self._team.capacity, self._memory = 0, np.zeros(0, np.float32)
+
 
 def can_use_threads() -> bool:
     """Whether the kernels can run on PyTorch's threads. Its OpenMP for Windows lacks the function that starts them."""
