@@ -1,5 +1,6 @@
 """Gradients of the kernels for transformers compared with PyTorch's."""
 
+import weakref
 from collections.abc import Callable
 from functools import partial
 from math import inf, nan
@@ -172,6 +173,14 @@ def test_pytorch_reports_tokens_that_do_not_exist(part: str, value: int) -> None
     getattr(task.train, part)[5, 9] = value
     with pytest.raises(RunError, match="IndexError"):
         learner.gradient(learner.initial_weights, Batch(np.arange(8), 0), 0)
+
+
+def test_an_evaluation_frees_the_memory_of_the_gradients() -> None:
+    learner, batch = make_learner(make_task(*MODELS["odd"])), Batch(np.arange(20), 0)
+    before, memory = learner.gradient(trained(learner), batch, 0), weakref.ref(learner.team._memory)
+    learner.evaluate(trained(learner), learner.task.test)
+    assert memory() is None
+    torch.testing.assert_close(learner.gradient(trained(learner), batch, 0), before, rtol=0, atol=0)
 
 
 def test_pytorch_computes_texts_of_another_length() -> None:

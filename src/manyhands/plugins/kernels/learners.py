@@ -173,6 +173,7 @@ class TransformerLearner(VectorLearner, TeamLearner):
         return found
 
     def _evaluating(self) -> AbstractContextManager[Any]:
+        self.team.free_memory()  # with a large vocabulary, the logits of an evaluation need even more
         return nullcontext() if self.evaluates_eagerly or self.fallbacks.kernels else DenseKernels(self.team)
 
     def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
