@@ -90,6 +90,9 @@ def test_the_report_says_whether_the_rates_of_adamw_were_searched_for_these_runs
 def test_each_strategy_has_its_own_rate() -> None:
     runs = with_known_rates(Grid(base=FIRST, strategies=default_strategies()).specifications())
     assert [run.lr for run in runs] == [RATES[str(run.strategy)] for run in runs]
+    assert about_known_rates(runs).startswith("Optimizer: SGD. Learning rates: presets")
+    mixed = with_known_rates([replace(FIRST, strategy=name) for name in ("all-reduce", "diloco")])
+    assert about_known_rates(mixed).startswith("Optimizer: SGD, but AdamW for diloco.")
     fewer = Grid(base=FIRST, strategies=(Gossip(), Scaffold(), FedAsync()), workers=(1, 2, 8, 64)).specifications()
     assert [run.lr for run in with_known_rates(fewer)] == [0.1, 0.1, 0.13, 0.2, 0.2, *[0.1] * 5, 0.063, 0.025, 0.025]
 

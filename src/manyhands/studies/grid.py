@@ -223,7 +223,9 @@ def about_known_rates(runs: Sequence[Specification]) -> str:
             f"All use AdamW, with learning rates {origin} on other seeds (benchmarks/learning_rates.py). "
             "To try others, add --optimizer adamw --lr RATE."
         )
-    about = f"Learning rates: presets for {FIRST_SETTING}."
+    with_adamw = ", ".join(dict.fromkeys(run.strategy.name for run in runs if run.chosen_optimizer.name == "adamw"))
+    optimizers = f"SGD, but AdamW for {with_adamw}" if with_adamw else "SGD"
+    about = f"Optimizer: {optimizers}. Learning rates: presets for {FIRST_SETTING}."
     skewed = [run for run in runs if _drifts_apart(run) and run.chosen_optimizer.name == "sgd"]
     named = ["workers"] if len({run.workers for run in skewed}) > 1 else []
     if halved := dict.fromkeys(f"{run.lr:g} for {label(run, named)}" for run in skewed):
