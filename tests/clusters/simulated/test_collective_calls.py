@@ -93,6 +93,20 @@ def test_where_one_comes_late_the_two_differ_a_little(collective: Collective, tm
 
 
 @pytest.mark.slow
+def test_a_mean_has_all_workers_if_only_some_take_it_in_chunks(tmp_path: Path) -> None:
+    class Mixed(Scripted):
+        async def worker(self, node: Node) -> None:
+            async for _ in node.epochs():
+                vector = torch.full((4,), float(node.rank))
+                if node.rank == 0:
+                    self.seen.append(await node.mean(vector))
+                else:
+                    self.seen.extend([chunk async for _, chunk in node.mean_in_chunks(vector)])
+
+    simulate(Mixed(), tmp_path, workers=3)
+    assert [mean.tolist() for mean in Mixed.seen] == [[1.0] * 4] * 3
+
+
 def test_the_backend_s_own_is_always_a_whole(tmp_path: Path) -> None:
     """It costs what a ring does."""
     (whole, mean), (single, other), (ring, _) = (

@@ -278,8 +278,9 @@ class CollectiveCalls:
 
     def _result(self, arrivals: list[Arrival]) -> Any:
         brings = arrivals[0].brings
-        if updates := [one.brings.update for one in arrivals if isinstance(one.brings, Vector) and one.brings.update]:
-            return _mean_of_updates(updates)
+        vectors = [one.brings for one in arrivals if isinstance(one.brings, Vector)]
+        if any(vector.update for vector in vectors):
+            return _mean_of_updates([vector.update or Update(vector.tensor) for vector in vectors])
         if isinstance(brings, Vector):
             return brings.combine([arrival.brought() for arrival in arrivals] * self._alike)
         # Each gradient is freed when it has been added. Those of workers that stand for others have no values.
