@@ -107,6 +107,7 @@ def test_a_mean_has_all_workers_if_only_some_take_it_in_chunks(tmp_path: Path) -
     assert [mean.tolist() for mean in Mixed.seen] == [[1.0] * 4] * 3
 
 
+@pytest.mark.slow
 def test_the_backend_s_own_is_always_a_whole(tmp_path: Path) -> None:
     """It costs what a ring does."""
     (whole, mean), (single, other), (ring, _) = (
