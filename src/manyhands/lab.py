@@ -40,8 +40,8 @@ def train(
 ) -> RunPath:
     """Train as the specification says, and return the folder of the run.
 
-    If ``out`` already has this run, the training continues from its last checkpoint. A finished run is left as it is.
-    So you can repeat the call until it succeeds. By default, ``out`` is a new folder in ``runs/``.
+    If the folder ``out`` already contains this run, the training continues from its last checkpoint. A finished run is
+    left as it is. So after an interruption, you can repeat the call. By default, ``out`` is a new folder in ``runs/``.
 
     ``task`` replaces the task that the specification names. If you give a ``pool`` of processes, the run uses these
     processes instead of starting new ones. ``fleet`` is a deprecated name for ``pool``.
@@ -71,9 +71,9 @@ def resume(
 ) -> RunPath:
     """Continue the run in a folder, with its stored specification.
 
-    If the run's task was a Python object, pass it again as ``task``. ``trust`` allows running the Python files that the
-    folder names. ``memory`` gives a simulation a new memory budget, such as "8GB". Raises UserError if the code or the
-    data have changed.
+    If the run's task was a Python object, pass it again as ``task``. ``trust=True`` allows manyhands to execute the
+    Python files that the run folder refers to. ``memory`` gives a simulation a new memory budget, such as "8GB". Raises
+    UserError if the code or the data have changed.
     """
     specification = stored_specification(RunFolder(Path(folder)), trust=trust)
     if memory:
@@ -99,9 +99,9 @@ def replay(
     times, and ends with the same weights except for rounding errors. A run that stopped early is repeated up to its
     last evaluation.
 
-    A run at sites needs a ``task`` with the data of all sites. Give the task a dict that maps each site's name to its
-    dataset. If the sites used ``--part``, give the task the whole dataset instead. ``trust`` allows running the Python
-    files that the folder names.
+    To replay a run of ``--cluster sites``, pass a ``task`` with the data of all sites. Its training data must be a dict
+    that maps each site's name to its dataset. But if the sites split one dataset with ``--part``, use that whole
+    dataset. ``trust`` works as in `resume`.
 
     Raises UserError if the run has no recorded order, or if the model differs. A run with asynchronous servers cannot
     be replayed if it was resumed.

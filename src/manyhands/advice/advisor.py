@@ -59,7 +59,7 @@ def advise(
     data_dir: Path | None = None,
     quiet: bool = False,
 ) -> Advice:
-    """Say whether and how to distribute a training, as ``manyhands advise`` does, with the same options.
+    """Recommend whether and how to distribute your training. The options are those of ``manyhands advise``.
 
     Give a ``task``, a ``model`` or a ``run``. For a task, this trains the most promising settings in simulation. That
     takes about the ``budget``, which is in seconds or a string such as ``10min``. For a model, such as

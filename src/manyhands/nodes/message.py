@@ -23,7 +23,7 @@ PRESENT, ABSENT = -2, -3
 
 @dataclass(frozen=True, eq=False)
 class Message:
-    """A message that arrived. It unpacks like the tuple of its tensors: ``(weights,) = message``."""
+    """A received message. You can unpack its tensors as from a tuple: ``(weights,) = message``."""
 
     source: int
     """the rank of the sender"""

@@ -129,7 +129,7 @@ class Node:
 
     @property
     def buffers(self) -> Tensor:
-        """A view of the batch statistics and other float buffers, float32 [P - T]. Most small models have none."""
+        """A view of the float buffers, such as batch statistics, float32 [P - T]. It is empty for most small models."""
         return self.weights[self.layout.parameters :]
 
     @buffers.setter
@@ -228,12 +228,12 @@ class Node:
             self.begun = 0
 
     async def batches(self) -> AsyncIterator[Batch]:
-        """Iterate over the remaining steps, with a batch of this worker's samples for each."""
+        """Yield one batch of this worker's samples for each remaining step."""
         async for step in self.steps():
             yield self.next_batch(step)
 
     async def incoming(self, source: int) -> AsyncIterator[Message]:
-        """Iterate over the messages from a coordinator, such as the server, until it has finished."""
+        """Iterate over the messages from a coordinator, such as the server, until that node has finished."""
         while True:
             message = await self._next_message(source)
             if message is None:
@@ -254,7 +254,7 @@ class Node:
         self.progress = (self.completed + share) / self.plan.total
 
     def reached(self, share: float | None = None) -> None:
-        """Report which ``share`` of the current epoch is done, so that the run can be evaluated within the epoch.
+        """Tell the run what fraction of the current epoch is done. This allows evaluations in mid-epoch.
 
         `steps` and `batches` call this for you. In a loop over `epochs`, call it after each change of the weights. By
         default, the share follows from `progress`.
@@ -322,7 +322,7 @@ class Node:
         )
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
-        """The batches of ``epochs`` passes over this worker's samples. With ``steps``, exactly that many batches."""
+        """The batches of ``epochs`` passes over this worker's samples. Or set the number of batches with ``steps``."""
         assert self.sampler is not None, "servers hold no samples"
         batches, actor, epoch = [self.next_batch() for _ in range(steps)], self.sampler.actor, self._epoch
         for _ in range(0 if steps else epochs):
@@ -356,8 +356,9 @@ class Node:
     ) -> list[int]:
         """Draw ``size`` candidates without replacement, and return them in ascending order.
 
-        ``purpose`` is a key for the random choice, such as ``"cohort", round``. All nodes get the same result for the
-        same key. ``shares`` has each candidate's probability of being drawn first; by default, all are equal.
+        The ``purpose`` arguments seed the draw, as in ``choose(workers, 10, "cohort", round)``. All nodes that pass the
+        same arguments get the same result. ``shares`` has each candidate's probability of being drawn first; by
+        default, all are equal.
         """
         chosen = seeds.stream(self.seed, *purpose).choice(len(candidates), size, replace=False, p=shares)
         return [candidates[i] for i in sorted(chosen.tolist())]
@@ -390,7 +391,7 @@ class Node:
     """memory traffic of vector arithmetic since the last call, in bytes; the simulation turns it into time"""
 
     async def learn(self, batch: Batch, scale: float = 1.0) -> None:
-        """Compute the gradient on a batch and take a step. If the task has its own ``update``, call that instead."""
+        """Compute the gradient on a batch and take a step. If the task has an ``update`` function, run that instead."""
         if self.own_update and scale == 1:
             self._note_optimizer()
             self._expect_losses([batch])
@@ -554,10 +555,10 @@ class Node:
         """Take one local step on each batch, with a fresh optimizer. Returns False if the node was halted early.
 
         The steps minimise F(w) + ⟨offset, w⟩ + pull/2 · ‖w − anchor‖², where F is the task's loss. ``anchor`` and
-        ``offset`` are float32 [T]. ``fixed`` has the positions of parameters that must not change. ``contrast`` has the
-        fields of a `Contrast`, which adds MOON's term to the loss. A server can halt the steps, for example at a
-        deadline. A halted node that keeps its weights between rounds returns to the weights that it had before this
-        call.
+        ``offset`` are float32 [T]. ``fixed`` lists the index ranges of the parameters to freeze. ``contrast`` adds the
+        contrastive loss of the MOON algorithm; pass the fields of a `Contrast` as a tuple. A server can interrupt the
+        local steps, for example at a deadline. If the node keeps its weights between rounds, the interrupted steps are
+        then undone.
         """
         await self._act_for(*batches)
         self._note_optimizer()
@@ -595,7 +596,7 @@ class Node:
         return mean
 
     async def outputs(self, inputs: Tensor, weights: Tensor | None = None) -> Tensor:
-        """The model's outputs for inputs [b, …], without gradients. ``weights`` are the node's own by default."""
+        """The model's outputs for inputs [b, …], without gradients. By default, it uses the node's own weights."""
         return await self._outputs(inputs, self.weights if weights is None else weights)
 
     async def act(self) -> bool:
@@ -630,7 +631,7 @@ class Node:
     @overload
     async def receive_any(self, until: float | None) -> Message | None: ...
     async def receive_any(self, until: float | None = None) -> Message | None:
-        """Wait for the next message from any node. Returns None if there is none by the time ``until``.
+        """Wait for the next message from any node. Returns None if the clock reaches ``until`` first.
 
         ``until`` is in seconds on the clock of `now`. If you use it, add ``poll`` to `Strategy.needs`. With backends
         that send on request, such as Gloo, a message is in time once its sender has offered it.
@@ -653,9 +654,9 @@ class Node:
         return [await self.receive(source) for source in sources]
 
     async def mix(self, mixing: Mapping[int, float]) -> Tensor:
-        """Exchange weights with neighbours, and return their weighted sum.
+        """Exchange models with the neighbours, and return a weighted sum of their models and this node's model.
 
-        ``mixing`` maps the rank of each neighbour, and of this node, to its factor in the sum.
+        ``mixing`` maps each rank to its coefficient in the sum. It must include this node's own rank.
         """
         others = [rank for rank in mixing if rank != self.rank]
         await self.broadcast(others, self.weights)
@@ -667,7 +668,7 @@ class Node:
         return await (RingAllReduce() if isinstance(collective, Native) else collective).mean(self, tensor)
 
     async def reduce_scatter(self, vector: Tensor) -> Tensor:
-        """Average a vector over all workers, and return this worker's part, as `Tensor.tensor_split` cuts it."""
+        """Average a vector over all workers, split it with `Tensor.tensor_split`, and return this worker's part."""
         return await collectives.reduce_scatter(self, vector)
 
     async def all_gather(self, tensor: Tensor, sizes: Sequence[int] | None = None) -> list[Tensor]:

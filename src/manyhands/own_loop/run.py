@@ -59,13 +59,13 @@ def distribute(
     torchrun or srun. If you start the script with plain ``python``, there is a single worker.
 
     ``steps`` is the total number of optimizer steps in the training, including those that your ``scaler`` skips. Most
-    strategies do not need this number. If the strategy's period is an epoch, give ``epochs`` and ``steps_per_epoch``
-    instead.
+    strategies do not need this number. If the strategy communicates once per epoch, give ``epochs`` and
+    ``steps_per_epoch`` instead of ``steps``.
 
-    Each worker consists of ``ranks_per_worker`` consecutive ranks; "host" makes each machine one worker. Within a
-    worker, DDP averages the gradients. If you have sharded the model, FSDP2 averages them instead. The strategy runs
-    between workers, and each rank exchanges only its part of the model. When the strategy averages over workers, each
-    worker counts in proportion to its ``weight``.
+    Each worker consists of ``ranks_per_worker`` consecutive ranks. With ``ranks_per_worker="host"``, each machine is
+    one worker. Within a worker, DDP averages the gradients. If you have sharded the model, FSDP2 averages them instead.
+    The strategy handles only the exchange between workers, in which each rank sends its own part of the model. When the
+    strategy averages over workers, each worker counts in proportion to its ``weight``.
 
     Rank 0 writes a run folder to ``out``. If you give the ``batch_size`` of one rank, reports show samples per
     second. ``seed`` is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds without
@@ -328,8 +328,8 @@ class DistributedRun:
 
         ``train_loss`` and names that begin with ``test_`` or ``validation_`` are recorded for the current step. If you
         log them inside `averaged`, the history gets their mean over the ranks. Otherwise it gets the values of rank 0.
-        For any other name, each row of the history gets the mean of the values since the previous row. This call never
-        waits for other ranks.
+        Values with other names, such as ``lr``, are averaged over the steps between two rows of the history. This call
+        never waits for other ranks.
         """
         numbers = {name: checks.logged_number(name, value) for name, value in values.items()}
         columns = [name for name in numbers if name == "train_loss" or name.startswith(("test_", "validation_"))]
@@ -351,7 +351,7 @@ class DistributedRun:
         self._unfinished("save").save(path, state)
 
     def load(self, folder: Path | str, state: MutableMapping[str, Any] | None = None) -> int:
-        """Continue from the newest checkpoint of `save`. All ranks must call it, after all other loading.
+        """Load the newest checkpoint that `save` wrote. Call this on all ranks, after loading everything else.
 
         The number of workers may have changed, and a worker that has no file gets one from another. This loads the
         objects in ``state``, and replaces its numbers and texts. Returns the number of steps that the optimizer had
@@ -371,7 +371,7 @@ class DistributedRun:
         return self._unfinished("state_dict").state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a `state_dict`. All ranks must call it, after all other loading."""
+        """Continue from a `state_dict`. Call this on all ranks, after loading everything else."""
         self._unfinished("load_state_dict").load_state(state)
 
     def finish(self) -> None:

@@ -43,9 +43,9 @@ def write_report(
     """Write one report into the file ``out``, about the runs, studies and benchmarks in or below the ``paths``.
 
     The report is a PDF if ``out`` ends in ``.pdf``, and otherwise an HTML page. It marks damaged and unfinished runs.
-    The report gives the time to reach the accuracy ``target`` (0 to 1). The default is the study's target, or an
-    accuracy that many runs reached. ``bands`` is how curves show the spread of several seeds: "interval" (95 %), "std",
-    "range" or "none".
+    The report gives the time to reach the accuracy ``target`` (0 to 1). The default ``target`` is that of the study, or
+    else an accuracy that many runs reached. ``bands`` sets how curves show the spread of several seeds: "interval"
+    (95 %), "std", "range" or "none".
 
     Raises UserError, and leaves ``out`` unchanged, if nothing can be read or ``out`` cannot be written.
     """

@@ -163,13 +163,13 @@ def write_figure(
 ) -> Path:
     """Write one figure of a study or a run into the file ``out``, as PDF, SVG or PNG; returns the file.
 
-    ``name`` names a figure of the report. You can also plot any recorded quantity against round, step, epoch, time or
+    ``name`` selects a figure of the report. You can also plot any recorded quantity against round, step, epoch, time or
     bytes, with a name such as "drift_by_round". ``width`` is the printed width of the figure, such as "3.3in" or "8cm".
-    ``bands`` is how curves show the spread of several seeds: "interval" (95 %), "std", "range" or "none". You can also
-    give:
+    ``bands`` sets how curves show the spread of several seeds: "interval" (95 %), "std", "range" or "none". You can
+    also give:
 
     - ``labels``: other names for strategies or series, as in ``{"fed-sam": "FedSAM (ours)"}``.
-    - ``xlim``, ``ylim``: the ends of an axis, as in ``(0.7, None)``. Shares are from 0 to 1, and times in seconds.
+    - ``xlim``, ``ylim``: the limits of an axis, as in ``(0.7, None)``. Write 70 % as 0.7, and times in seconds.
     - ``xlabel``, ``ylabel``: the title of an axis.
     - ``target``: a line at this accuracy. The default is the target that the study was given; False draws none.
 

@@ -111,7 +111,7 @@ class RunView:
 
     @cached_property
     def evaluations(self) -> list[Json]:
-        """The rows of the history, together with those of the evaluations within epochs, in order of time."""
+        """All evaluations in order of time: the rows of `history`, and the evaluations made during an epoch."""
         return list(merge(self.early, self.history, key=lambda row: finite(row.get("completed")) or 0))
 
     @property
@@ -181,7 +181,7 @@ class RunView:
 
     @property
     def facts(self) -> dict[str, float | str]:
-        """What was known about the strategy before the run, e.g. ``{"spectral_gap": 0.12}``."""
+        """Properties of the strategy that were computed before the run, e.g. ``{"spectral_gap": 0.12}``."""
         facts = self.record.get("facts", {})
         return {key: value for key, value in facts.items() if isinstance(value, str) or finite(value) is not None}
 
@@ -249,7 +249,7 @@ class RunPath(LocalPath):
 
     @property
     def history(self) -> list[Json]:
-        """One row per evaluation. `RunView` reads the rest of the folder."""
+        """The results, with one row per evaluation. To read the other files in the folder, use `RunView`."""
         return RunView.read(self).history
 
     def _repr_html_(self) -> str | None:

@@ -72,14 +72,14 @@ class Study:
         """A pandas DataFrame with a row per run or, with ``history``, a row per evaluation.
 
         The first columns are the strategy, the number of workers, the seed, and the options in which the runs differ,
-        such as ``lr`` or ``strategy.period``. The results follow in SI units: ``accuracy`` (0 to 1) or the task's first
-        metric, ``loss``, ``seconds`` and ``bytes_per_worker``. With ``history``, the results are the fields of
-        ``history.jsonl``. Each name that the strategy passes to ``node.log`` is a column too. Without ``history``, such
-        a column has the last logged value.
+        such as ``lr`` or ``strategy.period``. The next columns hold the results: ``accuracy`` (0 to 1) or the task's
+        first metric, ``loss``, ``seconds`` and ``bytes_per_worker``. With ``history=True``, the result columns are the
+        fields of ``history.jsonl`` instead. Each quantity that the strategy records with ``node.log`` gets a column
+        too. With ``history=False``, this column holds the last recorded value.
 
         If the study has a target, ``seconds_to_target_low`` and ``seconds_to_target_high`` are bounds for the time at
-        which a run reached it. ``seconds_to_target`` is an estimate between these bounds, and is missing if they are
-        far apart.
+        which a run reached it. ``seconds_to_target`` is an estimate between these bounds. It is left empty if the
+        bounds are far apart.
         """
         make_frame = optional("pandas", "frame() needs pandas", install="pandas").DataFrame
         if history:
@@ -135,15 +135,15 @@ def compare(
     an interruption, or add runs. If you change the code of a strategy, its runs are trained again.
 
     ``name`` is the title of the report. The report shows how long each run needs to reach the accuracy ``target``. It
-    also gives these times for each of the ``networks``, such as ``home-dsl`` and ``10G``. A run that sets no network
-    trains on the first network in this list. If the list contains ``1G``, the run trains on ``1G`` instead.
+    also gives these times for each of the ``networks``, such as ``home-dsl`` and ``10G``. If none of the runs sets a
+    network, they all train on the first network in the list, or on ``1G`` if the list includes it.
 
     ``task`` replaces the tasks that the runs name. ``jobs`` is the number of simulated runs to compute at once, by
     default one per core. It does not affect the results. ``quiet`` hides the progress and the run summaries.
 
-    ``tune`` first chooses the settings of each method on validation data, as ``--tune`` does. Every method gets the
-    same number of trials. Give the values to try, as in ``{"lr": [0.01, 0.1], "strategy.period": [2, 8]}``, or True for
-    five learning rates.
+    With ``tune``, each method's hyperparameters are first tuned on validation data. Every method gets the same number
+    of trials. Pass the values to try, as in ``tune={"lr": [0.01, 0.1], "strategy.period": [2, 8]}``. ``tune=True``
+    tries five learning rates.
 
     Raises UserError, before anything is trained, if a run is impossible. If a run fails during its training, the other
     runs continue. Check the ``status`` of each run in the study's ``runs``.

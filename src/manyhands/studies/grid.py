@@ -387,8 +387,8 @@ class Tuning:
     """How a study chooses the settings of its methods, such as learning rates, before it compares them."""
 
     stages: Sequence[Callable[[Specification], Sequence[Specification]]]
-    """a list of functions. Each gets a method's best run so far, and returns the runs to try next. It must return the
-    same number of runs for every method"""
+    """a list of functions. Each function takes the specification of a method's best trial so far, and returns the runs
+    to try next. It must return the same number of runs for every method"""
     task: str = ""
     """the task that the trials use. Its test set must consist of validation data. By default, the trials use each run's
     own task, and are scored on its validation data"""

@@ -37,8 +37,9 @@ class Metric(Measure):
     """A measure of your own, e.g. ``Metric(name="error", of=distance, higher_is_better=False)``."""
 
     higher_is_better: bool = _UNSTATED
-    """whether higher values are better. By default, this comes from torchmetrics, or from a word in the name, such as
-    "error". If neither tells the direction, you cannot use the metric for ``--keep best`` or to stop a run"""
+    """whether higher values are better. By default, this is taken from torchmetrics, or guessed from a word such as
+    "error" in the metric's name. If neither tells the direction, you cannot use the metric for ``--keep best`` or to
+    stop a run"""
     of: Any
     """a function of the outputs and targets, or a metric of torchmetrics. If the function returns one number per
     sample, the metric is their mean. A function that returns a single number is called once, with all samples"""

@@ -68,7 +68,7 @@ class Column:
 
 @dataclass(frozen=True, kw_only=True)
 class Schema:
-    """Describes the columns of a table: their names, types, categories, fill values and scaling, and the classes.
+    """Describes tabular data: the target classes, and each column's name, type, categories, fill value and scaling.
 
     Raises UserError if a column or a category is there twice, or if a model would have nothing to learn from.
     """
@@ -151,7 +151,7 @@ class Schema:
 
     @property
     def width(self) -> int:
-        """How many numbers the model gets for a row."""
+        """The number of input features that the model gets for each row of data."""
         return sum(column.width for column in self.inputs)
 
     @property

@@ -89,9 +89,9 @@ def _like(optimizer: Any, original: nn.Module, model: nn.Module) -> Any:
 class Task:
     """A model and its data, e.g. ``Task(model=net, train=(x, y), test=dataset)``.
 
-    Data can be tensors or arrays ``(inputs, …, targets)``, a dict of them, a pandas table, a Dataset of torch or
-    Hugging Face, any sequence, or a DataLoader. A list or dict of such data has one dataset for each client. Raises
-    UserError if the parts do not fit each other.
+    The data can be tensors or arrays, in a tuple ``(inputs, …, targets)`` or in a dict. You can also use a DataFrame, a
+    torch or Hugging Face Dataset, a DataLoader, or any sequence. To give each client its own data, pass a list or dict
+    of datasets. Raises UserError if the parts do not fit each other.
     """
 
     model: Callable[[], nn.Module]
@@ -108,8 +108,8 @@ class Task:
     """``step(model, batch)`` returns the loss of a batch. By default, the run calls ``loss(model(*inputs), targets)``,
     or ``model(**batch)`` for a dict, or the ``training_step`` of a LightningModule"""
     test_step: Callable[[Any, Any], Any] | None = None
-    """``test_step(model, batch)`` is for test and validation data. It returns the same as ``step``, or only
-    ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
+    """``test_step(model, batch)`` evaluates a batch of test or validation data. It returns what ``step`` would return,
+    or just ``{"outputs": …, "targets": …}``. Default: the training step, in evaluation mode"""
     test_batch_size: int | None = None
     """the batch size of evaluations; default: that of the test or validation DataLoader, or else at most 500"""
     update: Callable[[Any, Any, Any], Any] | None = None
@@ -124,13 +124,14 @@ class Task:
     """compares outputs with targets, and returns one number for the batch or for each sample; default: the loss that
     the model returns, or the cross-entropy"""
     reduction: Literal["mean", "sum"] | None = None
-    """whether your loss or step returns the ``mean`` or the ``sum`` over a batch. By default, the run tries the
-    function to find out"""
+    """whether your loss or step returns the ``mean`` or the ``sum`` over a batch. By default, the run finds this out by
+    calling your function"""
     metrics: tuple[Measure, ...] = ()
-    """metrics of torchmetrics, functions of all outputs and targets, or `Metric` objects. Reports and ``--until`` use
-    the first one. Default: the accuracy if there are classes, otherwise the loss"""
+    """the metrics to compute. Each is a torchmetrics object, a `Metric`, or a function that takes all outputs and
+    targets. Reports and ``--until`` use the first metric. Default: the accuracy if there are classes, otherwise the
+    loss"""
     optimizer: Optimizer | Callable[[Any], Any] | None = None
-    """a function that makes a ``torch.optim`` optimizer for the model, or a list of optimizers. You can also give a
+    """a function that takes the model and returns a ``torch.optim`` optimizer or a list of them. You can also give a
     built-in optimizer. Default: the optimizer of a LightningModule, or else that of the strategy"""
     scheduler: Callable[..., Any] | None = None
     """a function that makes a scheduler of torch or timm for the optimizer. It can take the scheduler's total number
@@ -138,12 +139,11 @@ class Task:
     scheduler_interval: Literal["step", "epoch"] = "step"
     """when the scheduler steps: after each step of the optimizer, or after each epoch or round"""
     statistics: tuple[str, ...] = ()
-    """the names of buffers and frozen parameters that the model changes itself; ``*`` matches any text. List only those
-    that start to change late in the training. The run detects the others automatically"""
+    """the names of buffers and frozen parameters that the model itself updates, with ``*`` as a wildcard. The run
+    detects such tensors if they change in the first steps. So you need to list only those that start to change later"""
     scale_inputs: bool | None = None
-    """whether to divide the first input by 255 if its type is uint8. By default, the run does so unless the model
-    already scales this input. Your own ``step`` gets the unscaled input, unless the task has ``mean`` or
-    ``augmentation``"""
+    """whether to divide the first input by 255 if its type is uint8. By default, the input is divided unless the model
+    does its own scaling. Your own ``step`` gets the unscaled input, unless the task has ``mean`` or ``augmentation``"""
     mean: tuple[float, ...] | None = None
     """the mean of each channel (dimension 1 of a batch), which is subtracted from the first input after scaling"""
     std: tuple[float, ...] | None = None
@@ -155,8 +155,8 @@ class Task:
     test_groups: Any = None
     """the natural group of each test sample; the partition `groups` then tests each worker on its own groups"""
     schema: Schema | None = None
-    """the names, types, categories and scaling of the columns of tables, or the path of a ``schema.json``; by default,
-    they are inferred from the training tables"""
+    """for tabular data: a `Schema` that describes the columns, or the path of a ``schema.json``; by default, it is
+    inferred from the training data"""
     acting: Acting | None = None
     """for reinforcement learning: how the workers collect rollouts. The training samples are then empty, and the test
     samples are the seeds of episodes (`manyhands.acting_task`)"""

@@ -23,7 +23,7 @@ from manyhands.utils.errors import UserError
 
 
 class Backend(ABC):
-    """Checks, describes and runs experiments. The trainer calls the methods in this order; only `run` is required."""
+    """Runs experiments on a cluster. manyhands calls `check`, `describe` and then `run`; only `run` is required."""
 
     offers: ClassVar[frozenset[Call]] = frozenset()
     """the optional calls of `Node` that the cluster implements, such as ``poll``"""
@@ -37,7 +37,7 @@ class Backend(ABC):
         return None
 
     def check(self, experiment: Experiment) -> None:
-        """Raise UserError if this cluster cannot run the experiment. Nothing has been written yet."""
+        """Raise UserError if this cluster cannot run the experiment. This is called before any file is written."""
         specification = experiment.specification
         cluster = specification.cluster
         cluster.check(specification.nodes)
@@ -77,7 +77,7 @@ class Backend(ABC):
 
     @abstractmethod
     def run(self, runtime: Runtime, run: Run) -> None:
-        """Make the nodes and run the strategy at each of them. Call a `RunWriter` after each epoch or round."""
+        """Make the nodes and run the strategy on each. Record each epoch or round with a `RunWriter`."""
 
 
 def backend_of(cluster: Cluster) -> Backend:

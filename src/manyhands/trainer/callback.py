@@ -39,7 +39,7 @@ class Callback:
         """
 
     def on_early_evaluation(self, row: Row) -> None:
-        """Called after a simulation has evaluated within an epoch. ``row`` is the new row of ``early.jsonl``."""
+        """Called after an evaluation in the middle of a simulated epoch. ``row`` is the new row of ``early.jsonl``."""
 
     def on_evaluation(self, row: Row) -> None:
         """Called after the evaluation at the end of an epoch or round. ``row`` is the new row of the history."""
@@ -48,7 +48,7 @@ class Callback:
         """Called when the run goes back to its last checkpoint because a process has died."""
 
     def on_poor_result(self, warning: str) -> None:
-        """Called if the result is no better than the untrained model or guessing. The default prints the warning."""
+        """Called if the final model is no better than guessing or an untrained model. By default, prints a warning."""
         terminal.warn([warning])
 
     def __call__(self, row: Row) -> None:

@@ -85,7 +85,7 @@ def without_network(options: dict[str, Any]) -> dict[str, Any]:
 class Simulated(Cluster):
     """All nodes in one process, with real gradients and simulated time, reproducible bit for bit.
 
-    ``network``, such as "10G" or "300Mbit/s,1ms", is another way to give the bandwidth and the latency.
+    You can set the bandwidth and the latency together, as in ``network="10G"`` or ``network="300Mbit/s,1ms"``.
     """
 
     bandwidth: str = "1Gbit/s"
@@ -106,16 +106,17 @@ class Simulated(Cluster):
     cpus: WithinOne = 0.0
     """share of a core that each node may use, as on emulated hosts; 0 means a whole core"""
     threads: Annotated[int, Bounds(least=1, most=1024)] | None = None
-    """computations to run at once; default: one per core. The result does not depend on it"""
+    """number of computations to run at once; default: one per core. The result does not depend on it"""
     collectives: Literal["rounds", "messages"] = "rounds"
     """how to simulate collective operations: each as a whole (rounds), or message by message (messages)"""
     executor: Literal["auto", "threads", "processes", "cohorts", "ray"] = "auto"
-    """what computes the workers' steps. If steps are short, processes can be faster than threads. The value ray uses a
-    Ray cluster, and cohorts computes many workers at once with vmap. The value stacked is a deprecated name for auto"""
+    """how the simulation executes the workers' steps. If steps are short, processes can be faster than threads. Choose
+    ray to use a Ray cluster, or cohorts to compute many workers at once with vmap. The value stacked is a deprecated
+    name for auto"""
     speeds: OrText[Heterogeneity] = Even()
-    """how many times slower than the profile each worker computes. The factors come from one of these sources"""
+    """each worker's slowdown factor, relative to --cluster.profile. The factors come from one of these sources"""
     links: OrText[Heterogeneity] = Even()
-    """how many times slower than --cluster.bandwidth each worker's link is. The factors come from one of these
+    """the slowdown factor of each worker's link, relative to --cluster.bandwidth. The factors come from one of these
     sources"""
     memory: str = ""
     """memory that the simulation may use, e.g. 8GB; default: half of the free memory. If the simulation needs more, it

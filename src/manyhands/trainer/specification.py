@@ -86,7 +86,7 @@ class Training:
     """How a model is trained. All runs of a study share these options."""
 
     epochs: Count | None = None
-    """passes over the training data; default: 10, or up to 200 for a small table"""
+    """passes over the training data; default: 10, or up to 200 for a small tabular dataset"""
     rounds: Count | None = None
     """communication rounds of federated strategies, instead of --epochs"""
     until: Finite | None = None
@@ -104,8 +104,7 @@ class Training:
     drop_last: bool = False
     """skip the last batch of each pass if it is smaller, as drop_last=True does in a DataLoader"""
     micro_batch: Count | None = None
-    """number of samples to compute at a time in a pipeline or with tensor parallelism. It does not change the total
-    batch"""
+    """samples per micro-batch, for pipeline or tensor parallelism. It does not change the total batch"""
     recompute: Literal["none", "full"] = "none"
     """activation checkpointing. With full, each block keeps only its inputs, and repeats its forward pass later"""
     sequence_parallel: bool = False
@@ -124,8 +123,8 @@ class Training:
     """optimizer of each node; default: that of the task or of the strategy, usually sgd"""
     loss: OrText[CrossEntropy] = _CROSS_ENTROPY
     loss_mean: Literal["workers", "global"] = "workers"
-    """how to average the workers' gradients. With the value workers, every worker counts the same, as in DDP. With
-    global, each worker counts in proportion to its tokens or class weights"""
+    """how to average the workers' gradients. With "workers", every worker counts the same, as in DDP. With "global",
+    each worker counts in proportion to the tokens or class weights in its batch"""
     pretrained: str = ""
     """start with the final weights of the run in this folder, instead of random weights"""
     samples: Count | None = None
@@ -133,7 +132,7 @@ class Training:
     test_samples: Count | None = None
     """evaluate on the first N test samples of the dataset; default: all"""
     faults: OrText[tuple[Fault, ...]] = ()
-    """let workers attack, drop out or crash. The choices are"""
+    """make some workers send harmful updates, drop out or crash. The choices are"""
     augment: bool = unstated(False)
     """crop and flip the training images at random"""
     precision: Literal["fp32", "tf32", "bf16", "fp16", "auto"] = "fp32"
@@ -142,10 +141,10 @@ class Training:
     wire: Literal["fp32", "bf16"] = "fp32"
     """precision in which all-reduce and model parallelism send gradients, weights and activations"""
     kernels: Literal["auto", "native", "winograd", "dense", "channels-last", "compiled", "cuda-graph", "torch"] = "auto"
-    """what computes the gradients. auto chooses what is probably fastest. torch is plain PyTorch. For CPUs, manyhands
-    has its own kernels for small models (native), convolutional networks (winograd) and transformers (dense).
-    channels-last is PyTorch with a faster layout of images. compiled uses torch.compile on CPUs, and cuda-graph uses
-    CUDA graphs"""
+    """which kernels compute the gradients. The value auto picks those that are probably fastest. The value torch means
+    plain PyTorch. For CPUs, manyhands has its own kernels for small models (native), convolutional networks (winograd)
+    and transformers (dense). channels-last is PyTorch with a faster layout of images. compiled uses torch.compile on
+    CPUs, and cuda-graph uses CUDA graphs"""
     device: str = "auto"
     """cpu, cuda or mps; auto measures whether cpu or cuda is faster"""
     gpu_algorithms: Literal["repeatable", "strict", "autotuned"] = "repeatable"
@@ -153,14 +152,14 @@ class Training:
     everywhere, and fails if an operation has no deterministic algorithm. autotuned uses the fastest algorithms, so
     results vary between runs"""
     readers: Annotated[int, Bounds(least=0, most=256)] | None = None
-    """number of processes that load data, like num_workers of a DataLoader. The number applies to each real worker, or
-    to a whole simulation. The default is the num_workers of the task's DataLoader. Without a DataLoader, the default
-    depends on how slow the loading is"""
+    """number of processes that load data, like num_workers of a DataLoader. Each real worker gets this many processes;
+    in a simulation, all workers share them. The default is the num_workers of the task's DataLoader. Without a
+    DataLoader, the default depends on how slow the loading is"""
     evaluate_every: int | float | str = 1
     """number of epochs or rounds between two evaluations. Each evaluation writes a checkpoint. To also evaluate within
     epochs, give a fraction such as 0.1, or steps such as 50steps"""
     evaluate_early: bool = unstated(True)
-    """evaluate within the first epochs. These early evaluations make the time to a target more exact"""
+    """evaluate partway through the first epochs. These early evaluations make the time to a target more exact"""
     evaluate_untrained: bool = False
     """also evaluate before the first step. Runs with at most 1,000 test samples always do this"""
 
@@ -214,9 +213,10 @@ def _refuse_parts_of_task(options: Mapping[str, Any]) -> None:
 class Specification(Training, Variables):
     """The options of one training run. They are those of ``manyhands train``, with underscores instead of hyphens.
 
-    An option takes an object, the text of the command line, or a mapping. So ``strategy="local-sgd:period=8"`` is the
-    same as ``strategy={"name": "local-sgd", "period": 8}``, and ``Specification(**config)`` takes a YAML or Hydra
-    configuration. The keywords ``network``, ``profile`` and ``slow`` are passed on to the cluster.
+    You can give an option as an object, as a string in command-line syntax, or as a dict. So
+    ``strategy="local-sgd:period=8"`` is the same as ``strategy={"name": "local-sgd", "period": 8}``. To use a YAML or
+    Hydra configuration, write ``Specification(**config)``. The keywords ``network``, ``profile`` and ``slow`` are
+    passed on to the cluster.
 
     Some models, such as quicknet, have their own defaults for these options. Raises UserError for a wrong option.
     """

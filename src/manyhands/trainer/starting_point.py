@@ -16,7 +16,7 @@ from manyhands.trainer.specification import Specification
 
 
 class StartingPoint:
-    """The initial model of a run, with the batches and other random choices that the run would draw.
+    """Gives you a run's initial model, and the same batches and random choices that the run would use.
 
     Use it to check a strategy against a plain loop of your own, which then starts with the same weights and sees the
     same batches. The folder ``references`` has examples.
@@ -40,7 +40,7 @@ class StartingPoint:
         """how workers learn that make their own data"""
 
     def batch(self, worker: int, drawn: int | None = None, acted: int | None = None) -> Any:
-        """A worker's next batch, in the form that the task's step gets. This is often the inputs and the targets.
+        """A worker's next batch, as it is passed to the task's ``step``. This is often a pair of inputs and targets.
 
         If the workers share the steps of an epoch, give ``drawn``: the number of batches that all of them have drawn so
         far. If a worker's last rollout was stopped early, give ``acted``: the number of samples that it collected in
@@ -57,13 +57,13 @@ class StartingPoint:
         return [self._load(batch, worker) for batch in self._node(worker).local_batches(epochs=1)]
 
     def lr(self, number: float) -> float:
-        """The learning rate of the step with this number, from 0. If the strategy has rounds, give a round's number."""
+        """The learning rate in step ``number``, counted from 0. For strategies with rounds, ``number`` is the round."""
         plan = self._experiment.plan
         steps = 1 if self.specification.strategy.unit == "round" else plan.steps_per_epoch
         return plan.lr_at((number // steps + number % steps / steps) / plan.total)
 
     def choose(self, size: int, *purpose: str | int) -> list[int]:
-        """A random choice of ``size`` workers, as `Node.choose` makes it; federated rounds use ("cohort", round)."""
+        """Draw ``size`` workers like `Node.choose`. For a round's clients, call ``choose(size, "cohort", round)``."""
         node: Node = self._node(0)
         return node.choose(node.workers, size, *purpose)
 

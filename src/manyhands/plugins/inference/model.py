@@ -46,9 +46,9 @@ def load_model(
 ) -> "TrainedModel":
     """Load the final model from the folder of a run or of a site, on the CPU and in evaluation mode.
 
-    A built-in model needs only the folder. For your own model, pass its ``task``, or pass ``trust=True`` to run the
-    Python file that the folder names. No training data are needed. If clients have their own models, ``client`` chooses
-    one by name or number. Raises UserError if the model is missing or does not fit the task.
+    For a built-in model, the folder is enough. For your own model, also pass its ``task``, or pass ``trust=True`` to
+    execute the Python file that the folder refers to. No training data are needed. If clients have their own models,
+    ``client`` chooses one by name or number. Raises UserError if the model is missing or does not fit the task.
     """
     path = _with_model(Path(folder).expanduser())
     record = RunFolder(path).read_run() if (path / "run.json").exists() else {}

@@ -52,7 +52,7 @@ class Environment(ABC):
         """Return the next states [n, S], the rewards (float32 [n]), and which episodes are over (bool [n])."""
 
     def draw(self, state: Sequence[float]) -> str:
-        """A state as SVG elements in a box of 100 × 60. Without this method, reports show no episode."""
+        """Draw a state as SVG elements in a box of 100 × 60. Reports need this method to show an episode."""
         raise NotImplementedError
 
     def copies(self, seeds: Sequence[int], device: torch.device = CPU) -> Copies:

@@ -51,9 +51,9 @@ def acting_task(
     """A task whose workers act in an environment and learn from the rewards.
 
     ``model`` is a function that makes the policy. The policy maps a batch of observations [b, …] to outputs [b, A + 1].
-    Each row has one number for each of the A actions, followed by the value of the state. Each worker acts in
-    ``copies`` environments at once. An epoch has ``steps`` steps, counted over all environments. Raises UserError if
-    the environment breaks the rules of `Environment`.
+    The first A outputs belong to the A actions, and the last one estimates the value of the state. ``copies`` is the
+    number of environments in which each worker acts at once. An epoch has ``steps`` steps, counted over all
+    environments. Raises UserError if the environment breaks the rules of `Environment`.
     """
     algorithm = Algorithm.family.find(algorithm) if isinstance(algorithm, str) else algorithm
     if isinstance(environment, type):

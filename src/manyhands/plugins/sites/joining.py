@@ -21,9 +21,9 @@ def join(
     port: int = 0,
     data_dir: Path | None = None,
 ) -> Path | None:
-    """Take part in a server's run as a site, and return the folder with the final model.
+    """Connect to a server and train as a site. Returns the folder that contains the final model.
 
-    With ``options.show``, this only prints the job, and returns None.
+    If ``options.show`` is true, the function only prints what the server asks for, and returns None.
 
     ``task`` has the site's model and data. The data never leave the site. ``host`` and ``port`` replace those in the
     invitation. Raises UserError if the invitation is damaged or has expired, or if the task does not fit the run, and
