@@ -36,8 +36,8 @@ PUBLISHED = Published(
     numbers=PAPER | SIMULATOR,
     unit="Gbit/s",
     takes="15 s",
-    reason="The paper tries only bandwidths that are 21 % apart. Also, its first author's simulator sends outer "
-    "gradients during the backward pass, whereas we send them after the step.",
+    reason="The paper's numbers are coarse, because it tries bandwidths in steps of 21 %. Also, the simulator by its "
+    "first author sends outer gradients during the backward pass, whereas we send them after the step.",
     note="The last four numbers come from the code of that simulator (https://arthurdouillard.com/diloco/), which "
     "misses 152.6 too. If it sends after the step, it gives 6.40, 6.40 and 1.21.",
 )

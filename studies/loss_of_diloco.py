@@ -24,8 +24,8 @@ PUBLISHED = Published(
     numbers={"perplexity, relative to all-reduce": 98.2, "perplexity, relative to one worker": 92.5},
     unit="%",
     takes="3 min",
-    reason="Our model has only 30,000 parameters. We keep the paper's outer momentum of 0.9, which is too high for "
-    "our 30 outer steps.",
+    reason="Our model has only 30,000 parameters. We keep the paper's outer momentum of 0.9, which is too high for a "
+    "training with only 30 outer steps.",
     note="Our cosine schedule ends at 0 instead of a tenth, which costs about 0.026 of loss.",
     other_scale="Our batches have 256 characters per worker, where the paper has half a million tokens. We also have "
     "30 outer steps instead of 128, a period of 50 instead of 500, and no pretraining.",

@@ -38,8 +38,8 @@ PUBLISHED = Published(
     url="https://github.com/tensorflow/privacy",
     numbers={case.name: case.epsilon for case in CASES},
     takes="2 s",
-    reason="In the missed case, both numbers are upper bounds that promise no privacy. Ours is lower because we also "
-    "try the Rényi order 1.1, whereas their bound uses the order 1.25.",
+    reason="In the missed case, both values of ε are upper bounds that are too large to guarantee any privacy. Ours "
+    "is lower because we also try the Rényi order 1.1, whereas their bound uses the order 1.25.",
     note="Both use dp-accounting, so this checks only how we call it.",
 )
 

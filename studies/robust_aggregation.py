@@ -32,8 +32,8 @@ PUBLISHED = Published(
     numbers={"mean": 98.84, "Krum": 82.97, "median": 80.36},
     unit="%",
     takes="12 min",
-    reason="The source's Krum adds up fourth powers of distances; ours adds up squares, as in the paper that defines "
-    "it. Krum also varies a lot: the table in the same repository has 89.90 ± 4.75 %.",
+    reason="The source's Krum adds up fourth powers of distances; ours adds up squares, as in the original Krum "
+    "paper. Krum's accuracy also varies a lot: a table in the source's repository gives 89.90 ± 4.75 %.",
     note="We train LeNet-5, because their network, which has dropout, takes 25 times as long. An accuracy of 80.5 % "
     "is the share of the two most frequent digits.",
 )

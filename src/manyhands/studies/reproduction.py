@@ -41,11 +41,11 @@ CLOSE = 0.1
 RULE = (
     "Reproduced: our 95 % interval contains the published number, allowing for its rounding. A run with a single seed "
     "has no interval.",
-    "Close: the numbers differ by at most 10 %. Two percentages must also be within 2 points of each other, or within "
-    "0.5 points if the published one is above 95 %.",
-    "Missed: the numbers differ by more than that, even if our interval is wide.",
+    "Close: the numbers differ by at most 10 %. If they are percentages, they must also differ by at most 2 points. "
+    "This limit is 0.5 points if the published number is above 95 %.",
+    "Missed: the numbers are not close. This verdict applies even if our interval contains the published number.",
     "Settings unknown: the source omits settings that decide the result. This verdict applies to the whole study.",
-    "Other scale: we train a far smaller model than the source. This verdict also applies to the whole study.",
+    "Other scale: our model is far smaller than the source's. This verdict applies to the whole study.",
 )
 
 

@@ -65,7 +65,8 @@ def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]
     unknown, scale = counts["settings unknown"], counts["other scale"]
     return (
         f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
-        f"{counts['close']} and misses {counts['missed']}. We have not run {counts['not run']}. The rest cannot be "
-        f"compared fairly: {unknown} depend on unpublished settings, and {scale} need a larger scale. Our results "
-        f"differ from {'all' if differ == unknown + scale else differ} of these {unknown + scale} numbers."
+        f"{counts['close']} and misses {counts['missed']}. Another {counts['not run']} are from studies that we have "
+        f"not run. The rest cannot be compared fairly: {unknown} depend on unpublished settings, and {scale} need a "
+        f"larger scale. Our results differ from {'all' if differ == unknown + scale else differ} of the numbers in "
+        "these last two groups."
     )
