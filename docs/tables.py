@@ -138,10 +138,17 @@ def _traffic(strategy: Strategy) -> str:
     original = _original(strategy)
     if original and original.sends == strategy.sends and strategy.compression.lossless:
         return f"the same as with `{original.name}`."
-    worker, *others = strategy.sends.split("; ")
-    parts = [f"a worker sends `{worker}`", *("the {} sends `{}`".format(*part.split(": ")) for part in others)]
+    roles = formula.read(strategy.sends)
+    bound = "at most " if formula.is_bound(strategy.sends) else ""
+    parts = [f"a worker sends {bound}{_amounts(roles.pop('worker'))}"]
+    parts += [f"the {role} sends {_amounts(amounts)}" for role, amounts in roles.items()]
     condition = "" if strategy.compression.lossless else " before compression"
     return f"{', and '.join(parts)}{condition} ([symbols](index.md#symbols))."
+
+
+def _amounts(amounts: Iterable[formula.Amount]) -> str:
+    """What one role sends, such as "`P` bytes per step"."""
+    return ", plus ".join(f"`{amount.expression}` bytes {amount.unit}" for amount in amounts)
 
 
 def _original(strategy: Strategy) -> Strategy | None:

@@ -5,8 +5,8 @@ https://arxiv.org/abs/2604.21428
 When learners send and receive is a matter of chance: ``events`` are those of a run. The paper weights a learner by
 tokens · tokens / steps. All batches have the same number of tokens here, so this is its number of steps.
 
-Not as in the paper: a worker that misses an outer step counts as having made no progress. A worker also keeps the
-steps that it takes while it waits for an answer; the paper discards them.
+Not as in the paper: if a worker misses an outer step, the server counts its progress as zero. Also, a worker keeps what
+it learns while the server's answer is on its way; the paper discards this progress.
 """
 
 from collections.abc import Iterable

@@ -4,8 +4,8 @@ https://arxiv.org/abs/1412.6651
 
 When the master hears from a worker is a matter of chance: ``events`` are those of a run.
 
-Not as in the paper: with Nesterov momentum, a worker sends its look-ahead weights, at which it computes the
-gradient. In the paper, it sends the weights without the look-ahead.
+Not as in the paper: Nesterov momentum computes the gradient at weights that are shifted ahead by the momentum. In
+manyhands, a worker sends these shifted weights; in the paper, it sends the unshifted ones.
 """
 
 from collections.abc import Iterable

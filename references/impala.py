@@ -5,7 +5,7 @@ https://arxiv.org/abs/1802.01561
 When actors start and their trajectories arrive is a matter of chance: ``events`` are those of a run. The model returns
 a number for each action, then V(x). In a trajectory, γ is 0 where an episode ends.
 
-Not as in the paper: each batch has the trajectories of one actor.
+Not as in the paper: all trajectories in a batch come from the same actor.
 """
 
 from collections.abc import Iterable

@@ -2,7 +2,7 @@
 
 Representations are the inputs of the last layer.
 
-Not as in the paper: the model gets no extra layers (projection head) for the representations.
+Not as in the paper: manyhands does not add a projection head to the model.
 """
 
 import torch

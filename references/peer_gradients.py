@@ -2,7 +2,8 @@
 
 https://www.isca-archive.org/interspeech_2015/strom15_interspeech.html
 
-Not as in the paper: each worker sends its largest entries, not those above a threshold.
+Not as in the paper: with `top-k`, a worker sends a fixed number of its largest gradient values. The paper sends all
+values above a threshold.
 """
 
 from torch import Tensor

@@ -2,9 +2,9 @@
 
 https://arxiv.org/abs/2501.18512. Fragment p is a slice of the weights, and t_p = p · H / P.
 
-Not as in the paper: fragments are equal slices instead of groups of layers. Workers already exchange fragments during
-the first period. `outer_lr` is 0.7 instead of 0.4. With four bits, workers round both the parts of a fragment and the
-means of these parts, with error feedback.
+Not as in the paper: fragments are equal slices of the weights instead of groups of layers. Exchanges begin during the
+first period, not after it. `outer_lr` is 0.7 instead of 0.4. With 4-bit compression, values are rounded twice, before
+and after averaging, with error feedback.
 """
 
 import torch

@@ -117,8 +117,8 @@ def test_writing_results_leaves_the_rest_of_a_page(tmp_path: Path, monkeypatch: 
 
 def test_details_have_the_traffic_and_only_the_options_that_differ_from_fedavg() -> None:
     details = tables.details(STRATEGIES["fednova"]())
-    assert details.startswith("- **Not as in the paper:** τ_eff is always")
-    assert "a worker sends `C · (P + 4) per round`, and the server sends `n · C · P per round`" in details
+    assert details.startswith("- **Not as in the paper:** the server always scales")
+    assert "a worker sends `C · (P + 4)` bytes per round, and the server sends `n · C · P` bytes per round" in details
     assert re.findall(r"--strategy\.([\w-]+)", details) == ["mu", "privacy"]
     assert details.endswith("It refuses `--strategy.privacy dp`.")
 

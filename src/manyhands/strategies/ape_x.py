@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 class ApeX(Impala):
     """Actors fill the memory of a learner, which learns most often from the steps with the largest errors.
 
-    A step is chosen in proportion to the power ``alpha`` of its error. Weights in the loss correct for this, to the
-    degree ``beta``. The errors are those of a second network, which follows every ``follow`` steps.
+    A step is chosen in proportion to its error raised to the power ``alpha``. Weights in the loss correct this bias, to
+    the degree ``beta``. The targets come from a copy of the network, which is updated every ``follow`` steps.
     """
 
     capacity: Count = 50_000

@@ -79,7 +79,7 @@ class ClientUpdate:
 
 @dataclass(frozen=True, kw_only=True)
 class Asynchronous(Federated):
-    """A federated server that does not wait for rounds. After each reply, the server starts a random idle client.
+    """A federated server that does not wait for rounds. After each reply, it asks a random idle client to train.
 
     A ``fraction`` of the clients train at any time, as in federated averaging. With n clients, a round consists of n
     updates, so fast clients contribute more than slow ones. An update that arrives after the end of a round counts in a
@@ -133,7 +133,7 @@ class Asynchronous(Federated):
         raise NotImplementedError
 
     def merge(self, node: "Node", updates: list[ClientUpdate]) -> None:
-        """Change the server's weights with these updates, which are ordered by rank.
+        """Apply the clients' ``updates`` to the server's weights. The updates are ordered by rank.
 
         The last call of a run may get fewer than `updates_per_step`.
         """

@@ -48,7 +48,7 @@ class _FromOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class Strategy(Component):
-    """How the nodes of a cluster train together. Workers and servers each run a coroutine that acts through a node.
+    """How the nodes of a cluster train together. Each worker and server runs one coroutine.
 
     Without servers, every worker loops over ``node.batches()`` or ``node.epochs()``. With servers, the servers loop
     over ``node.epochs()`` or ``node.rounds()``, and the workers answer their messages. The nodes that loop are the
@@ -63,13 +63,13 @@ class Strategy(Component):
     url: ClassVar[str] = ""
     unit: ClassVar[Literal["epoch", "round"]] = "epoch"
     default_optimizer: ClassVar[str] = "sgd"
-    """the optimizer of the workers, unless the run chooses one"""
+    """the optimizer that the workers use if you do not choose one"""
     algorithm: ClassVar[str] = ""
     """the algorithm of reinforcement learning that the strategy needs, such as v-trace; default: that of the task"""
 
     compression: OrText[Compression] = Uncompressed()
-    """how updates are compressed, with error feedback. Some compressions save no bytes in an all-reduce of many
-    workers"""
+    """how updates are compressed, with error feedback. With many workers, some compressions save no bytes in an
+    all-reduce"""
 
     # ---- What a strategy can do, and what it needs. Set these in your class, or compute them `from_options`.
 
@@ -78,29 +78,30 @@ class Strategy(Component):
     evaluates_while_training: ClassVar[bool] = False
     """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""
     needs: ClassVar[frozenset[Call]] = frozenset()
-    """the optional calls of `Node` that the strategy uses, such as ``{"poll"}``. A cluster that lacks one refuses the
-    run"""
+    """the optional calls of `Node` that the strategy uses, such as ``{"poll"}``. The run is refused if the cluster
+    lacks one of them"""
     symmetric: ClassVar[bool] = False
     """whether all workers do the same, and meet only in collective operations; dry runs then simulate one for all"""
     supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
     """what faults may change (`manyhands.nodes.faults.Touches`)"""
 
     joint_steps: ClassVar[bool] = True
-    """whether each step is the mean of a cohort's, so that more workers allow a larger rate. If workers take several
-    steps of their own before they communicate, each has the noise of one worker's batch"""
+    """whether each step averages over several workers, so that more workers allow a larger learning rate. Local steps
+    do not: each is as noisy as one worker's batch"""
     averages_gradients: ClassVar[bool] = False
     """whether N workers with batch size b take the same steps as one worker with batch size N · b, without compression,
     batch norm, skewed data and losses of uneven weight"""
     sends_gradients: ClassVar[bool] = False
-    """whether workers send gradients. Such a strategy refuses a task with its own ``update``"""
+    """whether workers send gradients. If so, you cannot use the strategy with a task that defines its own ``update``"""
     local_passes: ClassVar[float] = 1.0
-    """the number of forward and backward passes in `Federated.local_step`, for the simulated time"""
+    """how many forward and backward passes `Federated.local_step` takes. The simulation uses this to compute its
+    time"""
     adds_mean: ClassVar[bool] = False
     """whether a server knows the changes of all clients and just adds their mean to its weights, as exact LoRA needs"""
     steps_locally: ClassVar[bool] = True
     """with rounds: whether clients take local steps, so that it makes sense to evaluate their own weights"""
     divides_by_lr: ClassVar[bool] = False
-    """whether the strategy divides steps by their learning rate, so that the optimizer must have a single one"""
+    """whether the strategy divides steps by their learning rate. If so, all parameters must have the same rate"""
     contrastive: ClassVar[bool] = False
     """whether clients add a contrastive term to their loss, which only PyTorch can compute"""
     needs_last_layer: ClassVar[bool] = False
@@ -140,7 +141,7 @@ class Strategy(Component):
 
     @property
     def own_step(self) -> Callable[..., Any] | None:
-        """What takes the steps of `Node.train`, if the strategy defines them: see `Federated.local_step`."""
+        """The strategy's own local steps for `Node.train`, if it defines any: see `Federated.local_step`."""
         return None
 
     # ---- Who takes part
@@ -155,7 +156,7 @@ class Strategy(Component):
         return servers or workers
 
     def needed(self, workers: Ranks) -> Ranks:
-        """The workers without whom the others cannot go on: they wait until these have returned from a crash."""
+        """The workers that the run cannot do without. If one of them crashes, the others wait until it returns."""
         return ()
 
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:
@@ -210,7 +211,8 @@ class Strategy(Component):
     def exchanges(self, plan: "TrainingPlan") -> Sequence[int] | None:
         """The steps after which the workers communicate, counted from the start of the run; None: all of them.
 
-        Within an epoch, a run is evaluated only then: in between, the mean of the workers would cost them nothing.
+        Within an epoch, a run is evaluated only after these steps. Otherwise it would get an average without paying for
+        the communication.
         """
         return None
 
@@ -233,7 +235,7 @@ class Strategy(Component):
         return {}
 
     def method(self) -> dict[str, str]:
-        """What the strategy does, its paper, and what it sends, as far as it says so."""
+        """A description of the strategy, with its paper and its traffic if they are known."""
         about = first_line(type(self))
         facts = {"about": about, "paper": self.paper, "url": self.url, "sends": self.sends}
         return {key: value for key, value in facts.items() if value}

@@ -58,9 +58,9 @@ class Uniform(Cohort):
 @COHORTS.register("poisson")
 @dataclass(frozen=True)
 class Poisson(Cohort):
-    """Each client by itself, with the same probability, so that the number of clients differs from round to round.
+    """Each client independently, with the same probability, so that the cohort's size differs from round to round.
 
-    Differential privacy always chooses them so, because its guarantee rests on it.
+    Differential privacy always chooses clients this way, because its guarantee depends on it.
     """
 
     async def choose(self, node: "Node", size: int, number: int) -> list[int]:
@@ -235,7 +235,7 @@ class AvailabilityTrace:
         return float(self.period - now + self.starts.min()) if self.period and len(self.starts) else inf
 
     def end(self, client: int, seconds: float) -> float:
-        """Until when a client stays that is available at a time; infinity if it never leaves."""
+        """When a client that is available at this time will leave; infinity if it never leaves."""
         own = slice(*np.searchsorted(self.clients, [client, client + 1]))
         starts, ends, now = self.starts[own], self.ends[own], self._within_period(seconds)
         place = int(np.searchsorted(starts, now, side="right")) - 1

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 class DecoupledDiLoCo(OuterNesterov):
     """DiLoCo with a server that does not wait for slow workers.
 
-    After each period, a worker sends its progress and trains on. The server takes an outer step as soon as enough
-    workers have sent theirs, and a little time for others is over. It sends the new weights to these workers, which add
+    After each period, a worker sends its progress and trains on. The server takes an outer step once enough workers
+    have sent theirs and the others have had a little more time. It sends the new weights to these workers, which add
     what they have learned since. The workers share the steps of an epoch, and fast workers take more of them.
     """
 
@@ -68,7 +68,10 @@ class DecoupledDiLoCo(OuterNesterov):
         await node.send(node.server, node.compress(start - node.parameters), node.buffers, tag=steps)
 
     async def server(self, node: "Node") -> None:
-        """End an epoch when a worker says in an empty message that no step is left, and the last when all have."""
+        """End an epoch when one worker reports, with an empty message, that no step is left.
+
+        The last epoch waits for all workers.
+        """
         progress: dict[int, list[Message]] = {}  # by worker, which can report twice at the end of the training
         started, last, end = False, await node.now(), 0.0
         async for epoch in node.epochs():
@@ -97,7 +100,8 @@ class DecoupledDiLoCo(OuterNesterov):
     async def merge(self, node: "Node", progress: "Mapping[int, Sequence[Message]]") -> None:
         """Take an outer step with the mean progress, weighted by steps, and answer these workers.
 
-        Those that are missing count as without progress. Otherwise, two halves would go twice as far as all together.
+        The progress of missing workers counts as zero. Otherwise, two outer steps with half of the workers each would
+        move the weights twice as far as one step with all workers.
         """
         reports, share, size = progress.values(), len(progress) / len(node.workers), len(node.parameters)
         steps = [sum(report.tag for report in own) for own in reports]

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 class EagerDiLoCo(OuterNesterov):
     """DiLoCo with delay instead of waiting: workers use their own progress at once, and that of the others later.
 
-    The progress of all travels during the whole next period. So the weights of the workers always differ a little; the
-    result is their mean. After the last step, a worker counts its own progress in full, because nobody else will.
+    Messages have the whole next period to arrive. The weights of the workers always differ a little; the result is
+    their mean. After the last step, a worker counts its own progress in full, because no further exchange follows.
     """
 
     outer_lr: Positive = 0.3

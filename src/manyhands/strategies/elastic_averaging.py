@@ -55,7 +55,10 @@ class ElasticAveraging(Strategy):
                 await node.send(node.server, tag=epoch)
 
     async def server(self, node: "Node") -> None:
-        """End an epoch when a worker says in an empty message that no step is left, and the last when all have."""
+        """End an epoch when one worker reports, with an empty message, that no step is left.
+
+        The last epoch waits for all workers.
+        """
         alpha, started = self.pull / len(node.workers), False
         async for epoch in node.epochs():
             if not started:

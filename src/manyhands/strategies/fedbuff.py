@@ -53,7 +53,7 @@ class FedBuff(Asynchronous):
             self.apply(node, change, self.server_lr)
 
     def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
-        """In directions in which a client trains to the end, its update leads to the optimum, as a step with ηλ = 1."""
+        """Along directions in which a client converges, its update reaches the optimum, like a step with ηλ = 1."""
         delay = (self.cohort_size(workers) - 1) / self.buffer
         return {"server_lr": largest_step(delay) / max(self.staleness.factor(delay), 1e-300)}  # it can round to 0
 

@@ -24,7 +24,7 @@ class Personal(Federated):
     """
 
     def own(self, layout: "Layout") -> "Ranges":
-        """The positions of the personal layers in the weights; raises UserError if the model lacks them."""
+        """The positions of the personal layers in the weights; raises UserError if the model has no such layers."""
         raise NotImplementedError
 
     def shared(self, layout: "Layout") -> "Ranges":
@@ -46,7 +46,7 @@ class Personal(Federated):
         return (layout.take(node.weights, shared) - weights,)
 
     async def train(self, node: "Node") -> bool:
-        """Take the local steps of a round, on all layers. Returns False if the server has stopped the steps."""
+        """Take the local steps of a round, on all layers. Returns False if the server interrupts them."""
         return await node.train(self.batches(node))
 
     def reply_sizes(self, node: "Node") -> tuple[int, ...]:

@@ -188,7 +188,7 @@ def _amount(value: Any) -> Any:
 
 
 class _Stopped(BaseException):
-    """No `Exception`, which a generator might catch."""
+    """Not a subclass of `Exception`, because a generator might catch that."""
 
 
 @contextmanager

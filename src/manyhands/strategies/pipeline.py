@@ -136,7 +136,7 @@ class Mail:
     async def send(self, to: int, tensor: "Tensor", kind: str, number: int, place: int) -> None:
         """Send a worker what its chunk, at this place in the model, needs to compute a micro-batch.
 
-        If it is rounded on the way, an empty tensor tells the receiver its own type.
+        If the tensor is rounded for sending, an empty tensor tells the receiver the original dtype.
         """
         if to == self.node.rank:
             self.keep(tensor, kind, number, place)

@@ -24,8 +24,8 @@ class StreamingDiLoCo(OuterNesterov):
     fragments: Count = 3
     """number of parts of the weights, which are averaged at different times"""
     overlap: Whole = 2
-    """number of steps that workers take while a fragment is being sent. The overlap ends at the latest when the next
-    fragment is sent. With 0, workers wait for the fragment"""
+    """number of steps that workers take while a fragment is being sent. If the next fragment is due sooner, the overlap
+    is shortened. With 0, workers wait for the fragment"""
     own_share: WithinOne = 0.5
     """the share of its own weights that a worker keeps when a fragment arrives; not used without overlap"""
 
@@ -48,7 +48,7 @@ class StreamingDiLoCo(OuterNesterov):
                     await self.merge(node)
 
     def due(self, node: "Node", step: int) -> slice | None:
-        """The part of the parameters that leaves after so many steps, if any."""
+        """The part of the parameters to send after this step, if any."""
         period, count = self.length(node), self.fragments
         fragments = [number for number in range(count) if step and (step - number * period // count) % period == 0]
         if not fragments:
@@ -56,7 +56,7 @@ class StreamingDiLoCo(OuterNesterov):
         return slice(node.layout.shard(fragments[0], count).start, node.layout.shard(fragments[-1], count).stop)
 
     async def merge(self, node: "Node") -> None:
-        """Take the outer step of the fragment that travels."""
+        """Wait for the fragment that is being averaged, and take its outer step."""
         fragment, mean = await node.finish_mean()
         anchor, velocity = self.anchor(node)[fragment], node.kept("velocity", node.parameters * 0)[fragment]
         self.outer_step(anchor, mean, velocity)

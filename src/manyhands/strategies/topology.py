@@ -136,7 +136,7 @@ class Topology(Value):
         )
 
     def _colours(self, size: int) -> list[int]:
-        """For each worker the lowest colour that no neighbour had before it, in the order of a breadth-first search."""
+        """Colour the workers in breadth-first order. Each gets the lowest colour that none of its neighbours has."""
         colours, queue, queued = [-1] * size, [0], {0}
         for rank in queue:
             linked = self._linked(rank, size)

@@ -92,7 +92,7 @@ class Zero(DividedModel):
         return means.own
 
     async def gather(self, node: "Node", block: int, then: int) -> None:
-        """Get the weights of a block. With ``overlap``, those of the one that follows it start to travel."""
+        """Get the weights of a block. With ``overlap``, also start to fetch the next block's weights."""
         await node.gather_weights(block)
         if self.overlap and 0 <= then < len(node.chunks):
             await node.prefetch_weights(then)

@@ -98,9 +98,10 @@ class Stream:
     def dither(self, like: "Tensor") -> "Tensor":
         """Like `uniform`, for the chunks of one vector; do not change the result.
 
-        Drawing would take a processor longer than all other work on a message. So later chunks get the numbers of the
-        first, plus one new random number, modulo 1 (Cranley & Patterson 1976, https://doi.org/10.1137/0713071). Any two
-        of them are still independent, so rounding has the same mean and variance.
+        On a CPU, drawing all numbers would take longer than all other work on a message. So later chunks get the
+        numbers of the first, plus one new random number, modulo 1 (Cranley & Patterson 1976,
+        https://doi.org/10.1137/0713071). Any two of them are still independent, so rounding has the same mean and
+        variance.
         """
         if not like.numel():  # the last part of a slice may be empty, and a simulation has no such part
             return like
@@ -428,14 +429,14 @@ def _draw_seed(stream: Stream, like: "Tensor", *, shared: bool = False) -> "Tens
 
 
 SAMPLE = 2**16
-"""how many numbers of a long vector tell which ones can be among the largest"""
+"""how many numbers of a long vector are sampled to find the candidates for the largest"""
 
 
 def _largest(vector: "Tensor", count: int) -> "Tensor":
     """The positions of the numbers of largest magnitude, int64 [count]; ascending if there is more than one chunk.
 
-    Of a long vector, a processor compares only some candidates, and takes the first of those that are equal. It uses
-    NumPy, whose comparisons and selection are five times as fast as torch's.
+    For a long vector, a CPU compares only some candidates, and prefers the first among equal values. It uses NumPy,
+    whose comparisons and selection are five times as fast as torch's.
     """
     import numpy as np
     import torch
@@ -448,7 +449,7 @@ def _largest(vector: "Tensor", count: int) -> "Tensor":
     bits = vector.detach().view(torch.int32).numpy()
 
     def magnitudes(at: "slice | np.ndarray") -> "np.ndarray":
-        """Without its sign, a float has the order of its bits, and NaN is the largest."""
+        """Floats without their sign sort in the same order as their bits, and NaN is the largest."""
         return bits[at] & 0x7FFFFFFF
 
     def nth_largest(numbers: "np.ndarray", rank: int) -> int:
