@@ -10,7 +10,9 @@ import pytest
 from manyhands.cli.ui import forms
 from manyhands.report.live import launching
 from manyhands.report.live.form import Reading
+from manyhands.report.live.index import Index
 from manyhands.report.live.launching import LaunchedJob, Launcher
+from manyhands.report.live.watch import Watch
 from manyhands.utils.errors import UserError
 from waiting import PATIENCE, until
 
@@ -148,3 +150,21 @@ def test_processes_that_ignore_signals_are_killed_at_the_end(
     assert until(lambda: "deaf" in job.said)
     assert launcher.stop_all() == [job]
     assert job.process.status == -9
+
+
+@pytest.mark.parametrize("look", [lambda watch: watch.launcher.tidy(), Watch._changed_jobs], ids=["tidy", "changes"])
+def test_a_job_may_start_while_the_server_looks_at_the_others(
+    look: Callable[[Watch], object], launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
+) -> None:
+    """Jobs start in another thread. An error here would end the updates of all pages."""
+    pretend("pass")
+    ended(launcher.start(reading))
+
+    def start_another(_: LaunchedJob) -> str:
+        ended(launcher.start(reading))
+        return "ended"
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LaunchedJob, "state", property(start_another))
+        look(Watch(Index(launcher.root), launcher))
+    assert len(launcher.jobs) == 2

@@ -82,6 +82,10 @@ class Launcher:
     root: Path
     jobs: dict[str, LaunchedJob] = field(default_factory=dict)
 
+    def all_jobs(self) -> list[LaunchedJob]:
+        """The jobs in a new list, because another thread may start one while the caller goes through them."""
+        return list(self.jobs.values())
+
     def start(self, reading: Reading) -> LaunchedJob:
         """Run the command of a form that has no errors, with a new folder for its results."""
         assert reading.value is not None
@@ -127,7 +131,7 @@ class Launcher:
 
     def stop_all(self) -> list[LaunchedJob]:
         """Interrupt all running jobs, wait for them, and kill those that do not end."""
-        left = [job for job in self.jobs.values() if job.state != "ended"]
+        left = [job for job in self.all_jobs() if job.state != "ended"]
         for job in left:
             job.interrupt()
         deadline = time.monotonic() + PATIENCE
@@ -137,7 +141,7 @@ class Launcher:
 
     def tidy(self) -> None:
         """Remove the folders of jobs that wrote nothing."""
-        for job in self.jobs.values():
+        for job in self.all_jobs():
             if job.new and job.state == "ended":
                 with suppress(OSError):
                     job.folder.rmdir()  # only if it is empty

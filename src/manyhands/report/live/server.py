@@ -152,7 +152,7 @@ class Application:
                 "runs": list(self.index.runs.values()),
                 "studies": list(self.index.studies.values()),
                 "findings": list(self.index.findings.values()),
-                "jobs": [job.to_json() for job in self.launcher.jobs.values()],
+                "jobs": [job.to_json() for job in self.launcher.all_jobs()],
             }
         )
 
@@ -329,7 +329,7 @@ def serve(
             threading.Thread(target=_open, args=(server, address.replace(token, once)), daemon=True).start()
         with suppress(KeyboardInterrupt):  # uvicorn raises it again when it has stopped
             server.run(sockets=[listener])
-    return [job for job in application.launcher.jobs.values() if job.interrupted]
+    return [job for job in application.launcher.all_jobs() if job.interrupted]
 
 
 def _open(server: LiveServer, address: str) -> None:

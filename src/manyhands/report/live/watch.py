@@ -81,10 +81,10 @@ class Watch:
 
     def _changed_jobs(self) -> list[Json]:
         changed = []
-        for id_, job in self.launcher.jobs.items():
+        for job in self.launcher.all_jobs():
             content = job.to_json()
             text = json.dumps(content)
-            if self._jobs.get(id_) != text:
-                self._jobs[id_] = text
+            if self._jobs.get(job.id) != text:
+                self._jobs[job.id] = text
                 changed.append(content)
         return changed
