@@ -192,4 +192,5 @@ def test_the_command_takes_memory_also_when_it_resumes(tmp_path: Path, capsys: p
     assert main(["train", "--resume", str(tmp_path), "--memory", "1MB"]) != 0
     assert "but --memory is 1MB" in capsys.readouterr().err
     assert main(["train", "--resume", str(tmp_path), "--memory", "20MB"]) == 0
-    assert json.loads((tmp_path / "run.json").read_text())["spilled"] > 20e6
+    weights = (tmp_path / "model.safetensors").stat().st_size
+    assert json.loads((tmp_path / "run.json").read_text())["spilled"] > 8 * 2 * weights, "of 3 vectors for each worker"
