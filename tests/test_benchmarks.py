@@ -39,7 +39,8 @@ def test_every_script_can_be_imported() -> None:
     assert {"speed.py", "run_manyhands.py"} <= set(done.stdout.split())
 
 
-def test_the_shares_of_the_peak_count_the_operations_that_torch_counts() -> None:
+def test_the_shares_of_the_peak_count_the_operations_that_torch_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(BENCHMARKS / "peers")
     for work in runpy.run_path(str(BENCHMARKS / "peers" / "work.py"))["WORKS"].values():
         with torch.device("meta"):
             module = work.model.build()
