@@ -154,7 +154,7 @@ class Node:
                     "node.initial_weights), or torch.zeros_like(node.weights) in their place",
                     stacklevel=2,
                 )
-            self.state[name] = self.spill.hold((self.initial_weights if initial is None else initial).clone())
+            self.state[name] = self._new_state(name, self.initial_weights if initial is None else initial)
         return self.state[name]
 
     def forget(self, completed: int | None = None) -> None:
@@ -1211,6 +1211,10 @@ class Node:
         """What carries the messages of a coder in a mean. A cluster that can do so overlaps them with arithmetic."""
         all_reduce = partial(self._even_mean, collective=collective)
         return WholeCarrier(all_reduce, self._all_to_all, self.all_combine, self.spill.hold)
+
+    def _new_state(self, name: str, initial: Tensor) -> Tensor:
+        """The tensor that `kept` begins with."""
+        return self.spill.hold(initial.clone())
 
     def _is_worth_cutting(self, vector: Tensor) -> bool:
         """Whether the mean of an uncompressed vector is faster in parts than in one all-reduce."""
