@@ -102,7 +102,7 @@ def _wait_until(missing: Callable[[], str], timeout: float) -> None:
         if waited > min(NOTICE, timeout) and not told:
             notify(f"{complaint}; still trying")
             told = True
-        time.sleep(NAP)
+        time.sleep(min(waited / 10, NAP))
 
 
 # ---- the store
