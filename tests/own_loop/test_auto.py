@@ -112,6 +112,18 @@ def test_a_run_without_a_choice_makes_it_when_it_resumes(disks, step, tmp_path):
     assert_close(first.result[1], second.result[1], atol=0, rtol=0)
 
 
+@pytest.mark.parametrize(
+    ("first_link", "words"), [(FAST, "a step takes"), (SLOW, "the run keeps its choice")], ids=["all-reduce", "diloco"]
+)
+def test_when_a_worker_joins_only_all_reduce_is_chosen_again(first_link, words, tmp_path):
+    on_hosts(tmp_path, train_with, {"link": first_link, "save": 13, "stop": 13})
+    first, *others = on_hosts(tmp_path, train_with, {"stop": 100}, disks="abc")
+    assert words in first.printed
+    assert first.result[0].startswith("diloco")
+    for other in others:
+        assert_close(first.result[1], other.result[1], atol=0, rtol=0)
+
+
 def test_a_short_run_with_the_defaults_of_diloco_hears_of_auto(tmp_path):
     first, _ = on_hosts(tmp_path, train_with, {"strategy": "diloco:period=50", "stop": 1})
     assert first.printed.count('"auto"') == 1

@@ -74,6 +74,8 @@ class StrategyChooser:
         self.choice: StrategyChoice | None = None
         """None during the trial, and for as long as there is only one worker"""
         self._running = ALL_REDUCE
+        self._problem = ""
+        """see `keep_replicas_equal`"""
         self._moments: list[_Moment] = []
         self._link = None
         if len(self._node.workers) > 1:
@@ -86,7 +88,7 @@ class StrategyChooser:
         link = self._link
         if self.choice:
             return
-        if problem := why_replicas_must_be_equal(self._steps.optimizer, self._node.grid):
+        if problem := self._problem or why_replicas_must_be_equal(self._steps.optimizer, self._node.grid):
             self.keep_replicas_equal(problem)
         elif (
             link and link.exchange_seconds > QUICK_EXCHANGE and link.bandwidth < FAST_LINK and not self._steps.under_way
@@ -95,9 +97,15 @@ class StrategyChooser:
 
     def keep_replicas_equal(self, problem: str) -> None:
         """Choose all-reduce before the first step. ``problem``: what would go wrong with other strategies."""
+        self._problem = problem
         if not self.choice:
             reason = f"all workers need the same weights for {problem}"
             self._adopt(StrategyChoice(strategy=ALL_REDUCE, reason=reason, seconds_per_step=0, worth=1))
+
+    @property
+    def has_counted_means(self) -> bool:
+        """Whether the rule knows what evaluations and saves cost, or has yet to choose. Then no warning is due."""
+        return bool(self._intervals) or not self.choice
 
     def after_step(self) -> None:
         node = self._node
@@ -210,12 +218,20 @@ class StrategyChooser:
             inform(line)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"running": self._running, "choice": self.choice and asdict(self.choice)}
+        choice = self.choice and asdict(self.choice)
+        return {"running": self._running, "choice": choice, "workers": self._node.grid.workers}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Call this before the strategy's own state is restored."""
-        if state["choice"]:
-            self._adopt(StrategyChoice(**state["choice"]))
+        """Call this before the strategy's own state is restored.
+
+        If workers have joined or left, a run with all-reduce chooses again. Other strategies have a state, and stay.
+        """
+        choice, workers = state["choice"] and StrategyChoice(**state["choice"]), self._node.grid.workers
+        if choice and state.get("workers", workers) != workers:
+            kept = replace(choice, reason="the run keeps its choice, although workers have joined or left")
+            choice = None if choice.strategy == ALL_REDUCE else kept
+        if choice:
+            self._adopt(choice)
         else:
             self.choice = None
             self._run(state["running"])

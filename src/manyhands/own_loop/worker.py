@@ -218,7 +218,7 @@ class Worker:
                 self._mean.take_from_model(self.own_weights(), at_end)
                 self._own = None
             self._record(distance, traced=self.steps.done > 0 and not self._traced)
-            if not self.chooser or self.chooser.choice:
+            if not (self.chooser and self.chooser.has_counted_means):
                 self._mean.warn_if_expensive()
 
     def _average(self, purpose: Purpose) -> float:
