@@ -56,9 +56,9 @@ def with_trainer(model, strategy, callbacks=None, **options):
     return kind(model, args, train_dataset=ROWS, eval_dataset=ROWS, optimizers=optimizers, callbacks=callbacks).train
 
 
-def with_lightning(model, strategy):
+def with_lightning(model, strategy, **options):
     trainer = lightning.Trainer(
-        strategy=Strategy(strategy) if strategy else "ddp",
+        strategy=Strategy(strategy, **options) if strategy else "ddp",
         accelerator="cpu",
         num_nodes=2,
         max_steps=6,
@@ -168,6 +168,7 @@ def thawing():
 
 def mistakes():
     """The messages, by the words that they must have."""
+    weight = 1 + torch.distributed.get_rank()
     return {
         "`optimizers`": said(with_trainer, Model(optimize=AdamWScheduleFree), DILOCO),
         "`configure_optimizers`": said(with_lightning, Model(optimize=AdamWScheduleFree), DILOCO),
@@ -177,4 +178,6 @@ def mistakes():
         "give Accelerator `steps`": said(with_accelerate, Model(), "post-local-sgd:period=2"),
         "a callback has replaced": said(with_trainer, Model(), DILOCO, callbacks=[SwapsAtTheEnd]),
         "the `steps` of Accelerator": said(with_accelerate, Model(), DILOCO, steps=3),
+        "a DistributedSampler divides": said(with_lightning, Model(), DILOCO, weight=weight),
+        "accelerator.prepare() divides": said(with_accelerate, Model(), DILOCO, weight=weight),
     }

@@ -11,7 +11,14 @@ from torch import Tensor, nn
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.checkpoints import LibraryCheckpoints, describe_optimizer, numbered
-from manyhands.integrations.library_run import LibraryRun, check_processes, overriding, read_strategy, refuse
+from manyhands.integrations.library_run import (
+    GIVE_LOADERS,
+    LibraryRun,
+    check_processes,
+    overriding,
+    read_strategy,
+    refuse,
+)
 from manyhands.integrations.versions import check_versions
 from manyhands.own_loop.checks import parameters_of, read_intervals
 from manyhands.own_loop.entrance import Entrance
@@ -45,6 +52,7 @@ ENTRANCE = Entrance(
     avoid_overflow="leave the loss scaling to `mixed_precision='fp16'`, or try a smaller learning rate",
     keep_changed_weights="load them after this block",
     choose_optimizer="give accelerator.prepare() another optimizer",
+    give_shares=GIVE_LOADERS,
     calls={
         "averaged": "accelerator.run.averaged()",
         "save": "accelerator.save_state()",
@@ -200,6 +208,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             raise UserError("accelerator.backward() must come before accelerator.run.finish()")
         self._save_if_terminating(self._begun)
         self._may_have_saved_own_weights = False
+        if self.gradient_state.in_dataloader:
+            self._begun.note_equal_batches("a loader from accelerator.prepare()")
         for model, watch in self._watches.items():
             watch.trains_in_eval_mode = not model.training
         with self._begun.backward_pass(is_last=self._is_last_pass()) as note_loss:

@@ -27,6 +27,7 @@ from manyhands.utils.system import launcher
 
 RUN_FOLDER = "manyhands-run"
 """in the library's own folder, unless the user chooses one"""
+GIVE_LOADERS = "give each host its share as `weight`, and a data loader of your own with that share of the total batch"
 
 
 def read_strategy(given: Strategy | str) -> Strategy:
@@ -183,6 +184,14 @@ class LibraryRun:
     def has_weighted_means(self) -> bool:
         """Whether the workers have different ``weight``s. All ranks must call this."""
         return any(self._worker.job.gather("distribute()", self._worker.node.mean_factor != 1))
+
+    def note_equal_batches(self, loader: str) -> None:
+        """This ``loader`` of the library gives all ranks equally many samples, whatever their ``weight``s."""
+        if self._worker.node.mean_factor != 1:
+            self._worker.steps.warn(
+                f"`weight` changes only the workers' mean, and not their batches, because {loader} divides the samples "
+                f"equally: {GIVE_LOADERS}"
+            )
 
     def before_forward(self) -> None:
         """A forward pass of the training follows."""

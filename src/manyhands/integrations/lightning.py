@@ -14,10 +14,11 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.data import DistributedSampler
 
 from manyhands import strategies
 from manyhands.integrations.checkpoints import describe_optimizer
-from manyhands.integrations.library_run import LibraryRun, overriding, read_strategy, refuse
+from manyhands.integrations.library_run import GIVE_LOADERS, LibraryRun, overriding, read_strategy, refuse
 from manyhands.integrations.lightning_files import STATES, LightningFiles
 from manyhands.integrations.versions import check_versions
 from manyhands.own_loop.entrance import Entrance
@@ -43,6 +44,7 @@ ENTRANCE = Entrance(
     avoid_overflow="try a smaller learning rate in `configure_optimizers`",
     keep_changed_weights="load them in `on_train_batch_start`",
     choose_optimizer="use another optimizer in `configure_optimizers`",
+    give_shares=GIVE_LOADERS,
     calls={
         "averaged": "a validation or trainer.save_checkpoint()",
         "save": "trainer.save_checkpoint()",
@@ -172,6 +174,8 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
             intervals=_intervals(trainer),
         )
         self._files.checkpoints.add_settings(self._settings)
+        if isinstance(getattr(trainer.train_dataloader, "sampler", None), DistributedSampler):
+            run.note_equal_batches("a DistributedSampler")
         for callback in filter(_averages_weights, trainer.callbacks):
             problem = f"{type(callback).__name__}, which keeps a second copy of the weights"
             run.require_equal_replicas(problem, "use other `callbacks`")
