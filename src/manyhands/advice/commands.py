@@ -28,9 +28,10 @@ def script_lines(
     intervals: tuple[int, ...] = USUAL_INTERVALS,
     offload: bool = False,
     shard: bool = False,
+    is_weighted: bool = False,
 ) -> Json:
     """The calls for a loop and for Trainer. ``ranks_per_worker`` is None if it does not matter."""
-    shared = {"offload": offload, "ranks_per_worker": ranks_per_worker}
+    shared = {"offload": offload, "ranks_per_worker": ranks_per_worker, "weight": is_weighted and "WEIGHT"}
     in_loop: Json = {}
     if strategy == AUTO:
         in_loop = {"steps": steps and ceil(steps), "intervals": gcd(*intervals)}

@@ -25,6 +25,7 @@ from manyhands.own_loop.checks import read_strategy
 from manyhands.report import numbers
 from manyhands.strategies import AllReduce, Single, Strategy
 from manyhands.studies.networks import link_inside
+from manyhands.updates.quantisation import E3M0
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
@@ -77,7 +78,9 @@ def advise_model(
     }
     content["notes"] = [
         f"Times are predicted for {gpus} and {batch} in a step.",
-        "manyhands plan shows all layouts, with their memory.",
+        "The predicted cost of 4-bit compression is unchecked."
+        if isinstance(comparison.choice.setting.strategy.compression, E3M0)
+        else "manyhands plan shows all layouts, with their memory.",
     ]
     if job.software.kernels == "fused":
         content["notes"].insert(0, "Without fused kernels, add --kernels eager.")
@@ -235,7 +238,10 @@ def _usage(way: Way, steps: float | None) -> Json:
             return usage | {"distribute": way.calls(steps)["distribute"], "setup": setup}
         return usage | way.calls(steps) | _script_settings(way, steps)
     if launch := commands.accelerate_settings(job, layout):
-        return usage | {"setup": launch.remarks, "launch": launch.words}
+        in_launch = "gradient_checkpointing" if layout.sharded == 3 else ""  # Trainer refuses it in both places
+        flags = [flag for flag in commands.trainer_flags(job, layout) if flag != in_launch]
+        arguments = training_arguments(layout.micro_batch, layout.accumulate(job.batch), steps, flags)
+        return usage | arguments | {"setup": launch.remarks, "launch": launch.words}
     if commands.torchtitan_settings(job, layout) or commands.train_command(job, layout):
         return usage | {"setup": ["use torchtitan or manyhands train"], "plan": _plan_command(way)}
     return usage | {"setup": [f"divide the model yourself, because manyhands has no settings for {layout.name} here"]}

@@ -105,7 +105,7 @@ def advise_script(script: Script, options: AdviceOptions, resources: Resources, 
             "More ranks take fewer steps for the same samples, and may learn less. In a short training, that can "
             "cancel the whole gain, so compare the held-out loss."
         )
-    elif resources.size > script.ranks:
+    elif resources.size > script.ranks_per_worker:
         details.append("This assumes that each device stays busy with its part of the batch.")
     warnings = list(model.about_pace())
     if offloaded := comparison.choice.usage.get("offload"):

@@ -31,7 +31,7 @@ ADVICE = "advice.json"
 MOST_LINES = 19
 """of the text. The command adds one with the folder."""
 HOURS = Axis(title="hours", write=numbers.plain)
-_STRATEGY = r'strategy="(?!.*\.py)[\w:=,.-]+"(, \w+=(\d+|True))*'
+_STRATEGY = r'strategy="(?!.*\.py)[\w:=,.-]+"(, \w+=(\d+|True|WEIGHT))*'
 _HARMLESS = re.compile(
     rf"run = manyhands\.distribute\(model, optimizer, {_STRATEGY}(, steps_per_epoch=len\(loader\))?\)"
     rf"|trainer = Trainer\(model, args, train_dataset=data, {_STRATEGY}\)"
@@ -198,14 +198,14 @@ def _lines(content: Json, *, trusted: bool, briefly: bool = False) -> list[tuple
 def _calls(shown: dict[str, str], chosen: Json, *, is_of_run: bool) -> Iterator[tuple[str, str]]:
     """The lines for Trainer and for a loop. The advice for a run has TrainingArguments only if it used Trainer."""
     arguments, trainer, loop = (shown.get(key, "") for key in ("training_arguments", "trainer", "distribute"))
-    ours = "the Trainer of manyhands.integrations.transformers"
+    ours = "manyhands.integrations.transformers.Trainer"
     in_loop = "your loop, after fully_shard in each host" if chosen.get("shard") else "your loop"
     if not arguments:
         yield f"In {in_loop}, or with {ours}:" if trainer else f"In {in_loop}:", f"{loop}\n{trainer}".strip()
     elif not trainer:
-        yield "Use these settings, in Trainer or in your loop:", arguments
+        yield "Change these settings, in Trainer or in your loop:", arguments
     else:
-        yield f"With {ours}:", f"{arguments}\n{trainer}"
+        yield f"Keep your other arguments, and use {ours}:", f"{arguments}\n{trainer}"
         if chosen["accumulate"] > 1 and not chosen.get("shard"):
             in_loop += ", which accumulates with run.no_sync()"
         if not is_of_run:

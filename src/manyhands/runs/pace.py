@@ -52,7 +52,8 @@ class RunPace:
         """One line with each host's step, the waiting, and the speed."""
         unit = self._record["unit"]
         steps = ", ".join(format_seconds(host["seconds"]) for host in self.hosts)
-        waiting, speed = f"{100 * self.waiting:.0f} %", f"{self.speedup:.2f} times the fastest {unit} alone"
+        waiting = f"{100 * self.waiting:.0f} %"
+        speed = f"{self.speedup:.2f} times the fastest {unit} alone at its present batch size"
         if self.hides_waits:
             waiting, speed = f"at least {waiting}", f"at most {speed}"
         if rate := self.samples_per_second:

@@ -50,6 +50,7 @@ class Way:
             intervals=self.job.intervals,
             offload=bool(self.plan.offloaded),
             shard=bool(self.plan.layout.sharded),
+            is_weighted=bool(self.job.shares),
         )
 
     @property
