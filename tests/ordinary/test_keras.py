@@ -9,8 +9,10 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands import StartingPoint, Task, UserError, load_model, resume, train
+from manyhands import RunView, StartingPoint, Task, UserError, load_model, resume, train
 from manyhands.clusters.payload import Payload
+from manyhands.report.series import collect_series
+from manyhands.report.speed import speed_table
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.batches import map_leaves
 from manyhands.trainer.fingerprint import fingerprint_of
@@ -124,6 +126,39 @@ def test_strategies_treat_the_model_like_its_twin_in_torch(strategy, keras, case
     run = train(specify(strategy), task=task_of(cases, model), out=tmp_path / "keras")
     for key in ("train_loss", "test_loss", "test_accuracy"):
         assert run.history[-1][key] == pytest.approx(expected.history[-1][key], abs=1e-5)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("masks", "ignored"), [(True, None), (False, 0), (True, 1)])
+def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, keras, cases, tmp_path):
+    def tagger():
+        layers = [keras.layers.Embedding(20, 4, mask_zero=masks), keras.layers.Dense(3, activation="softmax")]
+        model = keras.Sequential([keras.Input((None,), dtype="int32"), *layers])
+        model.compile(keras.optimizers.SGD(0.5), keras.losses.SparseCategoricalCrossentropy(ignore_class=ignored))
+        return model
+
+    model = built(tagger)
+    in_parts = specify(batch_size=4, accumulate=2)
+    run = train(in_parts, task=task_of(cases, model, "tagger"), out=tmp_path)
+    fit_like(specify(), keras, model, cases.DATA["tagger"])
+    assert_same_weights(keras.saving.load_model(run / "model.keras"), model)
+
+
+def test_only_a_strategy_that_combines_weights_is_said_to_endanger_constraints(keras, cases, tmp_path):
+    task = task_of(cases, built(partial(cases.with_layers, keras.layers.Dense(4, kernel_constraint="non_neg"))))
+    for strategy, is_warned in {"fedopt": True, "all-reduce": False}.items():
+        run = train(specify(strategy), task=task, out=tmp_path / strategy)
+        assert any("constraints" in warning for warning in RunView.read(run).warnings) == is_warned
+
+
+def test_a_recurrent_layer_with_dropout_is_not_called_random_and_its_optimizer_has_a_name(keras, cases, tmp_path):
+    def tagger():
+        layers = [keras.layers.Embedding(20, 4), keras.layers.GRU(3, dropout=0.5, return_sequences=True)]
+        return cases.compiled(keras.Sequential([*layers, keras.layers.Softmax()]), "adam", cases.SPARSE)
+
+    run = train(specify(epochs=1), task=task_of(cases, tagger, "tagger"), out=tmp_path)
+    assert not any("random numbers" in warning for warning in RunView.read(run).warnings)
+    assert "Adam" in speed_table(collect_series([RunView.read(run)])).rows[0]
 
 
 @pytest.mark.parametrize(("strategy", "is_given"), [("all-reduce", True), ("fedavg", False)])

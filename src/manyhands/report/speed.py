@@ -44,7 +44,9 @@ def _has_images(run: RunView) -> bool:
 
 
 def _optimizer(run: RunView) -> str:
-    optimizer = run.specification.get("optimizer")
+    """The task's own optimizer goes by its class."""
+    used = run.record.get("understood", {}).get("optimizer") or {}
+    optimizer = used if used.get("own") else run.specification.get("optimizer")
     return str(optimizer.get("name", "–")) if isinstance(optimizer, dict) else "–"
 
 

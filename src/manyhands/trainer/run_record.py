@@ -13,6 +13,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.strategies.auto import AUTO, short_run_warning
+from manyhands.strategies.single import Single
+from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification, own_code, read_specification, with_defaults
@@ -55,7 +57,12 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
         "nodes": workers + servers,
         "method": specification.strategy.method(),
         "facts": _facts(experiment),
-        "warnings": [*experiment.task.notes, *stability_warnings, *_length_warnings(experiment)],
+        "warnings": [
+            *experiment.task.notes,
+            *stability_warnings,
+            *_length_warnings(experiment),
+            *_constraint_warnings(experiment),
+        ],
     }
     if late_statistics := beginning.statistics:
         record["late_statistics"] = list(late_statistics)
@@ -72,6 +79,17 @@ def _length_warnings(experiment: Experiment) -> list[str]:
         return []
     warning = short_run_warning(specification.strategy, plan.steps, plan.steps_per_epoch)
     return [warning] if warning else []
+
+
+def _constraint_warnings(experiment: Experiment) -> list[str]:
+    strategy, model = experiment.specification.strategy, experiment.architecture.meta_module
+    if strategy.sends_gradients or isinstance(strategy, Single):
+        return []
+    warning = (
+        f"the constraints of the Keras model apply only in the workers' steps, so the weights that {strategy.name} "
+        "makes of theirs may break them: if they must hold, use all-reduce"
+    )
+    return [warning] if isinstance(model, AdaptedModel) and model.has_constraints else []
 
 
 def _facts(experiment: Experiment) -> Json:

@@ -13,6 +13,7 @@ from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.watch import global_generators
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of, outputs_of
 from manyhands.tasks.batches import are_classes, describe, on_device, targets_of
+from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.profile import EXAMPLES
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
@@ -50,7 +51,8 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> StepFi
         before = global_generators()
         outcome = step(module, on_device(batch, device_of(module)))
         is_random = not task.test_step and not outcome.loss.is_meta and global_generators() != before
-        if is_random and not task.step:  # LayerDrop draws numbers that it does not use
+        # LayerDrop and the recurrent layers of Keras draw numbers that they do not use.
+        if is_random and (not task.step or isinstance(module, AdaptedModel)):
             is_random = not outcome.loss.equal(step(module, on_device(example(samples), device_of(module))).loss)
         compares = _compares_samples(step, module, outcome, samples)
         has_own_loss = bool(task.test_step) and has_loss(outcome)

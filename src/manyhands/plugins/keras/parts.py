@@ -28,6 +28,18 @@ def has_mask(tensor: Tensor) -> bool:
     return getattr(tensor, "_keras_mask", None) is not None
 
 
+def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
+    """By how many positions the mean loss of a single output is divided; None unless some can be left out."""
+    loss = model.loss
+    if not isinstance(outputs, Tensor) or getattr(loss, "reduction", "mean") in ("sum", "none", None):
+        return None
+    counts: Tensor | None = getattr(outputs, "_keras_mask", None)
+    if (ignored := getattr(loss, "_fn_kwargs", {}).get("ignore_class")) is not None:
+        is_used = targets != ignored
+        counts = is_used if counts is None else counts & is_used.reshape(counts.shape)
+    return None if counts is None else counts.sum()
+
+
 def call(model: Any, inputs: Any, *, training: bool) -> Any:
     """Call a model as ``fit`` and ``evaluate`` do."""
     return model(inputs, training=training) if model._call_has_training_arg else model(inputs)

@@ -108,12 +108,15 @@ class CompiledStep:
 
     def __call__(self, module: KerasModule, batch: Any) -> dict[str, Any]:
         inputs, targets = split(batch)
-        outputs, loss = module.outputs_and_loss(inputs, self.coding.keras_targets(targets) if self.coding else targets)
+        keras_targets = self.coding.keras_targets(targets) if self.coding else targets
+        outputs, loss = module.outputs_and_loss(inputs, keras_targets)
+        positions = parts.counted_positions(module.model, keras_targets, outputs)
         if self.coding:
             outputs = self.coding.scores(outputs)
         elif self.has_compiled_metrics:  # inside a dict, they reach the metrics with their shapes and masks
             outputs, targets = {"keras": outputs}, {"keras": targets}
-        return {"loss": loss, "outputs": outputs, "targets": targets}
+        weight = {} if positions is None else {"weight": positions}
+        return {"loss": loss, "outputs": outputs, "targets": targets, **weight}
 
 
 def _with_compiled_step(task: Task, model: Any, factory: _ModuleFactory, outputs: Any, targets: Any) -> Task:
