@@ -48,6 +48,14 @@ def test_units_are_never_mixed(tmp_path):
         load_task(f"{write(kilos, [*sizes('{} g'), '5 kg'])}/logistic")
 
 
+@pytest.mark.parametrize("repeats", [1, 5])
+def test_a_word_among_numbers_with_a_unit_is_reported(repeats, tmp_path):
+    file = write(tmp_path / "a.csv", [*sizes("{} CC") * repeats, "unknown"])
+    with pytest.raises(UserError, match="'unknown' in 'size' is not a number in CC"):
+        load_task(f"{file}/logistic")
+    assert load_task(f"{file}/logistic:na=unknown").schema.inputs[0].unit == "CC"
+
+
 @pytest.mark.parametrize("title", ["Second year", "Second year;"])
 def test_a_title_above_a_repeated_header_is_skipped(title, tmp_path, capsys):
     block = (file := write(tmp_path / "a.csv", sizes("{}.5"))).read_text()

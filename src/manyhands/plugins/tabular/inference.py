@@ -238,7 +238,9 @@ def _are_mostly_numbers(table: DataTable, column: str) -> bool:
     """Counted by rows, or by different cells: most rows of a measurement can be "not done"."""
     if table.unit(column):  # a few sizes, such as 36 months and 60 months, are categories
         values = table.values(column, "number")
-        return not np.isinf(values).any() and len(np.unique(values[~np.isnan(values)])) > 10
+        others = pc.unique(cells.as_text(table.cells(column).filter(np.isinf(values))))[:SNIFFED].to_pylist()
+        has_other_units = any(_READING.fullmatch(cell.strip()) for cell in others)
+        return not has_other_units and len(np.unique(values[np.isfinite(values)])) > 10
     sample = _sample(table, column)
     numbers = [cell for cell in sample if is_number(re.sub(r"[%$€£¥₹]", "", cell))]
     return 2 * len(numbers) > len(sample) or len(set(numbers)) > max(10, 0.75 * len(set(sample)))
