@@ -193,7 +193,7 @@ def study_file(tmp_path: Path) -> Path:
 def test_a_study_in_a_file(study_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["compare", "--from", "shares.py", "--jobs", "1"]) == 0
     captured = capsys.readouterr()
-    assert [line.partition(": test accuracy")[0] for line in without_summary(captured.err).splitlines()] == [
+    assert [line.partition(": final test accuracy")[0] for line in without_summary(captured.err).splitlines()] == [
         "1/4 fedavg:fraction=0.5 seed 0",
         "2/4 fedavg seed 0",
         "3/4 fedavg:fraction=0.5 seed 1",

@@ -85,7 +85,7 @@ def test_a_study_in_a_terminal_without_colours(tmp_path: Path) -> None:
     drawn = lines(sent)
     assert not STYLE.search(sent)
     assert any(re.search(r"^all .* \d/3 runs", line) for line in drawn)
-    assert any(line.startswith("1/3 single: test accuracy") for line in drawn)
+    assert any(line.startswith("1/3 single: final test accuracy") for line in drawn)
     assert max(map(len, drawn)) <= 80
     assert drawn[-1] == "study/report.html"
 

@@ -45,7 +45,7 @@ def test_a_run_has_a_bar_and_in_a_log_a_line(
         observe(ROW | figures)
     assert opened[0].state == f"50.0\u00a0% at 1.00\u00a0s (simulated){said}"
     assert (opened[0].completed, opened[0].total, opened[0].unit) == (3, 4, "epochs")
-    assert capsys.readouterr().err == f"1/4 fedavg: test accuracy 50.00\u00a0%{said} (measured wall time 0 s)\n"
+    assert capsys.readouterr().err == f"1/4 fedavg: final test accuracy 50.00\u00a0%{said} (measured wall time 0 s)\n"
 
 
 def test_one_run_needs_no_line(capsys: pytest.CaptureFixture[str]) -> None:

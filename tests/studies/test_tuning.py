@@ -161,4 +161,4 @@ def test_the_seeds_run_with_what_is_best_on_validation_data(tmp_path: Path, caps
         (0.1, 0.1, 0),
         (0.1, 0.1, 1),
     ]
-    assert f"lr 0.1: validation accuracy {100 * last[0.1]['validation_accuracy']:.2f}" in capsys.readouterr().err
+    assert f"lr 0.1: final validation accuracy {100 * last[0.1]['validation_accuracy']:.2f}" in capsys.readouterr().err

@@ -243,7 +243,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.runs.guessing import FOR_RARE_CLASSES
     from manyhands.runs.reading import kept_row
     from manyhands.tasks.names import is_table
-    from manyhands.utils.measures import primary_metric_of
+    from manyhands.utils.measures import ACCURACY, primary_metric_of
 
     run = RunFolder(folder)
     last, record = run.read_last_row(), run.read_run()
@@ -268,6 +268,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
         at = "" if link in ("", network(Simulated.bandwidth)) else f" at {link}"
         print(f"test {told} after {epochs}, {timed(row['seconds'], clock)}{at}")
         if others := [metric for metric in FOR_RARE_CLASSES if metric != headline and metric.key in row]:
+            others += [ACCURACY] if headline.key != ACCURACY.key and ACCURACY.key in row else []
             print("test " + ", ".join(f"{metric.name} {measured(metric, row[metric.key])}" for metric in others))
             if is_table(task := record["specification"]["task"]) and "weights=" not in task:
                 print("to predict a rare class more often, add weights=balanced to the task")

@@ -35,6 +35,10 @@ METHODS = (
     "± t(0.975; n − 1) · s / √n. Welch, if the seeds differ: ± t(0.975; ν) · √(s₁² / n₁ + s₂² / n₂). A difference is "
     "significant if its 95 % interval does not include zero. This is not corrected for choosing the first afterwards."
 )
+SPREAD = (
+    "Means over the seeds; ± is half of their 95\u00a0% interval. Parentheses give the least and most speedup, or both "
+    "values of two seeds."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,6 +130,11 @@ class Answers:
         """By strategy, in the order of the table: what it does, in a sentence."""
         described = methods([row.series.runs[0] for row in self.shown])
         return {method.name: method.about for method in described if method.about}
+
+    @property
+    def about_spread(self) -> list[str]:
+        """What ± and parentheses mean, if a row has several seeds."""
+        return [SPREAD] if any(len(row.series.runs) > 1 for row in self.shown) else []
 
     def to_json(self) -> Json:
         """For programs, with labels instead of rows. Differences are {"mean", "half", "n"}."""

@@ -200,22 +200,16 @@ class Contents:
 
     @cached_property
     def openings(self) -> list[Opening]:
-        names = prefixes([one.task for one in self.answers])
-        return [self._opening(one, f"{name}first") for one, name in zip(self.answers, names, strict=True)]
+        return list(map(self._opening, self.answers, self.first_figures))
 
-    def _opening(self, answers: Answers, key: str) -> Opening:
-        rows = [*answers.rows, *(row for _, group in answers.apart for row in group)]
-        first = rows[0].series
-        alike = [one for one in by_condition(rows).values() if any(row.series.runs == first.runs for row in one)]
-        charted = [
-            row
-            for row in alike[0]
-            if row.series.clock == first.clock and (row.series.is_baseline or row.series.condition == first.condition)
-        ]
-        shown = [row.series for row in charted]
-        accuracy = [
-            close_up(replace(figure, key=key), charted) for figure in curves(shown, judged(shown), TIME, answers.target)
-        ]
+    @cached_property
+    def first_figures(self) -> list[Figure | None]:
+        """For each of the `answers`, the chart that decides its ranking."""
+        names = prefixes([one.task for one in self.answers])
+        return [_first_figure(one, f"{name}first") for one, name in zip(self.answers, names, strict=True)]
+
+    def _opening(self, answers: Answers, accuracy: Figure | None) -> Opening:
+        rows = answers.shown
         drawn = {run.folder: figures for run, figures in zip(self.runs, self.of_runs, strict=True)}
         timelines = [
             (row.series.label, figure)
@@ -224,7 +218,7 @@ class Contents:
             if figure.key.endswith("timeline")
         ]
         acts = films([(row.series.runs[0], row.series) for row in rows[:MOST_FILMS]])
-        return Opening(answers=answers, accuracy=next(iter(accuracy), None), timelines=timelines, films=acts)
+        return Opening(answers=answers, accuracy=accuracy, timelines=timelines, films=acts)
 
     @cached_property
     def comparisons(self) -> list[Table]:
@@ -386,3 +380,16 @@ class Contents:
             chart = one.chart
             tables.append(Table(key=one.key, title=one.title, words=one.caption, header=chart.header, rows=chart.rows))
         return tables + [table for group in self.ledgers for table in group]
+
+
+def _first_figure(answers: Answers, key: str) -> Figure | None:
+    first = answers.shown[0].series
+    alike = [one for one in by_condition(answers.shown).values() if any(row.series.runs == first.runs for row in one)]
+    charted = [
+        row
+        for row in alike[0]
+        if row.series.clock == first.clock and (row.series.is_baseline or row.series.condition == first.condition)
+    ]
+    shown = [row.series for row in charted]
+    figures = curves(shown, judged(shown), TIME, answers.target)
+    return next((close_up(replace(figure, key=key), charted) for figure in figures), None)

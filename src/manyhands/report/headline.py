@@ -12,8 +12,11 @@ from manyhands.report.series import in_text
 from manyhands.report.sites import untested
 from manyhands.report.tables import Row, time_text
 from manyhands.report.target import FEW, aim, data_of, goal, interpolated, seeds_at, too_far_apart, too_noisy
+from manyhands.runs.guessing import BALANCED_ACCURACY
 from manyhands.runs.reading import guessed, has_learned_nothing
 from manyhands.runs.statistics import differs_from_one
+from manyhands.tasks.names import is_table
+from manyhands.utils.measures import ACCURACY
 
 MOSTLY = 0.5
 """share of the time for communication and waiting from which the sentence names it as the reason"""
@@ -378,6 +381,18 @@ def _pace(row: Row, *, named: bool) -> str:
     return f"{in_text(row.series.label)}: {sentences}" if named else sentences
 
 
+def _about_rare_class(rows: Sequence[Row]) -> list[str]:
+    """Only tables with a rare class have a balanced accuracy beside their accuracy."""
+    balanced = [score.mean for row in rows if (score := row.at_end(BALANCED_ACCURACY))]
+    if not balanced or rows[0].series.headline.key != ACCURACY.key or not is_table(rows[0].series.task):
+        return []
+    return [
+        "A class is rare, so the accuracy says little. The best balanced accuracy is "
+        f"{numbers.measured(BALANCED_ACCURACY, max(balanced))}. To rank by that class too, add weights=balanced or "
+        "metric=auc to the task."
+    ]
+
+
 def notes(ranking: Ranking) -> tuple[str, ...]:
     """What the reader must know to read the table."""
     rows = ranking.rows
@@ -391,6 +406,7 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
         said += filter(None, [interpolated(series, target), too_far_apart(series, target) or too_noisy(series, target)])
     if any(map(_tests_below_validation_target, rows)):
         said.append("The target is measured on validation data. The result on the test set can be worse.")
+    said += _about_rare_class(rows)
     said += dict.fromkeys(filter(None, map(_chosen, (*rows, *apart))))
     said += filter(None, (_pace(row, named=len(rows) + len(apart) > 1) for row in (*rows, *apart)))
     if others := [row for row in apart if row.other_clock]:

@@ -38,10 +38,6 @@ FIGURES = (
 """the figures of a comparison if you do not choose them; the task's first metric takes the place of the accuracy"""
 OF_SWEEPS = ("accuracy_by_time", "time_by_network", "workers_loss", "partition")
 """those of a sweep, after its own"""
-SPREAD = (
-    "Means over the seeds; ± is half of their 95\u00a0% interval. Parentheses give the least and most speedup, or both "
-    "values of two seeds."
-)
 TEXT_WIDTH = "17cm"
 MOST_OF_RUNS = 6  # figures of one kind that show one run each; if there are more, the PDF has none of them
 MOST_COLUMNS, LINE = 9, 88  # columns of a table and characters of a command that fit across a page
@@ -222,8 +218,7 @@ def _content(contents: Contents, figures: Sequence[Figure]) -> Json:
 
 def _explained(answers: Answers) -> list[str]:
     """What the columns mean, where that is not plain."""
-    seeds = [SPREAD] if any(len(row.series.runs) > 1 for row in answers.shown) else []
-    return [*seeds, SWEEP_WORDS] if answers.varies_workers else seeds
+    return [*answers.about_spread, SWEEP_WORDS] if answers.varies_workers else answers.about_spread
 
 
 def _is_broad(figure: Figure) -> bool:

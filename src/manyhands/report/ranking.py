@@ -126,9 +126,9 @@ def _most(values: Sequence[T], preferred: T) -> T:
     return preferred if counts[preferred] == most else next(value for value in counts if counts[value] == most)
 
 
-def order(row: Row) -> tuple[float, float]:
-    """Less is better: the time to the target, then the headline."""
-    return (row.time.at_most if row.time else inf, -row.merit)
+def order(row: Row) -> tuple[float, float, float]:
+    """Less is better: the time to the target, then the headline, then the time to the end."""
+    return (row.time.at_most if row.time else inf, -row.merit, row.seconds.mean if row.seconds else inf)
 
 
 def _grouped(rows: Sequence[Row], reason: Callable[[Row], str]) -> Groups:

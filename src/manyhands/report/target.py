@@ -1,5 +1,6 @@
 """The value of the headline to which a report measures time and bytes: given, or chosen from what runs reached."""
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean
@@ -29,7 +30,10 @@ def goal(target: float, headline: Measure) -> str:
 def aim(target: float, headline: Measure, data: str = "test") -> str:
     """A target in a sentence: ``97.5 % accuracy``, or ``a loss of 1.88``. Validation ``data`` are named."""
     name = headline.name if data == "test" else f"{data} {headline.name}"
-    return f"{goal(target, headline)} {name}" if headline.share else f"a {name} of {goal(target, headline)}"
+    if headline.share:
+        return f"{goal(target, headline)} {name}"
+    article = "an" if re.match(r"[aeiou]|[AEFHILMNORSX][A-Z\d]", name) else "a"  # an error, an RMSE
+    return f"{article} {name} of {goal(target, headline)}"
 
 
 def data_of(series: Iterable[Series]) -> str:

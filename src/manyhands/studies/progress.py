@@ -123,7 +123,7 @@ class Watcher:
             try:
                 with self._forecasting(observer, specification):
                     yield observer
-                outcome = observer.outcome or "another command has finished it"
+                outcome = f"final {observer.outcome}" if observer.outcome else "another command has finished it"
             except BusyError:
                 outcome = "another command is working on it"
                 raise

@@ -6,6 +6,7 @@ import torch
 
 from manyhands import Specification, UserError, load_task, train
 from manyhands.plugins.tabular.rare_classes import auc, balanced_accuracy
+from manyhands.report.contents import Contents
 from manyhands.runs.reading import RunView, has_learned_nothing
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("judged")]
@@ -44,6 +45,8 @@ def test_a_model_that_never_predicts_the_rare_class_is_judged_by_its_risks(slope
     assert run.history[-1]["test_balanced_accuracy"] == 0.5
     assert (run.history[-1]["test_AUC"] > 0.7) == has_learned
     assert ("has not helped" in " ".join(run.warnings)) == has_learned_nothing(run) == (not has_learned)
+    (answers,) = Contents((run,), None, (), None).answers
+    assert any("The best balanced accuracy is 50.00" in note for note in answers.notes)
 
 
 @pytest.mark.parametrize("options", ["weights=balanced", "weights=balanced,classes=0+1"])

@@ -124,10 +124,11 @@ def test_runs_are_filtered_ticked_and_compared(page: Any) -> None:
     rows = page.locator(".summary tbody tr:not(.group)")
     assert [text.split("\n")[0].strip() for text in rows.all_inner_texts()] == ["gossip", "single"]
     assert "2\u00a0seeds" in rows.first.inner_text()  # of gossip: one line with their mean
-    lines = page.locator("figure[data-key=accuracy_by_epoch] svg .mark-line path")
-    assert lines.count() == 2
+    assert "by time" in page.locator("figure h3").first.inner_text()
+    (by_epoch := page.locator("figure[data-key=accuracy_by_epoch]")).scroll_into_view_if_needed()
+    assert until(lambda: by_epoch.locator("svg .mark-line path").count() == 2)
     page.get_by_role("button", name="by bytes").click()
-    assert until(lambda: page.locator("figure h3").first.inner_text() == "Test accuracy by bytes")
+    assert until(lambda: page.locator(".chooser + * h3").first.inner_text() == "Test accuracy by bytes")
 
 
 def test_a_phone_shows_the_number_of_workers(page: Any) -> None:

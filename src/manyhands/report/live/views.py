@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.report import numbers
+from manyhands.report.answers import Answers
 from manyhands.report.charts import run_figures
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.figure import ACTIVITIES, Figure, Segment, bars
@@ -162,6 +163,8 @@ class Views:
                 }
                 for group, row in _ranked(contents)
             ],
+            "notes": list(dict.fromkeys(text for one in contents.answers for text in _below_table(one))),
+            "first": [figure.to_json() for figure in contents.first_figures if figure],
             "scales": _scales(runs),
             "figures": _figures(
                 [replace(row.series, runs=tuple(map(_thinned, row.series.runs))) for row in rows], scale
@@ -177,6 +180,11 @@ def _ranked(contents: Contents) -> Iterator[tuple[str, Row]]:
         yield from ((task, row) for row in answers.rows)
         for reason, rows in answers.apart:  # a column names the clock, so all can show their times
             yield from ((f"{heading_apart([reason])}: {reason}", replace(row, other_clock=False)) for row in rows)
+
+
+def _below_table(answers: Answers) -> list[str]:
+    explained = [f"{name}: {about}" for name, about in answers.explanations.items()]
+    return [*explained, *answers.about_spread, *answers.notes]
 
 
 # ---- charts

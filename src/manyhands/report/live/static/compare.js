@@ -14,10 +14,12 @@ export function compare(main, query) {
   const notes = h("div", {});
   const answer = h("div", { class: "answer" });
   const summary = h("div", {});
+  const remarks = h("div", { class: "remarks" });
+  const first = h("div", { class: "figures" });
   const chooser = h("div", { class: "chooser", hidden: true });
   const learning = h("div", { class: "figures" });
   const differ = h("section", { class: "differ" });
-  const parts = [head, notes, answer, summary, chooser, learning, differ];
+  const parts = [head, notes, answer, summary, remarks, first, chooser, learning, differ];
   main.replaceChildren(...parts);
 
   const attempt = (path) => async () => {
@@ -59,6 +61,8 @@ export function compare(main, query) {
         h("p", { class: "words" }, networks.words)] : null,
       sentences.map((text) => h("p", { class: "sentence" }, text))]);
     update(summary, JSON.stringify([content.heading, content.rows]), () => content.rows.length ? summaryTable() : []);
+    update(remarks, JSON.stringify(content.notes), () => content.notes.map((text) => h("p", {}, text)));
+    show(first, content.first);
     chooser.hidden = content.figures.length === 0;
     const { scales: offered } = content;
     update(chooser, JSON.stringify([offered, scale]), () => [h("h2", {}, "Learning"), scales(offered, scale, (chosen) => {

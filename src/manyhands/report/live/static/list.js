@@ -13,7 +13,7 @@ const COLUMNS = [
   { name: "Seed", key: (run) => run.seed ?? -1, class: "number seed" },
   { name: "Test result", key: (run) => result(run).score?.[0] ?? -1, class: "number accuracy" },
   { name: "Time", key: (run) => result(run).seconds?.[0] ?? -1, class: "number time" },
-  { name: "Sent in all", key: (run) => run.bytes?.[0] ?? -1, class: "number sent" },
+  { name: "Sent by the end", key: (run) => run.bytes?.[0] ?? -1, class: "number sent" },
   { name: "Status", key: (run) => run.status, class: "status" },
   { name: "Started", key: (run) => Date.parse(run.created) || 1000 * run.touched, class: "number begun" },
 ];
