@@ -120,6 +120,13 @@ class Benchmark:
     def worth(self, run: dict) -> float:
         return self.efficiency(run) * run["seconds_alone"] / run["seconds"]
 
+    def factors(self, run: dict) -> tuple[float, float, float]:
+        """Their product is the worth: the efficiency, the gain of a step from a divided batch, and the busy share."""
+        hosts = run["hosts"]
+        (pace,) = self.paces.where(job=self.name, hosts=hosts, seed=run["seed"], shares=hosts)
+        computing = self.job.steps * pace["step_seconds"]
+        return self.efficiency(run), run["seconds_alone"] / computing, computing / run["seconds"]
+
     def describe(self, run: dict) -> str:
         return (
             f"{self.name} ({run['weights']:,} weights), seed {run['seed']}, {run['hosts']} hosts at {run['network']}, "
@@ -184,6 +191,23 @@ def print_table(benchmarks: list[Benchmark], cases: list[Case]) -> None:
             cells = [benchmark.cell(case) for benchmark in benchmarks]
             bound = "< " if any(cell.startswith("<") for cell in cells) else ""
             rows.append([str(case.hosts), f"{case.link:g}", case.way, *cells, f"{bound}{mean:.2f}"])
+    print_rows(rows)
+
+
+def print_factors(benchmarks: list[Benchmark], cases: list[Case]) -> None:
+    """What limits "auto": see `Benchmark.factors`."""
+    names = [benchmark.name for benchmark in benchmarks]
+    rows = [["hosts", "steps per float32 exchange", *names], ["---"] * (len(names) + 2)]
+    for case in cases:
+        if case.way == "auto":
+            factors = [zip(*map(one.factors, one.measured(case).values()), strict=True) for one in benchmarks]
+            cells = [" × ".join(f"{geometric_mean(seeds):.2f}" for seeds in job) for job in factors]
+            rows.append([str(case.hosts), f"{case.link:g}", *cells])
+    print("\nThe worth of auto is: efficiency × speed of a step with a share of the batch × share of computing\n")
+    print_rows(rows)
+
+
+def print_rows(rows: list[list[str]]) -> None:
     print(*(f"| {' | '.join(row)} |" for row in rows), sep="\n")
 
 
@@ -219,6 +243,7 @@ def main() -> None:
                 measure_missing(benchmark, [case for case in possible if benchmark.name in case.jobs], seeds)
     print_table(benchmarks, cases)
     if options.part == "table":
+        print_factors(benchmarks, cases)
         draw_chart(benchmarks, cases, options.folder / "worth.png")
 
 
