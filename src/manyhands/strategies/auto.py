@@ -19,7 +19,7 @@ from manyhands.utils.errors import UserError
 AUTO = "auto"
 TOLERATED_WAITING = 0.1
 """the share of its time that all-reduce may lose to the link, before the rule looks for something else"""
-PERIODS = (2, 4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 160, 200, 250, 400, 500)
+PERIODS = (4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 160, 200, 250, 400, 500)
 ASSUMED_STEPS = 2000
 """the length of a training that does not state it"""
 FEWEST_EXCHANGES = 4
