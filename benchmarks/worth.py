@@ -177,8 +177,10 @@ def mean_worth(benchmarks: list[Benchmark], case: Case) -> float | None:
 
 
 def draw_chart(benchmarks: list[Benchmark], cases: list[Case], file: Path) -> None:
-    """The ways with two hosts on the link on which all of them run."""
-    worths = {LABELS[case.way]: mean_worth(benchmarks, case) for case in cases if case[:2] == (2, 10)}
+    """The ways with two hosts, with the link and the jobs on which all of them run."""
+    compared = [case for case in cases if case[:2] == (2, 10)]
+    shared = [one for one in benchmarks if all(one.name in case.jobs for case in compared)]
+    worths = {LABELS[case.way]: mean_worth(shared, case) for case in compared}
     if measured := {label: worth for label, worth in worths.items() if worth}:
         draw_bars(measured, file)
 
