@@ -51,7 +51,7 @@ def test_trials_on_a_validation_task_do_not_say_test(tmp_path: Path, capsys: pyt
     (tmp_path / "tuned.py").write_text(one_trial)
     assert main(["compare", "--from", str(tmp_path / "tuned.py"), "--out", str(tmp_path / "out"), "--jobs", "1"]) == 0
     lines = [line for line in capsys.readouterr().err.splitlines() if line[0].isdigit()]
-    assert [line.partition(": ")[2].split()[0] for line in lines] == ["validation"] * 2 + ["test"] * 2
+    assert [line.partition(": final ")[2].split()[0] for line in lines] == ["validation"] * 2 + ["test"] * 2
 
 
 @pytest.mark.slow
