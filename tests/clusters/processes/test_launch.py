@@ -51,6 +51,7 @@ class Saboteur:
     def __init__(self, rank: int, number: signal.Signals, completed: int = 1) -> None:
         self.rank, self.number, self.completed = rank, number, completed
         self.pids: set[int] = set()
+        self._of_earlier_tests = descendants(os.getpid())
 
     def __call__(self, row: dict[str, Any]) -> None:
         if row["completed"] == self.completed:
@@ -62,7 +63,7 @@ class Saboteur:
 
     def assert_nothing_is_left(self) -> None:
         assert len(self.pids) >= 2
-        assert until(lambda: not any(map(alive, self.pids - self._lasting())))
+        assert until(lambda: not any(map(alive, self.pids - self._of_earlier_tests - self._lasting())))
 
     @staticmethod
     def _lasting() -> set[int | None]:
