@@ -272,7 +272,8 @@ class WithTrainer:
         ours=None,
         **options,
     ):
-        rows = [{"input_ids": row, "labels": row.clone()} for row in self.tokens]
+        labels = self.tokens.index_fill(1, torch.tensor(0), -100)  # transformers 5.0 would count the first token
+        rows = [{"input_ids": row, "labels": own} for row, own in zip(self.tokens, labels, strict=True)]
         for number, row in enumerate(rows[:40]):
             row["labels"][3 + number % 5 :] = -100
         usual = {"num_train_epochs": 2, "per_device_train_batch_size": batch_size(), "gradient_accumulation_steps": 2}
