@@ -168,7 +168,7 @@ def _are_amounts(table: DataTable, column: str, is_chosen: bool) -> bool:
     if not is_chosen and (_CODE.search(name) or ((_ID.search(name) or PERSON.search(name)) and _are_whole(known))):
         return False
     if wrong.any():
-        words = pc.unique(cells.as_text(table.cells(column).filter(wrong)))[:SNIFFED].to_pylist()
+        words = _different_cells(table, column, wrong)
         are_levels = len(np.unique(known)) + len(words) <= 10 and _are_whole(known) and wrong.sum() > 1  # 1, 2, 3+
         are_codes = sum(word[:1].isalpha() for word in words) > FEW  # 250.01, V45
         return any(map(is_number, words)) or not (wrong.mean() >= 0.05 and (are_levels or are_codes))
@@ -234,11 +234,16 @@ def _sample(table: DataTable, column: str) -> list[str]:
     return found or [cell for cell in table.names(column).counts() if cell.lower() not in MISSING][:SNIFFED]
 
 
+def _different_cells(table: DataTable, column: str, is_chosen: np.ndarray) -> list[str]:
+    """The first few texts in the chosen rows of a column, each once."""
+    return list(pc.unique(cells.as_text(table.cells(column).filter(is_chosen)))[:SNIFFED].to_pylist())
+
+
 def _are_mostly_numbers(table: DataTable, column: str) -> bool:
     """Counted by rows, or by different cells: most rows of a measurement can be "not done"."""
     if table.unit(column):  # a few sizes, such as 36 months and 60 months, are categories
         values = table.values(column, "number")
-        others = pc.unique(cells.as_text(table.cells(column).filter(np.isinf(values))))[:SNIFFED].to_pylist()
+        others = _different_cells(table, column, np.isinf(values))
         has_other_units = any(_READING.fullmatch(cell.strip()) for cell in others)
         return not has_other_units and len(np.unique(values[np.isfinite(values)])) > 10
     sample = _sample(table, column)
