@@ -24,7 +24,7 @@ from manyhands.advice.plan.search import PredictedPlan
 from manyhands.advice.plan.tracing import model_of_task
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.own_loop import choosing
-from manyhands.own_loop.link import MeasuredLink
+from manyhands.own_loop.link import WorkersLink
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import StrategyChoice
 from manyhands.trainer.networks import parse_network
@@ -112,7 +112,7 @@ def peak_of_script(strategy, weights, passes, shards=False):
 def peak_with_offloading():
     shorten_chunks(pytest.MonkeyPatch())
     gpu_memory.count_storages(None)
-    choosing.measure_link = lambda *_: MeasuredLink(500, 0, 1)
+    choosing.measure_link = lambda *_: WorkersLink(500, 0, 1)
     choosing.choose = lambda _: StrategyChoice(strategy=DILOCO, reason="it is stated", seconds_per_step=1, worth=2)
     train("auto", "bf16", device="cuda", steps=6, offload=True)
     return gpu_memory.take_peak(None)

@@ -17,7 +17,7 @@ from manyhands import RunView, UserError
 from manyhands.integrations.lightning import Strategy
 from manyhands.integrations.transformers import Trainer
 from manyhands.own_loop import choosing
-from manyhands.own_loop.link import MeasuredLink
+from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.torch_private import count_collectives
 from manyhands.strategies.auto import choose
 
@@ -222,7 +222,7 @@ def state_the_link(link):
 
 def auto_in_trainer(is_fast):
     """The choice, its intervals, the collectives in a late step, and the weights with auto and with the choice."""
-    asked, counts = state_the_link(MeasuredLink(1e9, 0, 1e-6) if is_fast else MeasuredLink(5000, 0, 1)), []
+    asked, counts = state_the_link(WorkersLink(1e9, 0, 1e-6) if is_fast else WorkersLink(5000, 0, 1)), []
 
     class Counting(transformers.TrainerCallback):
         def on_step_begin(self, *_, **__):
@@ -238,7 +238,7 @@ def auto_in_trainer(is_fast):
 
 def auto_in_lightning_and_accelerate():
     """The strategies that rank 0 has recorded, and the intervals that the rule was told."""
-    asked, strategies = state_the_link(MeasuredLink(50, 0, 1)), []
+    asked, strategies = state_the_link(WorkersLink(50, 0, 1)), []
 
     def with_lightning(*callbacks):
         options = {"accelerator": "cpu", "num_nodes": 2, "max_epochs": 4, "logger": False, "default_root_dir": "out"}

@@ -14,12 +14,12 @@ from torch.testing import assert_close
 from hosts import on_hosts
 from manyhands import RunView, distribute
 from manyhands.own_loop import choosing, link
-from manyhands.own_loop.link import MeasuredLink, measure_link
+from manyhands.own_loop.link import WorkersLink, measure_link
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import choose
 
 pytestmark = pytest.mark.slow
-FAST, SLOW = MeasuredLink(1e9, 0, 1e-6), MeasuredLink(500, 0, 1)
+FAST, SLOW = WorkersLink(1e9, 0, 1e-6), WorkersLink(500, 0, 1)
 
 
 class WithModes(torch.optim.AdamW):

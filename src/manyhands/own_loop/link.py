@@ -18,7 +18,7 @@ REPETITIONS = 3
 """of a transfer that is shorter; the fastest counts"""
 
 
-class MeasuredLink(NamedTuple):
+class WorkersLink(NamedTuple):
     bandwidth: float
     """bytes per second of a worker, in each direction"""
     latency: float
@@ -27,7 +27,7 @@ class MeasuredLink(NamedTuple):
     """of an all-reduce of the gradient"""
 
 
-def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) -> MeasuredLink:
+def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) -> WorkersLink:
     """All ranks must call this, and get the same result. The transfers grow until one is long enough."""
     grid = ranks.grid
     bytes_per_number = 4 * grid.ranks_per_worker
@@ -39,7 +39,7 @@ def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) 
     for _ in range(REPETITIONS if seconds < enough else 1):  # a busy machine may have delayed it
         seconds = min(seconds, _time_sum(ranks, device, numbers))
     per_byte, hops = max(seconds - empty, seconds / 10) / (numbers * bytes_per_number), 2 * (grid.workers - 1)
-    return MeasuredLink(hops / grid.workers / per_byte, empty / hops, empty + per_byte * gradient_bytes)
+    return WorkersLink(hops / grid.workers / per_byte, empty / hops, empty + per_byte * gradient_bytes)
 
 
 def _time_sum(ranks: WorkerRanks, device: torch.device, numbers: int) -> float:
