@@ -18,7 +18,7 @@ from manyhands.report.live.server import Application, LiveServer, bind
 from manyhands.utils.system.network import LOOPBACK
 from waiting import PATIENCE, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("browser")]
+pytestmark = pytest.mark.slow
 TOKEN = "a-token-of-tests"
 
 
@@ -48,9 +48,9 @@ class Running:
         return f"http://{LOOPBACK}:{self.port}"
 
 
-@pytest.fixture(scope="module")
-def running(fake: ModuleType, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    folder = tmp_path_factory.mktemp("browser") / "runs"
+@pytest.fixture
+def running(fake: ModuleType, tmp_path: Path) -> Iterator[Running]:
+    folder = tmp_path / "runs"
     fake.six_strategies(folder / "six", seeds=1)
     fake.write_run(folder / "done", "gossip", seed=3)
     fake.write_run(folder / "deep" / "<script>alert(1)<", "all-reduce", seed=5)
@@ -337,14 +337,11 @@ def test_a_lost_connection_comes_back(page: Any, running: Running) -> None:
 def test_the_states_of_sites_are_live_and_only_text(page: Any, running: Running, fake: ModuleType) -> None:
     image = "<img src=x onerror=alert(3)>"
     folder = fake.at_sites(fake.write_run(running.root / "real", "fedavg", workers=3, status="running"), why=image)
-    try:
-        page.goto(f"{running.base}/run?id=real")
-        assert page.inner_text(".sites tr:has(.state.bad) td:last-child") == image
-        states = folder / "sites.json"
-        states.write_text(states.read_text().replace('"away"', '"connected"'), encoding="utf-8")
-        assert until(lambda: page.locator(".sites .state.live").count() == 2)
-    finally:
-        shutil.rmtree(folder)
+    page.goto(f"{running.base}/run?id=real")
+    assert page.inner_text(".sites tr:has(.state.bad) td:last-child") == image
+    states = folder / "sites.json"
+    states.write_text(states.read_text().replace('"away"', '"connected"'), encoding="utf-8")
+    assert until(lambda: page.locator(".sites .state.live").count() == 2)
 
 
 def test_an_error_of_the_watcher_is_shown_and_updates_go_on(page: Any, running: Running) -> None:
@@ -359,13 +356,11 @@ def test_an_error_of_the_watcher_is_shown_and_updates_go_on(page: Any, running: 
     page.wait_for_selector("tr[data-id=going]:has-text('43.21')")
 
 
-def test_a_long_task_leaves_room_for_all_columns(page: Any, running: Running, fake: ModuleType) -> None:
-    run = fake.write_run(running.root / "long", task=f"{'stroke_data_' * 9}.csv/logistic:targets=stroke")
-    try:
-        assert "accuracy" in page.inner_text("tr[data-id=long] .accuracy")
-        assert page.locator(".list").evaluate("list => list.scrollWidth <= list.clientWidth")
-    finally:
-        shutil.rmtree(run)
+def test_a_long_task_and_its_progress_leave_room_for_all_columns(page: Any, running: Running, fake: ModuleType) -> None:
+    task = f"{'stroke_data_' * 9}.csv/logistic:targets=stroke"
+    fake.write_run(running.root / "long", task=task, epochs=2000, status="stopped")
+    page.wait_for_selector("tr[data-id=long]:has-text('1,000 of 2,000 epochs')")
+    assert page.locator(".list").evaluate("list => list.scrollWidth <= list.clientWidth")
 
 
 def test_the_form_begins_with_the_usual_options_and_offers_advice(page: Any, running: Running) -> None:

@@ -56,7 +56,7 @@ export const share = (run) =>
 export function progress(run) {
   const part = share(run);
   if (run.status === "finished" || part === null) return null;
-  const words = `${run.completed} of ${count(run.total, run.unit)}`;
+  const words = `${run.completed.toLocaleString("en")} of ${count(run.total, run.unit)}`;
   return h("span", { class: "progress" },
     h("span", { class: "track", role: "progressbar", "aria-valuemin": 0, "aria-valuemax": run.total,
       "aria-valuenow": run.completed, "aria-label": words }, h("span", { class: "done", share: part })),
