@@ -129,12 +129,17 @@ def test_strategies_treat_the_model_like_its_twin_in_torch(strategy, keras, case
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize(("masks", "ignored"), [(True, None), (False, 0), (True, 1)])
-def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, keras, cases, tmp_path):
+@pytest.mark.parametrize(
+    ("masks", "ignored", "form"),
+    [(True, None, "object"), (False, 0, "object"), (True, 1, "object"), (False, 0, "list"), (False, 0, "dict")],
+)
+def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, form, keras, cases, tmp_path):
     def tagger():
-        layers = [keras.layers.Embedding(20, 4, mask_zero=masks), keras.layers.Dense(3, activation="softmax")]
-        model = keras.Sequential([keras.Input((None,), dtype="int32"), *layers])
-        model.compile(keras.optimizers.SGD(0.5), keras.losses.SparseCategoricalCrossentropy(ignore_class=ignored))
+        words = keras.Input((None,), dtype="int32")
+        vectors = keras.layers.Embedding(20, 4, mask_zero=masks)(words)
+        model = keras.Model(words, keras.layers.Dense(3, activation="softmax", name="tags")(vectors))
+        loss = keras.losses.SparseCategoricalCrossentropy(ignore_class=ignored)
+        model.compile(keras.optimizers.SGD(0.5), {"object": loss, "list": [loss], "dict": {"tags": loss}}[form])
         return model
 
     model = built(tagger)

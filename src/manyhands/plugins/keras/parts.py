@@ -30,7 +30,7 @@ def has_mask(tensor: Tensor) -> bool:
 
 def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
     """By how many positions the mean loss of a single output is divided; None unless some can be left out."""
-    loss = model.loss
+    loss, targets, outputs = map(_unwrapped, (model.loss, targets, outputs))
     if not isinstance(outputs, Tensor) or getattr(loss, "reduction", "mean") in ("sum", "none", None):
         return None
     counts: Tensor | None = getattr(outputs, "_keras_mask", None)
@@ -38,6 +38,12 @@ def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
         is_used = targets != ignored
         counts = is_used if counts is None else counts & is_used.reshape(counts.shape)
     return None if counts is None else counts.sum()
+
+
+def _unwrapped(structure: Any) -> Any:
+    """The only entry of a list or a dict; anything else as it is."""
+    entries = keras.tree.flatten(structure)
+    return entries[0] if len(entries) == 1 else structure
 
 
 def call(model: Any, inputs: Any, *, training: bool) -> Any:
