@@ -61,3 +61,4 @@ if __name__ == "__main__":
         file = run.folder / "model.keras"
         _, accuracy = keras.saving.load_model(file).evaluate(*test, batch_size=500, verbose=0)
         print(f"{file}: {accuracy:.2%}")
+    print(f"The report is {options.out}/report.html. For a PDF, run: manyhands report {options.out} --pdf")
