@@ -137,8 +137,8 @@ def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, f
     def tagger():
         words = keras.Input((None,), dtype="int32")
         vectors = keras.layers.Embedding(20, 4, mask_zero=masks)(words)
-        model = keras.Model(words, keras.layers.Dense(3, activation="softmax", name="tags")(vectors))
-        loss = keras.losses.SparseCategoricalCrossentropy(ignore_class=ignored)
+        model = keras.Model(words, keras.layers.Dense(3, name="tags")(vectors))
+        loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True, ignore_class=ignored)
         model.compile(keras.optimizers.SGD(0.5), {"object": loss, "list": [loss], "dict": {"tags": loss}}[form])
         return model
 
