@@ -137,8 +137,9 @@ class _Rounds(DynamicRendezvousHandler):
         return changes
 
     def depart(self) -> None:
+        """Make the other hosts restart, unless the job has finished: their cached state may not show that yet."""
         self._stop_heartbeats()
-        if self.current:
+        if self.current and not self._state_holder.state.closed:
             self.current.store.add("departures", 1)
 
 
