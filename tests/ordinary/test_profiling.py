@@ -10,7 +10,9 @@ from torch import nn
 
 from manyhands import RunView, Task, lab, train
 from manyhands.advice.plan.tracing import model_of_task
+from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.precision import FP32
+from manyhands.runs.folder import RunFolder
 from manyhands.tasks.profile import Feature
 from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
@@ -41,6 +43,26 @@ def test_also_with_a_server(tmp_path):
     built = []
     train(specify("fedavg", workers=1), task=Task(model=lambda: built.append(0) or dense(), **DATA), out=tmp_path)
     assert len(built) <= 5
+
+
+def test_a_layer_that_the_function_reuses_has_its_own_mode_in_each_model():
+    dropout = nn.Dropout()
+    task = profile_task(Task(model=lambda: nn.Sequential(dropout, dense(), nn.Sequential(dropout)), **DATA))
+    training, evaluating = task.model(), task.model().eval()
+    assert all(layer.training for layer in training.modules())
+    assert evaluating[0] is evaluating[2][0]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("cluster", ["simulated", "processes"])
+def test_a_reused_layer_trains_like_a_new_one(cluster, tmp_path):
+    dropout = nn.Dropout()
+    makers = {"reused": lambda: dense().insert(2, dropout), "new": lambda: dense().insert(2, nn.Dropout())}
+    reused, new = (
+        train(specify("fedavg", cluster=cluster), task=Task(model=make, **DATA), out=tmp_path / name)
+        for name, make in makers.items()
+    )
+    assert_same(RunFolder(reused).read_model(), RunFolder(new).read_model())
 
 
 # ---- the same answers

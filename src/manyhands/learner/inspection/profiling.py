@@ -18,7 +18,14 @@ from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection import models
 from manyhands.learner.inspection.measurement import measure_passes
-from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
+from manyhands.learner.inspection.model_factory import (
+    WAS_EVALUATING,
+    ModelFactory,
+    build,
+    build_unshared,
+    model_factory_of,
+    quietly,
+)
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
 from manyhands.learner.inspection.probe import ModelProbe
 from manyhands.learner.inspection.saving import SavingCheck
@@ -60,7 +67,8 @@ def profile_task(
     size = sum(one.nbytes * (3 + one.requires_grad) for one in outline.parameters() if not is_lazy(one))  # in 3 copies
     if not is_paging():
         check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Training needs at least", "model")
-    return _profile(task, factory, build(task), batch_size)
+    task, model = build_unshared(task, outline)
+    return _profile(task, factory, model, batch_size)
 
 
 def _profile(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int) -> Task:
