@@ -12,6 +12,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +61,19 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    """Delete a test's large weights. All together have 9 GB, and .ci/run keeps temporary files in memory."""
+    folder = getattr(item, "funcargs", {}).get("tmp_path")
+    result = yield
+    if folder and item.get_closest_marker("slow"):
+        with suppress(OSError):  # a process of the test may still be moving files
+            for file in folder.rglob("*.safetensors"):
+                if file.lstat().st_size > 10_000_000:
+                    file.unlink()
+    return result
 
 
 @pytest.fixture(scope="module", autouse=True)

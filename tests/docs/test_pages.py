@@ -54,14 +54,6 @@ def short_runs_stand_for_long_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calibrate, "REPEATS", 3)
 
 
-@pytest.fixture(autouse=True)
-def without_kept_weights(tmp_path: Path) -> Iterator[None]:
-    """Together, the pages save several GB of weights, and .ci/run has its temporary files in memory."""
-    yield
-    for file in tmp_path.rglob("*.safetensors"):
-        file.unlink()
-
-
 def missing_modules(block: Block) -> set[str]:
     needed = {module for word, module in OPTIONAL.items() if word in block.content}
     return {module for module in needed if not importlib.util.find_spec(module)}
