@@ -160,6 +160,7 @@ def test_wandb_gets_the_run(run: Path, wandb: Any, monkeypatch: pytest.MonkeyPat
 
     for _ in range(2):  # what was there is replaced
         viewer = export_runs([run], "wandb", run.parent)
+    wandb.teardown()  # the service of W&B 0.20 may still be writing
     (file,) = run.parent.glob("wandb/offline-run-*/*.wandb")
     assert viewer == f"wandb sync {file.parent}"
     records = list(records_in(file))
