@@ -360,6 +360,7 @@ def test_a_long_task_and_its_progress_leave_room_for_all_columns(page: Any, runn
     task = f"{'stroke_data_' * 9}.csv/logistic:targets=stroke"
     fake.write_run(running.root / "long", task=task, epochs=2000, status="stopped")
     page.wait_for_selector("tr[data-id=long]:has-text('1,000 of 2,000 epochs')")
+    assert "accuracy" in page.inner_text("tr[data-id=long] .accuracy")
     assert page.locator(".list").evaluate("list => list.scrollWidth <= list.clientWidth")
 
 
