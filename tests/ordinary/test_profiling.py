@@ -1,5 +1,6 @@
 """One profile for any model, however it is spelled and however large it is."""
 
+import threading
 from dataclasses import replace
 from functools import partial
 
@@ -14,6 +15,7 @@ from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.precision import FP32
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.profile import Feature
+from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
 
@@ -45,12 +47,50 @@ def test_also_with_a_server(tmp_path):
     assert len(built) <= 5
 
 
-def test_a_layer_that_the_function_reuses_has_its_own_mode_in_each_model():
-    dropout = nn.Dropout()
-    task = profile_task(Task(model=lambda: nn.Sequential(dropout, dense(), nn.Sequential(dropout)), **DATA))
-    training, evaluating = task.model(), task.model().eval()
-    assert all(layer.training for layer in training.modules())
-    assert evaluating[0] is evaluating[2][0]
+# ---- a layer without tensors that the function puts into each model
+
+
+class Reversal(nn.Module):
+    alpha = 0.0
+
+    def forward(self, x):
+        return x.detach() - self.alpha * (x - x.detach())
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("layer", "takes_turns"), [(nn.Tanh(), False), (nn.Dropout(), True), (Reversal(), True)])
+def test_threads_take_turns_only_for_a_reused_layer_with_a_state(layer, takes_turns):
+    traits = profile_task(Task(model=lambda: dense().insert(2, layer), **DATA)).traits
+    assert traits.draws == traits.draws_in_evaluation == takes_turns
+
+
+def test_no_worker_trains_while_a_reused_dropout_evaluates(monkeypatch, tmp_path):
+    layer, dropout, locked = nn.Dropout(), F.dropout, []
+
+    def watched(x, p, training, inplace):
+        if not training and threading.current_thread() is not threading.main_thread():
+            locked.append(seeds.GLOBAL._is_owned())
+        return dropout(x, p, training, inplace)
+
+    monkeypatch.setattr(F, "dropout", watched)
+    train(specify("fedavg", kernels="torch"), task=Task(model=lambda: dense().insert(2, layer), **DATA), out=tmp_path)
+    assert set(locked) == {True}
+
+
+@pytest.mark.parametrize("strategy", ["single", "all-reduce", "fedavg"])
+def test_a_reused_layer_follows_what_the_step_sets(strategy, tmp_path):
+    layer, specification = Reversal(), specify(strategy)
+
+    def build():
+        return dense().insert(2, layer)
+
+    def step(model, batch):
+        layer.alpha = float(batch[0].abs().mean())
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    task = Task(model=build, step=step, optimizer=sgd, **DATA)
+    expected = own_loop(specification, task, build, lambda model, rows: step(model, (X[rows], Y[rows])))
+    assert_same(RunFolder(train(specification, task=task, out=tmp_path)).read_model(), expected)
 
 
 @pytest.mark.every_case

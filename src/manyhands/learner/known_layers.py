@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from manyhands.tasks.keras_models import AdaptedModel
+from manyhands.tasks.layers.dropout import Dropout
 
 _HOOKS = (
     *("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"),
@@ -41,6 +42,12 @@ def codes_of(module: nn.Module) -> list[Any]:
             *(vars(layer)[name] for name in ("forward", "train") if name in vars(layer)),
         ]
     return codes
+
+
+def is_stateless(layer: nn.Module) -> bool:
+    """Whether threads can use a layer without tensors at the same time: it is known, and ignores its mode."""
+    has_mode = isinstance(layer, nn.modules.dropout._DropoutNd | nn.RReLU | Dropout)
+    return not has_mode and all(map(is_known, codes_of(layer)))
 
 
 def is_ordinary(module: nn.Module) -> bool:

@@ -359,6 +359,7 @@ class Learner:
         """What the model returns for inputs [b, …] with these weights, in evaluation mode."""
         self.bind(weights)
         with (
+            seeds.GLOBAL if self.traits.draws_in_evaluation else nullcontext(),
             torch.no_grad(),
             evaluation_mode(self.module),
             model_context(self.device, self.traits.devices),
@@ -472,8 +473,8 @@ class Learner:
         if self._trainer:
             self._trainer.move_to(None)
         seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
-        seeding = seeds.seeded(seed, self.device) if self.stochastic and has_own_code else nullcontext()
-        with seeding, self._evaluating():
+        may_draw = self.stochastic and (has_own_code or self.traits.draws_in_evaluation)
+        with seeds.seeded(seed, self.device) if may_draw else nullcontext(), self._evaluating():
             return evaluate(
                 self._evaluated(),
                 self.task,

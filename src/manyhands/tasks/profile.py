@@ -47,7 +47,7 @@ class Traits:
     """whether a run need not watch it: it has only standard layers and a standard loss (those of torch and of this
     package), uses all its parameters, and changes only batch statistics"""
     draws: bool = True
-    """whether it may use the global random generators, which threads cannot share"""
+    """whether it may use what threads cannot share: the global random generators, or a layer that all models have"""
     draws_in_evaluation: bool = True
     direct: bool = False
     """whether its step is ``loss(model(*inputs), targets)``, with tensors in float32 or of whole numbers"""

@@ -4,7 +4,6 @@ import io
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, redirect_stderr
-from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -116,25 +115,6 @@ def build(task: Task) -> nn.Module:
     check_backend(module)
     if not isinstance(module, nn.Module):
         raise UserError(f"model= of {task.name} must return an nn.Module, not {type(module).__name__}")
-    return module
-
-
-def build_unshared(task: Task, outline: nn.Module) -> tuple[Task, nn.Module]:
-    """`build` a model. If it has layers of the outline, it and the returned task's models get copies of these.
-
-    `model_factory_of` finds only shared layers with tensors. Others have a mode, which threads would switch for all.
-    """
-    module, earlier = build(task), set(outline.modules())
-    paths = [path for path, layer in module.named_modules(remove_duplicate=False) if path and layer in earlier]
-    if not paths:
-        return task, module
-    unshare = partial(_with_copied_layers, paths=paths)
-    return task.with_model(unshare), unshare(module)
-
-
-def _with_copied_layers(module: nn.Module, paths: list[str]) -> nn.Module:
-    for path, layer in deepcopy({path: module.get_submodule(path) for path in paths}).items():
-        module.set_submodule(path, layer)
     return module
 
 

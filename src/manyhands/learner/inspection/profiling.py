@@ -18,18 +18,12 @@ from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection import models
 from manyhands.learner.inspection.measurement import measure_passes
-from manyhands.learner.inspection.model_factory import (
-    WAS_EVALUATING,
-    ModelFactory,
-    build,
-    build_unshared,
-    model_factory_of,
-    quietly,
-)
+from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
 from manyhands.learner.inspection.probe import ModelProbe
 from manyhands.learner.inspection.saving import SavingCheck
 from manyhands.learner.inspection.scaling import with_scaling
+from manyhands.learner.known_layers import is_stateless
 from manyhands.learner.loss import loss_of
 from manyhands.learner.optimizer_state import groups_of
 from manyhands.learner.precision import FP32, Precision
@@ -67,8 +61,7 @@ def profile_task(
     size = sum(one.nbytes * (3 + one.requires_grad) for one in outline.parameters() if not is_lazy(one))  # in 3 copies
     if not is_paging():
         check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Training needs at least", "model")
-    task, model = build_unshared(task, outline)
-    return _profile(task, factory, model, batch_size)
+    return _profile(task, factory, build(task), batch_size)
 
 
 def _profile(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int) -> Task:
@@ -101,6 +94,9 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
     traits = replace(probe.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
     if named:
         traits = replace(traits, devices=frozenset(named), features=traits.features | {Feature.NAMES_DEVICE})
+    reused = set(model.modules()) & set(factory.outline.modules())
+    if not all(map(is_stateless, reused)):  # threads must take turns; a copy would not see what your code sets in it
+        traits = replace(traits, draws=True, draws_in_evaluation=True)
 
     notes, used = list(task.notes), [model]
     if isinstance(task.train, Items) and not task.train.repeats:
