@@ -11,6 +11,7 @@ import operator
 import os
 import pickle
 import sys
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -94,12 +95,12 @@ class Definitions:
 
     def __init__(self) -> None:
         self._modules = _our_modules()
-        values = [value for module in self._modules for value in vars(module).values()]
+        values = [value for module in self._modules for value in vars(module).copy().values()]
         classes = {value for value in values if issubclass(type(value), type)}
         entries = [
             (namespace, name, value)
             for namespace in map(vars, [*self._modules, *classes, *PATCHED_IN_TORCH])
-            for name, value in namespace.items()
+            for name, value in namespace.copy().items()  # another thread may be importing
             if _is_definition(name, value)
         ]
         self._namespaces, self._names, self._values = zip(*entries, strict=True)
@@ -139,6 +140,7 @@ class SharedProfiling:
 
     def __init__(self) -> None:
         self._known: dict[tuple[object, ...], Profiling] = {}
+        self._lock = threading.Lock()  # sites of one test are threads
         self._definitions: Definitions | None = None
 
     def __call__(self, task: Task, factory: ModelFactory, **options: Any) -> Task:
@@ -148,14 +150,16 @@ class SharedProfiling:
         variables = frozenset(item for item in os.environ.items() if item[0] != "PYTEST_CURRENT_TEST")
         key = content, frozenset(options.items()), variables, torch.get_default_dtype(), torch.get_default_device()
 
-        known = self._known.pop(key, None)
+        with self._lock:
+            known = self._known.pop(key, None)
         # The result holds the samples of the first task, which its test may have changed since.
         if not (known and known.definitions.are_unchanged() and fingerprint(known.task, known.factory) == content):
             profiled = profile_task(task, factory, **options)
             known = Profiling(task, factory, self._current_definitions(), profiled)
-        self._known[key] = known
-        if len(self._known) > MOST_TASKS:
-            del self._known[next(iter(self._known))]
+        with self._lock:
+            self._known[key] = known
+            if len(self._known) > MOST_TASKS:
+                del self._known[next(iter(self._known))]
         return known.profiled
 
     def _current_definitions(self) -> Definitions:
