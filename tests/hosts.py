@@ -8,7 +8,6 @@ They have no launcher, which would end the others when one fails. The module mus
 
 import os
 import runpy
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
@@ -20,6 +19,7 @@ import torch
 
 import forked
 from manyhands.utils.system.network import loopback_interface
+from ports import free_port
 
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
@@ -59,12 +59,7 @@ def running_on_hosts(folder, function, *arguments, disks="ab", per_host=1, impor
     files, world = Path(mkdtemp(prefix=".call", dir=folder)), len(disks) * per_host
     torch.save((function.__code__.co_filename, function.__name__, arguments), files / "call.pt")
     with ExitStack() as ending:
-        reserved = ending.enter_context(socket.socket())  # it does not listen, so rank 0 can
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        reserved.bind(("127.0.0.1", 0))
-        shared = {"MASTER_PORT": reserved.getsockname()[1], "WORLD_SIZE": world, "LOCAL_WORLD_SIZE": per_host}
-        if sys.platform != "linux":
-            reserved.close()
+        shared = {"MASTER_PORT": free_port(), "WORLD_SIZE": world, "LOCAL_WORLD_SIZE": per_host}
         ranks = []
         for rank in range(world):
             host, local_rank = divmod(rank, per_host)

@@ -6,13 +6,13 @@ import os
 import re
 import shlex
 import shutil
-import socket
 import subprocess
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
 import forked
+from ports import free_port
 from waiting import until
 
 ROOT = Path(__file__).parents[2]
@@ -54,7 +54,7 @@ class Terminals(contextlib.ExitStack):
         python.chmod(0o755)
         paths = os.pathsep.join(filter(None, [str(ROOT / "src"), os.environ.get("PYTHONPATH")]))
         self._environment = os.environ | {"PYTHONPATH": paths, "PYTHON_EXEC": str(python)}
-        self._port = _free_port()  # another test may have the usual one
+        self._port = free_port()  # another test may have the usual one
 
     def run(self, command: str) -> str:
         """Returns what the command prints. A server and its sites, or the hosts of a job, run at the same time."""
@@ -104,7 +104,7 @@ class Terminals(contextlib.ExitStack):
 
     def _serve(self, command: str) -> None:
         """Run a server until it prints the address of its page."""
-        port = _free_port()
+        port = free_port()
         server = self._start(f"{command} --no-browser --port {port}")
         address = f"http://127.0.0.1:{port}/"
         until(lambda: address in server.said() or server.process.poll() is not None)
@@ -121,8 +121,3 @@ class Terminals(contextlib.ExitStack):
             status = main(words[1:])
         assert status == 0, f"{command}\n{err.getvalue()}"
         return out.getvalue()
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])

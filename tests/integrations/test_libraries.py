@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import subprocess
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from torch.testing import assert_close
 import forked
 from manyhands import RunView
 from manyhands.utils.system.network import loopback_interface
+from ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share their trainings
 LIBRARIES = ("trainer", "lightning", "accelerate")
@@ -34,8 +34,7 @@ def warnings_of(run):
 
 def torchrun(folder, part):
     """The results of each rank."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={server.getsockname()[1]}"
+    options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
     program = Path(__file__).with_name("programs.py")
     command = [*forked.python(), "-m", "torch.distributed.run", *options, program, folder, part]
     done = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)

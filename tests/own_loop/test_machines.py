@@ -13,9 +13,10 @@ from manyhands import RunView
 from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.own_loop.grid_checks import _ranks_per_host
 from manyhands.utils.errors import UserError
+from ports import free_port
 from waiting import until
 
-from .test_ranks import ENVIRONMENT, free_port
+from .test_ranks import ENVIRONMENT
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 SCRIPT = os.path.join(os.path.dirname(__file__), "machines.py")
@@ -55,7 +56,7 @@ REFUSALS = {
 def launch(folder, cases, variables, program=(SCRIPT,)):
     """The results of each rank, by case. They have the variables of torchrun on two hosts."""
     shared = {name: value for name, value in os.environ.items() if name != "GLOO_SOCKET_IFNAME"}
-    shared |= {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", "MASTER_PORT": free_port(), "OMP_NUM_THREADS": "1"}
+    shared |= {"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "2", "MASTER_PORT": str(free_port()), "OMP_NUM_THREADS": "1"}
     command = [*forked.python(), *program, str(folder), *cases]
     processes = [
         subprocess.Popen(command, env=shared | variables(rank) | {"RANK": str(rank), "LOCAL_RANK": str(rank % 2)})

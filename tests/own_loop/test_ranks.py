@@ -1,7 +1,6 @@
 """Scripts under the real torchrun, compared with DistributedDataParallel and with the simulation."""
 
 import os
-import socket
 import subprocess
 from pathlib import Path
 
@@ -17,17 +16,13 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.sampler import Sampler
 from manyhands.utils.system.network import loopback_interface
+from ports import free_port
 
 from . import scripts
 from .scripts import BESIDE_DDP, CASES, EPOCHS, STEPS
 
 pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share their trainings
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()}
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return str(server.getsockname()[1])
 
 
 def launch(ranks, *arguments, script=scripts.__file__):
@@ -208,7 +203,7 @@ def test_ranks_with_different_numbers_of_steps_end(tmp_path):
 )
 def test_a_rank_that_is_gone_ends_the_other(name, words, tmp_path):
     """With the variables of srun, which does not end the other as torchrun would."""
-    shared = ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "SLURM_STEP_NUM_TASKS": "2"}
+    shared = ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "SLURM_STEP_NUM_TASKS": "2"}
     command = [*forked.python(), scripts.__file__, str(tmp_path), name]
     ranks = [
         subprocess.Popen(command, env=os.environ | shared | {"SLURM_PROCID": rank}, stderr=subprocess.PIPE, text=True)

@@ -1,24 +1,15 @@
 """The sites of ``own_tasks.py`` as programs on this machine. Paths are relative to the current folder."""
 
-import secrets
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from manyhands.cli.main import main
 
 OWN_TASKS = "own_tasks.py"
 SITES = ("north", "south")
-
-
-def free_port() -> int:
-    """One that no other program gets by chance, because systems choose those from 32,768 on."""
-    while True:
-        with suppress(OSError), socket.create_server(("127.0.0.1", 20_000 + secrets.randbelow(12_000))) as listener:
-            return listener.getsockname()[1]
 
 
 @contextmanager
@@ -32,9 +23,11 @@ def started(*arguments: str, python: Sequence[str] = (sys.executable,)) -> Itera
 
 
 @contextmanager
-def joined(folder: Path, python: Sequence[str] = (sys.executable,)) -> Iterator[list["subprocess.Popen[bytes]"]]:
+def joined(
+    folder: Path, port: int, python: Sequence[str] = (sys.executable,)
+) -> Iterator[list["subprocess.Popen[bytes]"]]:
     """Invite the sites and start them. Each has its state in ``folder``, under its name."""
-    assert not main(["invite", *SITES, "--host", "127.0.0.1", "--port", str(free_port()), "--quiet"])
+    assert not main(["invite", *SITES, "--host", "127.0.0.1", "--port", str(port), "--quiet"])
     with ExitStack() as programs:
         yield [
             programs.enter_context(

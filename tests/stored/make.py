@@ -26,6 +26,7 @@ from manyhands import Sites, Specification, UserError, train
 from manyhands.cli.main import main
 from manyhands.strategies import STRATEGIES, Scaffold
 
+PORT = 29_500
 TASK = "mnist-mini/resnet18:depths=1,width=2,norm=group"
 BASE = {"task": TASK, "workers": 2, "samples": 32, "batch_size": 4, "epochs": 3}
 REAL = {"cluster": {"name": "processes"}}
@@ -98,10 +99,10 @@ def store_sites() -> None:
     specification = Specification(
         task=f"{OWN_TASKS}:server", strategy=Scaffold(), cluster=patient, workers=len(SITES), batch_size=4, rounds=4
     )
-    with joined(Path("sites/whole")) as sites:
+    with joined(Path("sites/whole"), PORT) as sites:
         shutil.rmtree(train(specification, out="sites/whole/server") / "checkpoints")
         assert not any(site.wait() for site in sites)
-    with joined(Path("sites/stopped")), suppress(KeyboardInterrupt):
+    with joined(Path("sites/stopped"), PORT), suppress(KeyboardInterrupt):
         train(specification, out="sites/stopped/server", observer=stop)
     shutil.rmtree(patient.keys)
     for file in [*Path().glob("*.invite"), *Path("sites").rglob(".lock*")]:  # killed sites leave locks with the host

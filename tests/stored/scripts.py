@@ -98,11 +98,10 @@ def train(folder: Path, port: int, python: Sequence[str] = (sys.executable,)) ->
 
 
 def store(release: str) -> None:
-    from loopback import free_port
-    from make import pack
+    from make import PORT, pack
 
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
-        train(Path(folder), free_port())
+        train(Path(folder), PORT)
         shutil.rmtree("runs")
         shutil.rmtree(f"trainer/checkpoint-{STEPS}")
         pack(ARCHIVES / f"{release}.tar.xz")

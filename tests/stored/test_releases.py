@@ -29,6 +29,7 @@ from manyhands.strategies import FedAsync, Gossip, parse_strategy
 from manyhands.studies.retime import retime
 from manyhands.trainer.specification import read_specification
 from manyhands.utils.errors import UserError
+from ports import free_port
 from stored.loopback import OWN_TASKS, SITES, joined, started
 from waiting import until
 
@@ -189,7 +190,7 @@ def test_stopped_sites_continue_with_new_invitations(release: str, stored: Store
     run = RunFolder(stopped / "server")
     created, rows = run.read_run()["created"], run.read_history()[:2]
     resume = "train", "--resume", str(run.path), "--trust", "--quiet"
-    with joined(stopped, forked.python()) as sites, started(*resume, python=forked.python()) as server:
+    with joined(stopped, free_port(), forked.python()) as sites, started(*resume, python=forked.python()) as server:
         programs = [server, *sites]
         assert until(lambda: any(one.poll() for one in programs) or all(one.poll() == 0 for one in programs))
         assert [one.poll() for one in programs] == [0] * len(programs)

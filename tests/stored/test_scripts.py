@@ -8,7 +8,7 @@ import torch
 
 import forked
 from manyhands import RunView
-from stored.loopback import free_port
+from ports import free_port
 from stored.scripts import ARCHIVES, RANKS, SAVED_AT, STEPS, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -23,6 +22,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import LocalSGD
 from manyhands.trainer.specification import Specification, read_specification
 from manyhands.utils.system import network
+from ports import free_port
 from waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -73,10 +73,8 @@ def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path:
 def launched(program: Sequence[str], *flags: str | Path) -> Iterator[list[subprocess.Popen[str]]]:
     """Two processes that have only the four variables of PyTorch, as from a script for srun."""
     command = [*program, *TRAIN[2:], "--cluster.interface", network.loopback_interface(), *flags]
-    with socket.socket() as reserved, ExitStack() as stack:
-        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # rank 0 can have its port, other tests cannot
-        reserved.bind(("127.0.0.1", 0))
-        given = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserved.getsockname()[1])}
+    with ExitStack() as stack:
+        given = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
         processes = []
         for rank in "01":
             environment = ENVIRONMENT | given | {"RANK": rank}

@@ -1,12 +1,10 @@
 """A server and its sites as threads of the test, with a transport in memory that can record and change messages."""
 
 import json
-import secrets
-import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import SimpleQueue
@@ -260,10 +258,3 @@ def finish(*futures: "Future[Any]") -> None:
     done, _ = wait(futures, PATIENCE, FIRST_EXCEPTION)
     for future in (*done, *futures):
         future.result(0)
-
-
-def free_port() -> int:
-    """One that no other program gets by chance, because systems choose those from 32,768 on."""
-    while True:
-        with suppress(OSError), socket.create_server(("127.0.0.1", 20_000 + secrets.randbelow(12_000))) as listener:
-            return listener.getsockname()[1]

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from federation import NAMES, everything, finish, free_port, in_thread, network, own, specified, states, weights
+from federation import NAMES, everything, finish, in_thread, network, own, specified, states, weights
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
@@ -21,6 +21,7 @@ from manyhands.plugins.sites.invitations import Keys
 from manyhands.plugins.sites.messages import Packet
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.sites.site_worker import SiteWorker
+from ports import free_port
 from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow

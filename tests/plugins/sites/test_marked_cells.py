@@ -7,7 +7,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from federation import finish, free_port, in_thread, states
+from federation import finish, in_thread, states
 from websockets.protocol import Protocol
 
 import forked
@@ -15,6 +15,7 @@ from manyhands.plugins.sites import joining
 from manyhands.plugins.sites.invitations import Keys
 from manyhands.plugins.sites.site_worker import SiteWorker
 from manyhands.utils.errors import RunError, UserError
+from ports import free_port
 from waiting import PATIENCE
 
 pytestmark = pytest.mark.slow

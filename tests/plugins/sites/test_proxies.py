@@ -8,13 +8,14 @@ from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 
 import pytest
-from federation import free_port, in_thread
+from federation import in_thread
 
 from manyhands.plugins.sites.invitations import Invitation, Keys
 from manyhands.plugins.sites.proxies import proxy_for
 from manyhands.plugins.sites.transport import LostError, RefusedError
 from manyhands.plugins.sites.websocket import WebSockets, connect
 from manyhands.utils.errors import UserError
+from ports import free_port
 
 HOST, LOOPBACK = "hub.invalid", "127.0.0.1"
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from federation import NAMES, everything, finish, free_port, in_thread, network, own, specified, states, weights
+from federation import NAMES, everything, finish, in_thread, network, own, specified, states, weights
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
@@ -26,6 +26,7 @@ from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.sites.transport import PART, Connection, LostError, RefusedError
 from manyhands.plugins.sites.websocket import WebSockets, connect
 from manyhands.utils.errors import RunError, UserError
+from ports import free_port
 from waiting import PATIENCE, until
 
 MONTH = timedelta(30)

@@ -16,6 +16,7 @@ import pytest
 from manyhands.cli.ui import forms
 from manyhands.report.live.server import Application, LiveServer, bind
 from manyhands.utils.system.network import LOOPBACK
+from ports import free_port
 from waiting import PATIENCE, until
 
 pytestmark = pytest.mark.slow
@@ -26,7 +27,7 @@ class Running:
     """The server in a thread, which can be stopped and started again at the same address."""
 
     def __init__(self, root: Path, *, allow_launch: bool = True) -> None:
-        self.root, self.allow_launch, self.port = root, allow_launch, 0
+        self.root, self.allow_launch, self.port = root, allow_launch, free_port()
         self.start()
 
     def start(self) -> None:
