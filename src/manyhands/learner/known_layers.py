@@ -11,6 +11,7 @@ from torch import nn
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.layers.dropout import Dropout
 
+DROPOUTS = (Dropout, nn.modules.dropout._DropoutNd)
 _HOOKS = (
     *("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"),
     "_post_accumulate_grad_hooks",
@@ -46,7 +47,7 @@ def codes_of(module: nn.Module) -> list[Any]:
 
 def is_stateless(layer: nn.Module) -> bool:
     """Whether threads can use a layer without tensors at the same time: it is known, and ignores its mode."""
-    has_mode = isinstance(layer, nn.modules.dropout._DropoutNd | nn.RReLU | Dropout)
+    has_mode = isinstance(layer, (*DROPOUTS, nn.RReLU))
     return not has_mode and all(map(is_known, codes_of(layer)))
 
 

@@ -15,13 +15,13 @@ from torch import Tensor, nn
 
 from manyhands.learner.inspection.blocks import lists_of
 from manyhands.learner.inspection.models import device_of
+from manyhands.learner.known_layers import DROPOUTS
 from manyhands.learner.parallel.empty_weights import EmptyWeights, absent
 from manyhands.learner.parallel.passes import try_pass
 from manyhands.learner.parallel.places import Holders, Places, Spans, joined, sliced, span, spans_of
 from manyhands.learner.parallel.splitting import Chunk, Splitting, blocks_in, ends_of, modules_of, parameters_of
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import is_flat
-from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import FEW, ForwardPass
 from manyhands.tasks.shapes import blocks_of, copy_of
 from manyhands.tasks.task import Task
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from manyhands.learner.mesh import Mesh
 
 MORE_BLOCKS = "it must be an nn.Sequential or have an nn.ModuleList with more blocks, which pass on one tensor"
-
-DROPOUTS = (Dropout, nn.modules.dropout._DropoutNd)
 
 
 class Tie(NamedTuple):

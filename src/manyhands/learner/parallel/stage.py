@@ -12,10 +12,11 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
 from manyhands.learner.inspection.activations import saved_activations, total_bytes
+from manyhands.learner.known_layers import DROPOUTS
 from manyhands.learner.parallel.empty_weights import absent, is_frozen_matrix
 from manyhands.learner.parallel.gathered import FrozenShares, Gathered, rounding_again
 from manyhands.learner.parallel.passes import flops_of
-from manyhands.learner.parallel.plan import DROPOUTS, weighted
+from manyhands.learner.parallel.plan import weighted
 from manyhands.learner.parallel.recomputation import recomputed_flops
 from manyhands.learner.parallel.splitting import Chunk, modules_in, modules_of, parameters_of
 from manyhands.learner.precision import Precision
