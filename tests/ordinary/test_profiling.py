@@ -9,10 +9,13 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from manyhands import RunView, Task, lab, train
+from manyhands import RunView, Specification, Task, lab, train
 from manyhands.advice.plan.tracing import model_of_task
 from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.precision import FP32
+from manyhands.plugins.rl.actor import EnvironmentActor
+from manyhands.plugins.rl.environments import CartPole
+from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.profile import Feature
 from manyhands.utils import seeds
@@ -74,6 +77,25 @@ def test_no_worker_trains_while_a_reused_dropout_evaluates(monkeypatch, tmp_path
 
     monkeypatch.setattr(F, "dropout", watched)
     train(specify("fedavg", kernels="torch"), task=Task(model=lambda: dense().insert(2, layer), **DATA), out=tmp_path)
+    assert set(locked) == {True}
+
+
+@pytest.mark.parametrize("strategy", ["ape-x", "dd-ppo", "impala"])
+def test_no_worker_trains_while_another_acts_with_a_reused_dropout(strategy, monkeypatch, tmp_path):
+    layer, rollout, locked = nn.Dropout(), EnvironmentActor._rollout, []
+
+    def watched(*arguments):
+        locked.append(seeds.GLOBAL._is_owned())
+        return rollout(*arguments)
+
+    def weights(dropout, name):
+        task = acting_task(CartPole(), lambda: nn.Sequential(nn.Linear(4, 8), dropout(), nn.Linear(8, 3)), steps=2048)
+        specification = Specification(strategy=strategy, workers=4, epochs=1, seed=0, device="cpu")
+        return RunFolder(train(specification, task=task, out=tmp_path / name)).read_model()
+
+    expected = weights(nn.Dropout, "separate")
+    monkeypatch.setattr(EnvironmentActor, "_rollout", watched)
+    assert_same(weights(lambda: layer, "reused"), expected)
     assert set(locked) == {True}
 
 

@@ -26,7 +26,7 @@ from manyhands.learner.loss import PLAIN, Contrast, Objective, inputs_of
 from manyhands.learner.metric_state import MetricStates
 from manyhands.learner.precision import Precision
 from manyhands.learner.state import Constants, ModelState, counts_batches
-from manyhands.learner.step import Stepping, TaskStep, naming_faults
+from manyhands.learner.step import Stepping, TaskStep, inference_context, naming_faults
 from manyhands.optim.optimizers import Optimizer, shapes_of
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Feature, Traits
@@ -107,9 +107,9 @@ class Learner:
         self.parameters = self.state.trained
         """T, the number of trainable parameters"""
         self.buffers = len(self.initial_weights) - self.parameters
+        """P − T, the number of values in buffers that change, such as batch statistics"""
         self.knows_initial_weights = True
         """false if a process has freed them, and `initial_weights` only stands in for them"""
-        """P − T, the number of values in buffers that change, such as batch statistics"""
         self.stochastic = self.traits.draws
         """whether it may use the global random generators, so that no other learner can compute meanwhile"""
         self._dropouts = [layer for layer in self.module.modules() if isinstance(layer, Dropout)]
@@ -185,7 +185,7 @@ class Learner:
 
     def act(self, actor: "Actor", number: int, pieces: Iterable[int]) -> int:
         """Let an actor collect rollouts with the weights that are bound now; see `Actor.act`."""
-        with model_context(self.device, self.traits.devices), self.precision.autocast(self.device):
+        with inference_context(self.traits, self.precision, self.device):
             return actor.act(self.module, number, pieces)
 
     # ---- gradients
@@ -358,13 +358,7 @@ class Learner:
     def outputs(self, weights: Tensor, *inputs: Tensor) -> Tensor:
         """What the model returns for inputs [b, …] with these weights, in evaluation mode."""
         self.bind(weights)
-        with (
-            seeds.GLOBAL if self.traits.draws_in_evaluation else nullcontext(),
-            torch.no_grad(),
-            evaluation_mode(self.module),
-            model_context(self.device, self.traits.devices),
-            self.precision.autocast(self.device),
-        ):
+        with inference_context(self.traits, self.precision, self.device), torch.no_grad(), evaluation_mode(self.module):
             outputs: Tensor = self.module(*inputs)
         return outputs
 

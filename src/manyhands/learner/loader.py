@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from manyhands.learner.precision import Precision
 from manyhands.learner.reader import BatchReader
+from manyhands.learner.step import inference_context
 from manyhands.tasks.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.sampler import Batch, micro_sizes
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task, Traits
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.tensors import to_device
 
 
@@ -134,8 +134,7 @@ class BatchLoader:
         """The batch with its data if the worker makes them by acting; otherwise the batch itself."""
         if batch.actor is None or batch.tensors is not None:
             return batch
-        # As in training, so that the probabilities are the same.
-        with model_context(self.device, self.traits.devices), self.precision.autocast(self.device):
+        with inference_context(self.traits, self.precision, self.device):
             return replace(batch, tensors=batch.actor.data(self.module, batch))
 
     def joined(self, batches: Sequence[Batch], rank: int) -> tuple[Tensor, Tensor, np.ndarray]:

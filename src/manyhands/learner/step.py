@@ -22,13 +22,16 @@ from torch import Tensor, nn
 
 from manyhands.learner.loss import OwnLoss
 from manyhands.learner.loss_calls import LossCalls
+from manyhands.learner.precision import Precision
 from manyhands.learner.torch_optimizer import optimizer_for
 from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
+from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line, is_own_fault
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.model_context import UNFUSED_ATTENTION
+from manyhands.utils.system.model_context import UNFUSED_ATTENTION, model_context
 from manyhands.utils.system.redirection import redirected
 from manyhands.utils.system.tensors import trainable
 
@@ -378,3 +381,14 @@ def naming_faults(batch: Batch, rank: int) -> Iterator[None]:
         raise RunError(
             f"worker {rank} fails in its step {batch.number}, with the training samples {samples}: {in_one_line(error)}"
         ) from error
+
+
+@contextmanager
+def inference_context(traits: Traits, precision: Precision, device: torch.device) -> Iterator[None]:
+    """The context for calling a model outside a step, with the device and the precision of training.
+
+    Switch to evaluation mode only inside it, because another thread may be training with a layer of the same model.
+    """
+    turn = seeds.GLOBAL if traits.draws_in_evaluation else nullcontext()
+    with turn, model_context(device, traits.devices), precision.autocast(device):
+        yield
