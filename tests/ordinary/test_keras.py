@@ -147,6 +147,29 @@ def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, f
     run = train(in_parts, task=task_of(cases, model, "tagger"), out=tmp_path)
     fit_like(specify(), keras, model, cases.DATA["tagger"])
     assert_same_weights(keras.saving.load_model(run / "model.keras"), model)
+    assert "unmasked positions" not in str(RunView.read(run).warnings)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    ("heads", "masks", "ignored", "is_warned"),
+    [(1, False, 0, True), (1, True, None, False), (2, True, None, True), (2, False, 0, True), (2, False, None, False)],
+)
+def test_a_mask_that_is_not_counted_gets_a_warning(heads, masks, ignored, is_warned, keras, tmp_path):
+    def loss(targets, outputs):
+        return keras.losses.sparse_categorical_crossentropy(targets, outputs, from_logits=True, ignore_class=ignored)
+
+    def tagger():
+        words = keras.Input((None,), dtype="int32")
+        vectors = keras.layers.Embedding(20, 4, mask_zero=masks)(words)
+        model = keras.Model(words, [keras.layers.Dense(3)(vectors) for _ in range(heads)])
+        model.compile("sgd", [loss] * heads)
+        return model
+
+    words = torch.arange(96).view(16, 6) % 20
+    data = [(row, row % 3 if heads == 1 else [row % 3, row % 2]) for row in words]
+    run = train(specify(batch_size=4, accumulate=2), task=Task(model=tagger, train=data, test=data), out=tmp_path)
+    assert ("unmasked positions" in str(RunView.read(run).warnings)) == is_warned
 
 
 def test_only_a_strategy_that_combines_weights_is_said_to_endanger_constraints(keras, cases, tmp_path):

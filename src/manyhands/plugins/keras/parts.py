@@ -24,26 +24,17 @@ def is_rematerialised(layer: Any) -> bool:
     return bool(layer._remat_mode)
 
 
+def mask_of(tensor: Tensor) -> Tensor | None:
+    return getattr(tensor, "_keras_mask", None)
+
+
 def has_mask(tensor: Tensor) -> bool:
-    return getattr(tensor, "_keras_mask", None) is not None
+    return mask_of(tensor) is not None
 
 
-def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
-    """By how many positions the mean loss of a single output is divided; None unless some can be left out."""
-    loss, targets, outputs = map(_unwrapped, (model.loss, targets, outputs))
-    if not isinstance(outputs, Tensor) or getattr(loss, "reduction", "mean") in ("sum", "none", None):
-        return None
-    counts: Tensor | None = getattr(outputs, "_keras_mask", None)
-    if (ignored := getattr(loss, "_fn_kwargs", {}).get("ignore_class")) is not None:
-        is_used = targets != ignored
-        counts = is_used if counts is None else counts & is_used.reshape(counts.shape)
-    return None if counts is None else counts.sum()
-
-
-def _unwrapped(structure: Any) -> Any:
-    """The only entry of a list or a dict; anything else as it is."""
-    entries = keras.tree.flatten(structure)
-    return entries[0] if len(entries) == 1 else structure
+def ignored_class(loss: Any) -> int | None:
+    ignored: int | None = getattr(loss, "_fn_kwargs", {}).get("ignore_class")
+    return ignored
 
 
 def call(model: Any, inputs: Any, *, training: bool) -> Any:

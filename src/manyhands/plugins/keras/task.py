@@ -9,7 +9,7 @@ import keras
 import torch
 
 from manyhands.learner.inspection.model_factory import taking
-from manyhands.plugins.keras import parts, refusals
+from manyhands.plugins.keras import masks, parts, refusals
 from manyhands.plugins.keras.archive import GivenModel
 from manyhands.plugins.keras.batches import ClassCoding, split
 from manyhands.plugins.keras.metrics import CompiledMetrics, is_accuracy
@@ -43,6 +43,8 @@ def adapt(task: Task, model: Any) -> tuple[Task, KerasModule]:
             has_regularisers = bool(model.losses)
 
     if model.compiled and task.loss is None and not has_own_step:
+        with seeds.seeded(0), torch.no_grad(), module.computing():
+            task = replace(task, notes=(*task.notes, *masks.notes_on_masks(model, targets, outputs)))
         task = _with_compiled_step(task, model, factory, outputs, targets)
     else:
         refusals.check_own_loss(task, has_regularisers=has_regularisers)
@@ -110,7 +112,7 @@ class CompiledStep:
         inputs, targets = split(batch)
         keras_targets = self.coding.keras_targets(targets) if self.coding else targets
         outputs, loss = module.outputs_and_loss(inputs, keras_targets)
-        positions = parts.counted_positions(module.model, keras_targets, outputs)
+        positions = masks.counted_positions(module.model, keras_targets, outputs)
         if self.coding:
             outputs = self.coding.scores(outputs)
         elif self.has_compiled_metrics:  # inside a dict, they reach the metrics with their shapes and masks
