@@ -3,22 +3,21 @@
 from pathlib import Path
 
 import pytest
-import torch
 from torch.testing import assert_close
 
-from .test_ranks import launch
+from shared_folders import shared_folder
+
+from .test_ranks import torchrun
 
 pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share one launch
 
 
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("irregular")
+    folder = shared_folder(tmp_path_factory, "irregular")
     names = "habits", "lbfgs", "constant_loss", "resumed", "interrupted_save", "small_moves", "remarks"
     names += ("late_partner", "with_epochs", "dropped_spike", "saved_overflow")
-    done = launch(2, folder, *names, script=Path(__file__).with_name("irregular.py"))
-    assert done.returncode == 0, done.stderr
-    return [torch.load(folder / f"{rank}.pt") for rank in range(2)]
+    return torchrun(2, folder, *names, script=Path(__file__).with_name("irregular.py"))
 
 
 def test_a_loop_gives_what_it_gives_by_hand(ranks):

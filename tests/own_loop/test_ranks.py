@@ -17,6 +17,7 @@ from manyhands.strategies import STRATEGIES
 from manyhands.tasks.sampler import Sampler
 from manyhands.utils.system.network import loopback_interface
 from ports import free_port
+from shared_folders import once, shared_folder
 
 from . import scripts
 from .scripts import BESIDE_DDP, CASES, EPOCHS, STEPS
@@ -31,10 +32,14 @@ def launch(ranks, *arguments, script=scripts.__file__):
     return subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
 
 
-def torchrun(ranks, folder, *names):
+def torchrun(ranks, folder, *names, script=scripts.__file__):
     """The results of each rank."""
-    done = launch(ranks, folder, *names)
-    assert done.returncode == 0, done.stderr
+
+    def run():
+        done = launch(ranks, folder, *names, script=script)
+        assert done.returncode == 0, done.stderr
+
+    once(folder, "-".join(names), run)
     return [torch.load(folder / f"{rank}.pt") for rank in range(ranks)]
 
 
@@ -54,7 +59,7 @@ def simulated(strategy):
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return tmp_path_factory.mktemp("four")
+    return shared_folder(tmp_path_factory, "four")
 
 
 @pytest.fixture(scope="module")
@@ -63,14 +68,17 @@ def four(folder, task):
     shares, (x, y) = lab.prepare(simulated(CASES["all-reduce"]), task[0]).split.train, task[1]
     samplers = [Sampler(shares[rank], 8, 0, rank) for rank in range(4)]
     drawn = [[sampler.next_batch() for _ in range(EPOCHS * STEPS)] for sampler in samplers]
-    torch.save([[(x[one], y[one]) for one in own] for own in drawn], folder / "batches.pt")
+    batches = [[(x[one], y[one]) for one in own] for own in drawn]
+    once(folder, "batches", lambda: torch.save(batches, folder / "batches.pt"))
     return torchrun(4, folder, "as_simulated", "resumed")
 
 
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
     names = "own_group", "mistakes", "beside_ddp", "local_overflow", "gan", "stopped_early", "warned"
-    return torchrun(2, tmp_path_factory.mktemp("two"), *names, "initialised_late", "with_aliases", "file_per_rank")
+    return torchrun(
+        2, shared_folder(tmp_path_factory, "two"), *names, "initialised_late", "with_aliases", "file_per_rank"
+    )
 
 
 def test_the_cases_have_every_strategy_that_is_taken():
