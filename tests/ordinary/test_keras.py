@@ -172,6 +172,17 @@ def test_a_mask_that_is_not_counted_gets_a_warning(heads, masks, ignored, is_war
     assert ("unmasked positions" in str(RunView.read(run).warnings)) == is_warned
 
 
+def test_a_mask_is_found_if_only_some_outputs_have_a_loss(keras):
+    from manyhands.plugins.keras.masks import notes_on_masks
+
+    words = keras.Input((None,), dtype="int32")
+    tags = keras.layers.Embedding(20, 3, mask_zero=True)(words)
+    model = keras.Model(words, {"tags": tags, "intent": keras.layers.GlobalAveragePooling1D()(tags)})
+    model.compile("sgd", {"tags": "sparse_categorical_crossentropy"})
+    batch = torch.tensor([[1, 2, 0]])
+    assert notes_on_masks(model, {"tags": batch}, model(batch))
+
+
 def test_only_a_strategy_that_combines_weights_is_said_to_endanger_constraints(keras, cases, tmp_path):
     task = task_of(cases, built(partial(cases.with_layers, keras.layers.Dense(4, kernel_constraint="non_neg"))))
     for strategy, is_warned in {"fedopt": True, "all-reduce": False}.items():

@@ -1,6 +1,5 @@
 """Losses that skip some positions, such as padding. Each part of a batch must count by the positions that remain."""
 
-from itertools import cycle
 from typing import Any
 
 import keras
@@ -8,7 +7,7 @@ from torch import Tensor
 
 from manyhands.plugins.keras import parts
 
-_UNLIKE_FIT = "so workers and micro-batches count by their samples, while fit counts the unmasked positions of a batch"
+_UNLIKE_FIT = "If workers or micro-batches divide a batch, they count by samples, while fit counts unmasked positions"
 
 
 def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
@@ -24,18 +23,18 @@ def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
 
 
 def notes_on_masks(model: Any, targets: Any, outputs: Any) -> list[str]:
-    """A note if the loss of this batch has a mask that `counted_positions` does not count."""
+    """A note if the loss of this batch may have a mask that `counted_positions` does not count."""
     losses, targets, outputs = map(keras.tree.flatten, (model.loss, targets, outputs))
-    for loss, target, output in zip(cycle(losses), targets, outputs, strict=False):
-        if loss is None or not _is_mean(loss):
-            continue
-        has_hidden_mask = _returns_own_mask(loss, target, output)
-        has_known_mask = parts.has_mask(output) or parts.ignored_class(loss) is not None
-        if len(outputs) > 1 and (has_hidden_mask or has_known_mask):
-            return [f"the Keras model has a masked loss and several outputs, {_UNLIKE_FIT}"]
-        if has_hidden_mask:
-            advice = "compile with keras.losses.SparseCategoricalCrossentropy(ignore_class=...)"
-            return [f"your own Keras loss masks some positions, {_UNLIKE_FIT}: {advice}"]
+    means = [loss for loss in losses if loss is not None and _is_mean(loss)]
+    # Keras assigns losses to outputs by position, key or name, so try each loss on each output.
+    pairs = list(zip(targets, outputs, strict=False))
+    has_own_mask = any(_returns_own_mask(loss, *pair) for loss in means for pair in pairs)
+    ignores_class = any(parts.ignored_class(loss) is not None for loss in means)
+    if means and len(outputs) > 1 and (has_own_mask or ignores_class or any(map(parts.has_mask, outputs))):
+        return [f"the Keras model has a mask and several outputs. {_UNLIKE_FIT}"]
+    if has_own_mask:
+        advice = "compile with keras.losses.SparseCategoricalCrossentropy(ignore_class=...)"
+        return [f"your own Keras loss masks some positions. {_UNLIKE_FIT}: {advice}"]
     return []
 
 
@@ -46,7 +45,7 @@ def _returns_own_mask(loss: Any, targets: Tensor, outputs: Tensor) -> bool:
     unreduced = getattr(loss, "call", loss)
     try:
         return parts.has_mask(unreduced(targets.to(outputs.dtype, copy=True), outputs.clone()))
-    except Exception:  # the trial steps explain what is wrong with a loss
+    except Exception:  # it is for another output, or the trial steps will explain the fault
         return False
 
 
