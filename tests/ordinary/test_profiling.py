@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from manyhands import RunView, Specification, Task, lab, train
+from manyhands import RunView, Specification, Task, lab, load_model, train
 from manyhands.advice.plan.tracing import model_of_task
 from manyhands.learner.inspection.profiling import profile_task
 from manyhands.learner.precision import FP32
@@ -65,6 +65,38 @@ class Reversal(nn.Module):
 def test_threads_take_turns_only_for_a_reused_layer_with_a_state(layer, takes_turns):
     traits = profile_task(Task(model=lambda: dense().insert(2, layer), **DATA)).traits
     assert traits.draws == traits.draws_in_evaluation == takes_turns
+
+
+def test_a_reused_dropout_that_another_model_has_switched_off_gets_a_note():
+    layer = nn.Dropout()
+    task = Task(model=lambda: dense().insert(2, layer), **DATA)
+    task.model().eval()
+    assert "layer '2', which stays in evaluation mode" in " ".join(profile_task(task).notes)
+    layer.train()
+    assert not profile_task(task).notes
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("changes_original", [True, False])
+def test_a_step_that_changes_the_original_of_a_copied_layer_gets_a_note(changes_original):
+    pretrained, layer = dense(), Reversal()
+
+    def step(model, batch):
+        (layer if changes_original else model.get_submodule("1")).alpha = 0.5
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    notes = profile_task(Task(model=lambda: nn.Sequential(pretrained, layer), step=step, **DATA)).notes
+    assert ("change model.get_submodule('1')" in " ".join(notes)) == changes_original
+
+
+def test_loading_a_model_leaves_a_reused_pretrained_part_alone(tmp_path):
+    pretrained = dense()
+    before = {name: tensor.clone() for name, tensor in pretrained.state_dict().items()}
+    task = Task(model=lambda: nn.Sequential(pretrained), **DATA)
+    run = train(specify("single"), task=task, out=tmp_path)
+    assert_same(load_model(run, task=task).module.state_dict(), RunFolder(run).read_model())
+    assert_same(pretrained.state_dict(), before)
+    assert pretrained.training
 
 
 def test_no_worker_trains_while_a_reused_dropout_evaluates(monkeypatch, tmp_path):

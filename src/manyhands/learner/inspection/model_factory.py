@@ -44,14 +44,19 @@ class ModelFactory(NamedTuple):
     """one of its models, without weights; its lazy layers have no shapes yet"""
     loads: bool
     """whether its function needs real weights, which it loads, for example"""
+    originals: tuple[tuple[str, nn.Module], ...] = ()
+    """if its models are copies: the layers without tensors that they are copied from, each after its path"""
 
 
 def model_factory_of(task: Task) -> ModelFactory:
     """Raises UserError if the task makes no model that can be trained."""
     module = on_meta(task.model)
     loads = not isinstance(module, nn.Module)
-    if not isinstance(module, nn.Module) or not all(tensor.is_meta for tensor in _tensors(module)):
+    originals: tuple[tuple[str, nn.Module], ...] = ()
+    if not isinstance(module, nn.Module) or _has_weights(module):
         task = task.with_model(copy_of)  # it may return the same layers each time
+        if isinstance(module, nn.Module):
+            originals = tuple((path, layer) for path, layer in module.named_modules() if not list(_tensors(layer)))
         module = copy_of(module) if isinstance(module, nn.Module) else build(task)
     if is_keras_model(module):
         task, module = adapt(task, module)
@@ -68,8 +73,8 @@ def model_factory_of(task: Task) -> ModelFactory:
             raise UserError(
                 f"the parameter '{name}' of {task.name} is {kind}, but workers train in float32: use model.float()"
             )
-    is_empty = all(tensor.is_meta for tensor in _tensors(module))
-    return ModelFactory(task.with_model(_training), module if is_empty else copy_of(module, emptied), loads)
+    outline = copy_of(module, emptied) if _has_weights(module) else module
+    return ModelFactory(task.with_model(_training), outline, loads, originals)
 
 
 def made_once(task: Task, seed: int) -> Task:
@@ -116,6 +121,18 @@ def build(task: Task) -> nn.Module:
     if not isinstance(module, nn.Module):
         raise UserError(f"model= of {task.name} must return an nn.Module, not {type(module).__name__}")
     return module
+
+
+def build_unshared(task: Task) -> nn.Module:
+    """`build` a model whose weights you can overwrite, even if the task's function reuses a pretrained part."""
+    module = build(task)
+    with seeds.seeded(0), quietly():
+        other = on_meta(task.model)
+    return module if isinstance(other, nn.Module) and not _has_weights(other) else copy_of(module)
+
+
+def _has_weights(module: nn.Module) -> bool:
+    return not all(tensor.is_meta for tensor in _tensors(module))
 
 
 def _tensors(module: nn.Module) -> Iterator[Tensor]:

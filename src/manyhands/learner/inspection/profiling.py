@@ -21,9 +21,9 @@ from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
 from manyhands.learner.inspection.probe import ModelProbe
+from manyhands.learner.inspection.reused_layers import ReusedLayers
 from manyhands.learner.inspection.saving import SavingCheck
 from manyhands.learner.inspection.scaling import with_scaling
-from manyhands.learner.known_layers import is_stateless
 from manyhands.learner.loss import loss_of
 from manyhands.learner.optimizer_state import groups_of
 from manyhands.learner.precision import FP32, Precision
@@ -75,6 +75,7 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
     is_kept = has_weights and count_parameters(model) <= models.SMALL
     initial = [parameter.detach().clone() for parameter in trainable(model)] if is_kept else []
     saving, probe = SavingCheck(task, model), ModelProbe(model)
+    reused = ReusedLayers(factory, model)
 
     with seeds.seeded(0):
         task = check_outputs(with_scaling(task, model), model, FEW)
@@ -94,11 +95,10 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
     traits = replace(probe.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
     if named:
         traits = replace(traits, devices=frozenset(named), features=traits.features | {Feature.NAMES_DEVICE})
-    reused = set(model.modules()) & set(factory.outline.modules())
-    if not all(map(is_stateless, reused)):  # threads must take turns; a copy would not see what your code sets in it
+    if reused.share_state:  # a copy would not see what your code sets in it
         traits = replace(traits, draws=True, draws_in_evaluation=True)
 
-    notes, used = list(task.notes), [model]
+    notes, used = [*task.notes, *reused.notes()], [model]
     if isinstance(task.train, Items) and not task.train.repeats:
         notes.append("the Dataset has a random generator of its own, so the same seed does not give the same run")
     if task.update and Feature.REMEMBERS in traits.features:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands._compat.stored_tables import stored_table
 from manyhands.learner.evaluation import Evaluation, evaluate
-from manyhands.learner.inspection.model_factory import build
+from manyhands.learner.inspection.model_factory import build, build_unshared
 from manyhands.learner.loss import are_probabilities
 from manyhands.learner.precision import FP32
 from manyhands.learner.step import logits_of
@@ -60,8 +60,9 @@ def load_model(
     description, schema = read_description(path), stored_schema(record)  # schema.json may be edited for another run
     if not schema and description and "table" in description:
         schema = read_schema(path, description["table"])
-    own = given or (description and _described(path, description, schema)) or _named(path, record, description, trust)
-    module = build(own)
+    built_in = _described(path, description, schema) if description and not given else None
+    own = given or built_in or _named(path, record, description, trust)
+    module = build(own) if built_in else build_unshared(own)
     module = adapt(own, module)[1] if is_keras_model(module) else module.cpu()
     try:
         module.load_state_dict(state)

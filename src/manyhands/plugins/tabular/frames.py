@@ -20,6 +20,7 @@ from manyhands.tasks.schema import Column, Encoding, Schema
 from manyhands.tasks.spelling import listed
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import evaluation_mode
 from manyhands.utils.system.terminal import silenced, warn
 
 _ADVICE = "Correct such cells, or convert the columns with pandas.to_numeric, pandas.to_datetime or astype('category')"
@@ -166,7 +167,7 @@ def _takes(model: Callable[[], nn.Module] | None, inputs: Tensor) -> bool:
     if model is None:
         return True
     try:
-        with seeds.seeded(0), torch.no_grad():
-            return all(bool(one.isfinite().all()) for one in tensors_in(model().cpu().eval()(inputs)))
+        with seeds.seeded(0), torch.no_grad(), evaluation_mode(module := model().cpu()):
+            return all(bool(one.isfinite().all()) for one in tensors_in(module(inputs)))
     except Exception as error:  # profiling reports what is wrong with the model itself
         return not (isinstance(error, RuntimeError) and "Long" in str(error))
