@@ -44,7 +44,9 @@ def adapt(task: Task, model: Any) -> tuple[Task, KerasModule]:
 
     if model.compiled and task.loss is None and not has_own_step:
         with seeds.seeded(0), torch.no_grad(), module.computing():
-            task = replace(task, notes=(*task.notes, *masks.notes_on_masks(model, targets, outputs)))
+            notes = masks.notes_on_masks(model, targets, outputs)
+        if notes:
+            task = replace(task, notes=(*task.notes, *notes))
         task = _with_compiled_step(task, model, factory, outputs, targets)
     else:
         refusals.check_own_loss(task, has_regularisers=has_regularisers)
