@@ -7,7 +7,6 @@ import pytest
 
 from manyhands.cli import doctor
 from manyhands.cli.main import main
-from manyhands.trainer.precision_choice import PRECISIONS
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +23,7 @@ def test_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert findings["versions"]["torch"]
     assert findings["versions"]["rich"]
     assert set(findings["backends"]) == {"cuda", "mps", "gloo", "nccl", "mpi", "kernels"}
-    assert findings["precision"]["mnist-mini/lenet5"]["chosen"] in PRECISIONS[:2]
+    assert findings["precision"]["mnist-mini/lenet5"]["chosen"] in ("fp32", "bf16")
     assert findings["precision"]["mnist-mini/lenet5"]["why"]
     assert findings["kernels"]["mnist-mini/lenet5"]["chosen"] in ("native", "cuda-graph", "torch")
     for cluster in ("simulations", "processes"):

@@ -12,7 +12,7 @@ from manyhands.learner.loss import CrossEntropy
 from manyhands.learner.precision import Precision
 from manyhands.plugins.zoo.models import build
 from manyhands.trainer import precision_choice as precision_module
-from manyhands.trainer.precision_choice import PRECISIONS, _Probe, choose, has_bf16
+from manyhands.trainer.precision_choice import _Probe, choose, has_bf16
 from manyhands.utils.errors import UserError
 
 CPU = torch.device("cpu")
@@ -227,7 +227,7 @@ def test_auto_chooses_for_real() -> None:
     precision = choose(
         "auto", lambda: build("resnet18", (3, 32, 32), 10, width=16), (inputs, targets), CrossEntropy(), CPU
     )
-    assert precision.name in PRECISIONS[:2]
+    assert precision.name in ("fp32", "bf16")
     assert precision.why.startswith("auto: ")
     assert has_bf16(CPU) or precision.name == "fp32"
 
