@@ -91,7 +91,7 @@ def test_the_documented_line_reads_a_history(package: str, runs: list[Path], mon
 
 def test_strategies_that_do_not_resume_exactly_are_named() -> None:
     page = (DOCS / "how-to/resume.md").read_text()
-    named = re.search(r"Asynchronous servers are the exception:\s(.*?)\.", page, re.DOTALL)
+    named = re.search(r"Asynchronous servers are an exception:\s(.*?)\.", page, re.DOTALL)
     assert named
     exceptions = {name for name in STRATEGIES if parse_strategy(name).evaluates_while_training} | {"parameter-server"}
     assert exceptions == set(re.findall("`([^`]+)`", named[1])) - {"async", "ssp"}
