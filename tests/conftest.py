@@ -262,8 +262,9 @@ def ray_cluster() -> Iterator[Any]:
     alert = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 200, "health_check_failure_threshold": 10}
     head = room | {"include_dashboard": False, "_system_config": alert}
     cluster = Cluster(initialize_head=True, head_node_args=head)
-    cluster.add_node(**room)
+    # Connect first: Ray may attach this process to any node on its machine, and a test removes the second one.
     ray.init(address=cluster.address, log_to_driver=False)
+    cluster.add_node(**room)
     cluster.wait_for_nodes()
     yield cluster
     ray.shutdown()
