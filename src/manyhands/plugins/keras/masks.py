@@ -33,7 +33,7 @@ def notes_on_masks(model: Any, targets: Any, outputs: Any) -> list[str]:
     if means and len(outputs) > 1 and (has_own_mask or ignores_class or any(map(parts.has_mask, outputs))):
         return [f"the Keras model has a mask and several outputs. {_UNLIKE_FIT}"]
     if has_own_mask:
-        advice = "compile with keras.losses.SparseCategoricalCrossentropy(ignore_class=...)"
+        advice = "compile with keras.losses.SparseCategoricalCrossentropy(from_logits=..., ignore_class=...)"
         return [f"your own Keras loss masks some positions. {_UNLIKE_FIT}: {advice}"]
     return []
 
