@@ -25,9 +25,14 @@ def without_weights(build: Callable[[], M]) -> M:
     if (module := on_meta(build)) is None:
         with seeds.seeded(0):
             module = build()
-    if is_keras_model(module) or all(tensor.is_meta for tensor in (*module.parameters(), *module.buffers())):
+    if is_keras_model(module) or not has_weights(module):
         return module
     return copy_of(module, emptied)  # Module.to would untie weights, and empty a model that its owner still needs
+
+
+def has_weights(module: nn.Module) -> bool:
+    """Whether any parameter or buffer of a module has values, unlike those on the device "meta"."""
+    return not all(tensor.is_meta for tensor in (*module.parameters(), *module.buffers()))
 
 
 def on_meta(build: Callable[[], M]) -> M | None:

@@ -21,7 +21,7 @@ from manyhands.learner.loss import loss_of
 from manyhands.learner.synced_norm import with_own_norms
 from manyhands.tasks.batches import describe
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model
-from manyhands.tasks.shapes import copy_of, emptied, on_meta
+from manyhands.tasks.shapes import copy_of, emptied, has_weights, on_meta
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
@@ -53,7 +53,7 @@ def model_factory_of(task: Task) -> ModelFactory:
     module = on_meta(task.model)
     loads = not isinstance(module, nn.Module)
     originals: tuple[tuple[str, nn.Module], ...] = ()
-    if not isinstance(module, nn.Module) or _has_weights(module):
+    if not isinstance(module, nn.Module) or has_weights(module):
         task = task.with_model(copy_of)  # it may return the same layers each time
         if isinstance(module, nn.Module):
             originals = tuple((path, layer) for path, layer in module.named_modules() if not list(_tensors(layer)))
@@ -73,7 +73,7 @@ def model_factory_of(task: Task) -> ModelFactory:
             raise UserError(
                 f"the parameter '{name}' of {task.name} is {kind}, but workers train in float32: use model.float()"
             )
-    outline = copy_of(module, emptied) if _has_weights(module) else module
+    outline = copy_of(module, emptied) if has_weights(module) else module
     return ModelFactory(task.with_model(_training), outline, loads, originals)
 
 
@@ -128,11 +128,7 @@ def build_unshared(task: Task) -> nn.Module:
     module = build(task)
     with seeds.seeded(0), quietly():
         other = on_meta(task.model)
-    return module if isinstance(other, nn.Module) and not _has_weights(other) else copy_of(module)
-
-
-def _has_weights(module: nn.Module) -> bool:
-    return not all(tensor.is_meta for tensor in _tensors(module))
+    return module if isinstance(other, nn.Module) and not has_weights(other) else copy_of(module)
 
 
 def _tensors(module: nn.Module) -> Iterator[Tensor]:

@@ -95,7 +95,7 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
     traits = replace(probe.traits(task, marked(model)), lr=lr, item_seconds=_item_seconds(task))
     if named:
         traits = replace(traits, devices=frozenset(named), features=traits.features | {Feature.NAMES_DEVICE})
-    if reused.share_state:  # a copy would not see what your code sets in it
+    if reused.share_state:  # threads must take turns; a copy of a layer would not see what your code sets in it
         traits = replace(traits, draws=True, draws_in_evaluation=True)
 
     notes, used = [*task.notes, *reused.notes()], [model]
