@@ -64,6 +64,10 @@ def summed(model, rows):
     return F.cross_entropy(model(X[rows]), Y[rows], reduction="sum")
 
 
+def sum_with_weight(model, rows):
+    return {"loss": summed(model, rows), "weight": len(rows)}
+
+
 def sum_and_term(model, rows):
     outputs = model(X[rows])
     return 0.1 * (F.cross_entropy(outputs, Y[rows], reduction="sum") + outputs.square().sum())
@@ -95,6 +99,7 @@ CASES = {
     "class weights": (mlp, weighted, {"loss": nn.CrossEntropyLoss(WEIGHTS), **DATA}),
     "a sum": (mlp, summed, {"loss": nn.CrossEntropyLoss(reduction="sum"), **DATA}),
     "a step with class weights": (mlp, weighted, {"step": weighted, **ROWS}),
+    "a sum with a weight": (mlp, summed, {"step": sum_with_weight, **ROWS}),
     "a sum and a term": (mlp, sum_and_term, {"step": sum_and_term, **ROWS}),
     "zero_grad and backward in a step": (mlp, adversarial, {"step": adversarial, **ROWS}),
     "gradients of inputs": (mlp, penalised, {"step": penalised, **ROWS}),

@@ -87,6 +87,10 @@ class EvaluationStep(TaskStep):
             return outcome._replace(loss=outcome.loss / outcome.weight)
         return outcome
 
+    @property
+    def _takes_weight(self) -> bool:
+        return self.task.test_step is not None or super()._takes_weight
+
     def _weighed(self, outcome: StepOutput, calls: LossCalls | None) -> StepOutput:
         if self.task.test_step is None or calls is None:
             return super()._weighed(outcome, calls)

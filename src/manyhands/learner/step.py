@@ -163,6 +163,11 @@ class TaskStep:
         summed = summed and self.task.reduction != "mean"
         return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
 
+    @property
+    def _takes_weight(self) -> bool:
+        """Whether the weight that a step returns counts. Summed losses of micro-batches add up without one."""
+        return not self._loss_is_sum
+
     def _of_step(self, returned: Any, calls: LossCalls | None, model_outputs: list[Any]) -> StepOutput:
         """The outcome of a step that returns its loss, or a dict that may have ``outputs``, ``targets``, ``weight``.
 
@@ -178,7 +183,7 @@ class TaskStep:
             outputs, targets = calls.compared(loss, _main_output(model_outputs))
         outcome = StepOutput(loss, entries.get("outputs", outputs), entries.get("targets", targets), own=True)
         outcome = self._weighed(outcome, calls)
-        if calls and "weight" in entries:
+        if calls and "weight" in entries and self._takes_weight:
             outcome = outcome._replace(weight=float(entries["weight"]), summed=False, stated=True)
         return outcome._replace(loss=loss.reshape(()))
 
