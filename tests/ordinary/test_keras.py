@@ -90,6 +90,7 @@ def test_one_worker_gives_the_weights_of_fit_and_the_scores_of_evaluate(name, ke
     saved = keras.saving.load_model(run / "model.keras", custom_objects=cases.CUSTOM)
     fit_like(specify(), keras, model, data)  # so the run must have left the model unchanged
     assert_same_weights(saved, model)
+    assert "Keras loss" not in str(RunView.read(run).warnings)
 
     scores = saved.evaluate(*rows_of(data, TEST), return_dict=True, verbose=0)
     expected = [score for key, score in scores.items() if not key.endswith("_loss")]
@@ -170,6 +171,43 @@ def test_a_mask_that_is_not_counted_gets_a_warning(heads, masks, ignored, is_war
     data = [(row, row % 3 if heads == 1 else [row % 3, row % 2]) for row in words]
     run = train(specify(batch_size=4, accumulate=2), task=Task(model=tagger, train=data, test=data), out=tmp_path)
     assert ("unmasked positions" in str(RunView.read(run).warnings)) == is_warned
+
+
+def batch_losses(keras):
+    ops, losses = keras.ops, keras.losses
+    each = partial(losses.sparse_categorical_crossentropy, from_logits=True)
+    ignoring = losses.SparseCategoricalCrossentropy(from_logits=True, ignore_class=0)
+    return {
+        "mean": lambda y, z: ops.mean(each(y, z)),
+        "sum": lambda y, z: ops.sum(each(y, z)) / 100,
+        "per position": lambda y, z: each(y, z),
+        "masked mean": lambda y, z: ops.sum(each(y, z) * (y != 0)) / ops.sum(y != 0),
+        "loss object": lambda y, z: ignoring(y, z),
+        "dice": lambda y, z: losses.dice(ops.one_hot(y, 3)[..., 1:], ops.softmax(z)[..., 1:]),
+        "torch": lambda y, z: nn.functional.cross_entropy(z.mT, y.long(), ignore_index=0),
+    }
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("masks", [False, True])
+@pytest.mark.parametrize("loss", ["mean", "sum", "per position", "masked mean", "loss object", "dice", "torch"])
+def test_a_loss_gets_a_warning_just_if_divided_batches_differ_from_fit(loss, masks, keras, tmp_path):
+    def tagger():
+        words = keras.Input((None,), dtype="int32")
+        vectors = keras.layers.Embedding(20, 4, mask_zero=masks)(words)
+        model = keras.Model(words, keras.layers.Dense(3)(vectors))
+        model.compile(keras.optimizers.SGD(0.5), batch_losses(keras)[loss])
+        return model
+
+    is_word = torch.arange(6) <= torch.arange(len(TRAIN))[:, None] % 6
+    words = (torch.arange(is_word.numel()).view_as(is_word) % 19 + 1) * is_word
+    data, model = (words.numpy(), ((words % 2 + 1) * is_word).numpy()), built(tagger)
+    run = train(specify(batch_size=4, accumulate=2), task=Task(model=model, train=data, test=data), out=tmp_path)
+    saved = tagger()
+    saved.load_weights(run / "model.weights.h5")
+    fit_like(specify(), keras, model, data)
+    distance = max(abs(a - b).max() for a, b in zip(saved.get_weights(), model.get_weights(), strict=True))
+    assert ("neither a mean nor a sum" in str(RunView.read(run).warnings)) == (distance > 1e-5)
 
 
 def test_a_mask_is_found_if_only_some_outputs_have_a_loss(keras):

@@ -32,6 +32,14 @@ def has_mask(tensor: Tensor) -> bool:
     return mask_of(tensor) is not None
 
 
+def copy_rows(tensor: Tensor, rows: slice) -> Tensor:
+    """Some rows of a tensor, with those of its mask."""
+    copy = tensor[rows].detach().clone()
+    if (mask := mask_of(tensor)) is not None:
+        copy._keras_mask = mask[rows]  # type: ignore[attr-defined]
+    return copy
+
+
 def ignored_class(loss: Any) -> int | None:
     ignored: int | None = getattr(loss, "_fn_kwargs", {}).get("ignore_class")
     return ignored
