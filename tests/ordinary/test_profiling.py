@@ -99,6 +99,55 @@ def test_loading_a_model_leaves_a_reused_pretrained_part_alone(tmp_path):
     assert pretrained.training
 
 
+def with_new_head(pretrained):
+    pretrained[-1] = nn.Linear(pretrained[-1].in_features, 3)
+    return pretrained
+
+
+def with_same_memory(pretrained):
+    model = dense()
+    model[0].weight = nn.Parameter(torch.as_tensor(pretrained[0].weight.data))
+    return model
+
+
+def with_lazy_norm(pretrained):
+    return nn.Sequential(pretrained, nn.LazyBatchNorm1d(), nn.Linear(3, 3))
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("make", [with_new_head, with_same_memory, with_lazy_norm])
+def test_a_fine_tuned_model_loads_however_its_part_is_reused(make, tmp_path):
+    pretrained = dense()
+    before, task = pretrained[0].weight.clone(), Task(model=lambda: make(pretrained), **DATA)
+    run = train(specify("single"), task=task, out=tmp_path)
+    assert_same(load_model(run, task=task).module.state_dict(), RunFolder(run).read_model())
+    assert pretrained[0].weight.equal(before)
+    assert not pretrained[-1].weight.is_meta
+
+
+def test_loading_copies_no_model_without_a_reused_part(tmp_path):
+    def make():
+        made.append(dense().to("cpu"))  # it fails on "meta"
+        made[-1].register_buffer("graph", torch.eye(2).to_sparse(), persistent=False)
+        made[-1].register_buffer("nothing", torch.empty(0), persistent=False)
+        return made[-1]
+
+    made = []
+    run = train(specify("single"), task=Task(model=dense, **DATA), out=tmp_path)
+    assert load_model(run, task=Task(model=make, **DATA)).module in made  # closures of a copy would use the original
+
+
+def test_an_original_that_teaches_its_copy_gets_no_note():
+    pretrained = dense()
+
+    def step(model, batch):
+        with torch.no_grad():
+            taught = pretrained.eval()(batch[0].cpu()).softmax(1)
+        return F.cross_entropy(model(batch[0]), taught.to(batch[0].device))
+
+    assert not profile_task(Task(model=lambda: nn.Sequential(pretrained), step=step, **DATA)).notes
+
+
 def test_no_worker_trains_while_a_reused_dropout_evaluates(monkeypatch, tmp_path):
     layer, dropout, locked = nn.Dropout(), F.dropout, []
 

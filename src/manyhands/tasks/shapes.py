@@ -51,6 +51,8 @@ def on_meta(build: Callable[[], M]) -> M | None:
 
 def emptied(tensor: Tensor) -> Tensor:
     """A parameter or a buffer without its values."""
+    if isinstance(tensor, nn.UninitializedBuffer):
+        return nn.UninitializedBuffer(device=tensor.device, dtype=tensor.dtype)  # type: ignore[call-arg]
     if is_lazy(tensor):
         return deepcopy(tensor)
     empty = torch.empty_like(tensor, device="meta")
@@ -65,6 +67,7 @@ def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
         return module  # a run never changes it: its plug-in copies the weights
     attributes = [value for layer in module.modules() for value in vars(layer).values() if isinstance(value, Tensor)]
     copies = {id(tensor): tensor.detach().clone() for tensor in attributes if tensor.grad_fn}  # deepcopy refuses these
+    copies |= {id(buffer): emptied(buffer) for buffer in module.buffers() if is_lazy(buffer)}  # and these
     if change:
         copies |= {id(tensor): change(tensor) for tensor in (*module.parameters(), *module.buffers())}
     twin = deepcopy(module, copies)

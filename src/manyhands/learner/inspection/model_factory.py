@@ -3,7 +3,7 @@
 import io
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, redirect_stderr
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -124,11 +124,27 @@ def build(task: Task) -> nn.Module:
 
 
 def build_unshared(task: Task) -> nn.Module:
-    """`build` a model whose weights you can overwrite, even if the task's function reuses a pretrained part."""
+    """`build` a model whose weights you can overwrite, even if the task's function reuses a pretrained part.
+
+    A second model shows what is reused. On "meta", the function could leave empty layers in a model of the user.
+    """
     module = build(task)
-    with seeds.seeded(0), quietly():
-        other = on_meta(task.model)
-    return module if isinstance(other, nn.Module) and not has_weights(other) else copy_of(module)
+    if task.given_model is not None or is_keras_model(module):  # their weights are always copied
+        return module
+    with quietly():
+        is_reused = _share_memory(module, build(task))
+    return copy_of(module) if is_reused else module
+
+
+def _share_memory(one: nn.Module, other: nn.Module) -> bool:
+    return not set(map(_address, _tensors(one))).isdisjoint(map(_address, _tensors(other)))
+
+
+def _address(tensor: Tensor) -> int:
+    """Of a tensor's values, or else of the tensor itself."""
+    with suppress(RuntimeError, ValueError):  # sparse and lazy tensors have no storage
+        return tensor.data_ptr() or id(tensor)
+    return id(tensor)
 
 
 def _tensors(module: nn.Module) -> Iterator[Tensor]:

@@ -29,7 +29,7 @@ class ReusedLayers:
         if evaluating := [path for path, layer in self._shared.items() if not layer.training]:
             notes.append(
                 f"all models share the layer '{evaluating[0]}', which stays in evaluation mode, perhaps since eval() "
-                "or load_model: make it inside the model's function, or call its train()"
+                "or load_model: if its mode matters, make it inside the model's function"
             )
         if changed := [path for path, layer, numbers in self._originals if _numbers_of(layer) != numbers]:
             notes.append(
@@ -40,4 +40,5 @@ class ReusedLayers:
 
 
 def _numbers_of(layer: nn.Module) -> dict[str, Any]:
-    return {name: value for name, value in vars(layer).items() if isinstance(value, int | float)}
+    """Without its mode, which a step sets if the original is a teacher."""
+    return {name: value for name, value in vars(layer).items() if isinstance(value, int | float) and name != "training"}
