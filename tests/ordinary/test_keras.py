@@ -210,6 +210,20 @@ def test_a_loss_gets_a_warning_just_if_divided_batches_differ_from_fit(loss, mas
     assert ("neither a mean nor a sum" in str(RunView.read(run).warnings)) == (distance > 1e-5)
 
 
+def test_a_regulariser_does_not_hide_that_a_loss_is_a_sum(keras, cases):
+    model = cases.with_layers(keras.layers.Dense(4, kernel_regularizer=keras.regularizers.L2(1.0)))
+    model.compile("sgd", batch_losses(keras)["sum"])
+    task = prepare(specify(), task_of(cases, model)).task
+    assert task.traits.sums
+    assert "is a sum and the model has regularisers" in str(task.notes)
+
+
+def test_noise_in_a_loss_is_not_taken_for_coupled_samples(keras, cases):
+    model, each = cases.with_layers(), batch_losses(keras)["per position"]
+    model.compile("sgd", lambda y, z: each(y, z + torch.randn_like(z)))
+    assert "Keras loss" not in str(prepare(specify(), task_of(cases, model)).task.notes)
+
+
 def test_a_mask_is_found_if_only_some_outputs_have_a_loss(keras):
     from manyhands.plugins.keras.masks import notes_on_masks
 

@@ -141,7 +141,7 @@ def _share_memory(one: nn.Module, other: nn.Module) -> bool:
 
 
 def _address(tensor: Tensor) -> int:
-    """Of a tensor's values, or else of the tensor itself."""
+    """The address of a tensor's data, or its id if it has none."""
     with suppress(RuntimeError, ValueError):  # sparse and lazy tensors have no storage
         return tensor.data_ptr() or id(tensor)
     return id(tensor)

@@ -40,5 +40,5 @@ class ReusedLayers:
 
 
 def _numbers_of(layer: nn.Module) -> dict[str, Any]:
-    """Without its mode, which a step sets if the original is a teacher."""
+    """A layer's numeric attributes, except ``training``, which a step may set on a teacher."""
     return {name: value for name, value in vars(layer).items() if isinstance(value, int | float) and name != "training"}

@@ -15,8 +15,8 @@ from manyhands.plugins.keras.batches import ClassCoding, split
 from manyhands.plugins.keras.metrics import CompiledMetrics, is_accuracy
 from manyhands.plugins.keras.module import KerasModule
 from manyhands.plugins.keras.optimizer import compiled_optimizer, compiled_schedule, has_schedule
-from manyhands.plugins.keras.reduction import notes_on_reduction
-from manyhands.tasks.profile import EXAMPLES, FEW
+from manyhands.plugins.keras.reduction import with_reduction
+from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Guess, Task
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
@@ -46,10 +46,10 @@ def adapt(task: Task, model: Any) -> tuple[Task, KerasModule]:
     if model.compiled and task.loss is None and not has_own_step:
         with seeds.seeded(0), torch.no_grad(), module.computing():
             notes = masks.notes_on_masks(model, targets, outputs)
-            if task.has_data and not notes:
-                notes = notes_on_reduction(model, *split(task.train.example(EXAMPLES)))
         if notes:
             task = replace(task, notes=(*task.notes, *notes))
+        elif task.has_data:
+            task = with_reduction(task, module, has_regularisers=has_regularisers)
         task = _with_compiled_step(task, model, factory, outputs, targets)
     else:
         refusals.check_own_loss(task, has_regularisers=has_regularisers)
