@@ -379,7 +379,7 @@ def test_a_port_that_is_closed_or_taken_gets_one_line(refusal: Callable[[str], s
 def test_other_gpus_or_versions_get_one_line(refusal: Callable[[str], str], monkeypatch: pytest.MonkeyPatch) -> None:
     server = store.serve(network.LOOPBACK, 0)
     job = store.JobStore(network.LOOPBACK, server.port)
-    job.admit("1 process on 1 GPU")
+    job.admit("1 process on 1 GPU", "")
     job.announce(range(2, 3))
     join = f"--join 127.0.0.1 --port {server.port} train.py"
     for gpus, devices in {0: "1 process without a GPU", 2: "2 processes on 2 GPUs"}.items():

@@ -5,12 +5,15 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.cli.reader import HELP_FLAGS, with_hyphens
+from manyhands.cli.script_command import ScriptCommand, split_at_script
 from manyhands.cli.startup import import_torch
 from manyhands.clusters.launch import addresses
 from manyhands.utils.bounds import Bounds, Few, Port
@@ -27,6 +30,9 @@ DESCRIPTION = """Run your script on several machines, with one command on each. 
 The first machine hosts the store in which all meet, and prints the command for the others. torchrun's agent then starts
 one process for each GPU. Put the options before the script, and the script's own arguments after it.
 
+With --strategy, a script that uses DDP runs on a slow link without a change: manyhands takes the place of PyTorch's
+class DistributedDataParallel.
+
 Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
 TRUST = "PyTorch neither authenticates nor encrypts its connections: use a trusted network, or a VPN"
 OWN_STORE = "a script that calls init_process_group listens at all addresses: if the firewall asks, deny access"
@@ -37,17 +43,24 @@ Seconds = Annotated[int, Bounds(least=1, most=1_000_000)]
 class Launch:
     """The options of ``manyhands launch``."""
 
-    first = "--hosts --join --address --per-host --store-only --emulate --print"
+    first = "--hosts --join --strategy --module --out --address --per-host --store-only --emulate --print"
     examples = (
         "manyhands launch --hosts 1 --per-host 2 train.py",
         "manyhands launch --hosts 2 train.py --lr 0.001",
         "manyhands launch --join 10.0.0.1 train.py --lr 0.001",
+        "manyhands launch --hosts 2 --strategy auto -m tool.train",
         "manyhands launch --hosts 1:4 --store-only",
         "manyhands launch --hosts 2 --emulate 100Mbit/s train.py",
     )
 
     script: str = field(default="", metadata=POSITIONAL)
     """your Python file, followed by its own arguments"""
+    module: str = ""
+    """or -m: run this module instead of a script, as python -m does; its own arguments follow"""
+    strategy: str = ""
+    """run a DDP script with auto, all-reduce or streaming-sgd; options follow a colon, as in streaming-sgd:period=4"""
+    out: str = ""
+    """write a run folder with this name; needs --strategy, and is on the machine of rank 0"""
     hosts: str = ""
     """start a job for so many machines, or for a range such as 1:4 if they may come and go"""
     join: str = ""
@@ -65,7 +78,7 @@ class Launch:
     shared_folder: bool = False
     """let all emulated hosts work in the current folder"""
     print: bool = False
-    """print the torchrun command instead of running the script"""
+    """print the commands for torchrun and Slurm instead of running the script"""
     grace: Seconds = 120
     """seconds from SIGTERM until the script is killed; must be longer than the script's own grace"""
     wait: Seconds = 20
@@ -81,15 +94,15 @@ class Launch:
 
 
 def run(argv: Sequence[str]) -> int:
-    own, arguments = _split(argv)
-    options = parse(Launch, own, "manyhands launch", DESCRIPTION)
-    _check(options)
-    command = [options.script, *arguments] if options.script else []
+    options, command = _read(argv)
     signals.ignore_repeated_termination()
     with output.dropped_if_lost():
+        if options.strategy or not options.emulate:
+            _import_torch_quietly()
+        if options.strategy:
+            command = replace(command, strategy=_read_strategy(options.strategy))
         if options.emulate:
-            return _emulate(options, arguments)
-        _import_torch_quietly()
+            return _emulate(options, command)
         if options.print:
             _print_torchrun(options, command)
         elif options.join:
@@ -102,14 +115,16 @@ def run(argv: Sequence[str]) -> int:
 # ---- options
 
 
-def _split(argv: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
-    """The words up to the script, and the script's own arguments."""
+def _read(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
     switches = HELP_FLAGS | {with_hyphens(f"--{option.name}") for option in fields(Launch) if option.type is bool}
-    index = 0
-    while index < len(argv) and argv[index].startswith("-"):
-        takes_value = with_hyphens(argv[index]) not in {"--", *switches} and "=" not in argv[index]
-        index += 2 if takes_value else 1
-    return argv[: index + 1], argv[index + 1 :]
+    own, arguments = split_at_script(argv, switches)
+    if any(word.startswith("--strategy.") for word in own):
+        raise UserError("write the options of a strategy after its name, as in --strategy streaming-sgd:period=4")
+    options = parse(Launch, own, "manyhands launch", DESCRIPTION)
+    _check(options)
+    _check_script(options)
+    name, out = options.module or options.script, options.out or None
+    return options, ScriptCommand(name=name, is_module=bool(options.module), arguments=arguments, out=out)
 
 
 def _check(options: Launch) -> None:
@@ -128,16 +143,50 @@ def _check(options: Launch) -> None:
         raise UserError("--join and --print need the number of the store's --port, not 0")
     if options.print and not network.store_has_libuv():
         raise UserError("torchrun does not work on Windows: remove --print, and launch starts your script itself")
+    if options.out and not options.strategy:
+        raise UserError("--out needs --strategy: add --strategy auto, or give `out` to distribute in your script")
+
+
+def _check_script(options: Launch) -> None:
     if options.store_only:
-        if options.script:
-            raise UserError(f"--store-only runs no script: remove it, or '{options.script}'")
+        if name := options.module or options.script:
+            raise UserError(f"--store-only runs no script: remove it, or '{name}'")
+    elif options.module:
+        _check_module(options)
     elif not options.script:
         raise UserError("name your script after the options, as in: manyhands launch --hosts 2 train.py")
     elif options.script in ("python", "python3"):
         raise UserError(f"name your script without '{options.script}', as in: manyhands launch --hosts 2 train.py")
     elif not options.print and not os.path.isfile(options.script):
-        advice = "check its path" if options.hosts == "1" else "each machine needs its own copy"
+        if not options.script.endswith(".py") and _may_be_module(options.script):
+            advice = f"to run a module, write -m {options.script}"
+        elif options.hosts == "1":
+            advice = "check its path"
+        else:
+            advice = "each machine needs its own copy"
         raise UserError(f"there is no script '{options.script}': {advice}")
+
+
+def _check_module(options: Launch) -> None:
+    if options.module.endswith(".py") and os.path.isfile(options.module):
+        raise UserError(f"'{options.module}' is a script, not a module: remove -m")
+    if not options.print and not _may_be_module(options.module):
+        raise UserError(f"there is no module '{options.module}': check its name, and install it on each machine")
+
+
+def _may_be_module(name: str) -> bool:
+    """Whether ``python -m`` would find the first part of this name. A look at the others would run the package."""
+    package = name.partition(".")[0]
+    if not package:
+        return False
+    return package in sys.modules or bool(PathFinder.find_spec(package, [os.getcwd()]) or find_spec(package))
+
+
+def _read_strategy(text: str) -> str:
+    """The usual text of a strategy, by which hosts can compare theirs. Raises UserError if it cannot replace DDP."""
+    from manyhands.own_loop.replacement import read_ddp_strategy
+
+    return str(read_ddp_strategy(text))
 
 
 def _read_hosts(text: str) -> range:
@@ -155,7 +204,7 @@ def _import_torch_quietly() -> None:
         del os.environ["TORCH_CPP_LOG_LEVEL"]
 
 
-def _settings(options: Launch, command: Sequence[str], hosts: range) -> "HostSettings":
+def _settings(options: Launch, command: ScriptCommand, hosts: range) -> "HostSettings":
     from manyhands.clusters.launch.agent import HostSettings
     from manyhands.utils.system import device
 
@@ -164,12 +213,14 @@ def _settings(options: Launch, command: Sequence[str], hosts: range) -> "HostSet
         address = addresses.resolve(options.address, "--address")
     elif joined:
         address = addresses.address_towards(joined)
-    elif hosts[-1] == 1 and command:
+    elif hosts[-1] == 1 and command.name:
         address = network.LOOPBACK
     else:
         address = addresses.private_address()
     settings = HostSettings(
-        command=command,
+        script=command.name,
+        command=command.python_words() if command.name else [],
+        strategy=command.strategy,
         hosts=hosts,
         processes=options.per_host or device.gpu_count() or 1,
         address=address,
@@ -180,7 +231,7 @@ def _settings(options: Launch, command: Sequence[str], hosts: range) -> "HostSet
     )
     if not options.address and address != joined:
         addresses.check_reachable(address, settings.interface)
-    if command:
+    if command.name:
         _check_ranks(settings)
     return settings
 
@@ -200,7 +251,7 @@ def _check_ranks(settings: "HostSettings") -> None:
 # ---- real hosts
 
 
-def _begin(options: Launch, command: Sequence[str]) -> None:
+def _begin(options: Launch, command: ScriptCommand) -> None:
     from manyhands.clusters.launch.host import JobHost
     from manyhands.clusters.launch.store import JobStore, serve
 
@@ -209,9 +260,9 @@ def _begin(options: Launch, command: Sequence[str]) -> None:
     server = serve(settings.address, 0 if needs_no_known_port else options.port)
     settings = replace(settings, store=(settings.address, server.port))
     store = JobStore(*settings.store)
-    arrival = store.admit(settings.devices) if command else 0
+    arrival = store.admit(settings.devices, settings.strategy) if settings.command else 0
     store.announce(settings.hosts)
-    if command and not network.store_has_libuv():
+    if settings.command and not network.store_has_libuv():
         options.say(OWN_STORE)
     if not settings.is_alone:
         options.say(f"the store listens at {store.where}, on {settings.interface}")
@@ -221,7 +272,7 @@ def _begin(options: Launch, command: Sequence[str]) -> None:
         options.say(TRUST)
         options.say("on each other machine, run:")
         if not options.quiet:
-            print(_command_for_others(options, settings), flush=True)
+            print(_command_for_others(options, settings, command), flush=True)
     JobHost(settings, store, options.timeout, options.say).run(arrival)
 
 
@@ -231,17 +282,17 @@ def _shared_options(options: Launch) -> list[str]:
     return [word for name in names for word in (with_hyphens(f"--{name}"), str(getattr(options, name)))]
 
 
-def _command_for_others(options: Launch, settings: "HostSettings") -> str:
+def _command_for_others(options: Launch, settings: "HostSettings", command: ScriptCommand) -> str:
     address, port = settings.store
     words = ["manyhands", "launch", "--join", address, *_shared_options(options)]
     if port != Launch.port:
         words += ["--port", str(port)]
     if options.print:
         words += ["--hosts", options.hosts, "--print"]
-    return shell.join([*words, *(settings.command or ["SCRIPT"])])
+    return shell.join([*words, *replace(command, name=command.name or "SCRIPT").words()])
 
 
-def _join(options: Launch, command: Sequence[str]) -> None:
+def _join(options: Launch, command: ScriptCommand) -> None:
     from manyhands.clusters.launch.host import JobHost
 
     store, hosts, roster = _find_job(options)
@@ -252,7 +303,7 @@ def _join(options: Launch, command: Sequence[str]) -> None:
         raise UserError(
             f"the job at {store.where} has all its hosts: to let more join, start it with a range of --hosts"
         )
-    arrival = store.admit(settings.devices)
+    arrival = store.admit(settings.devices, settings.strategy)
     options.say(f"joining the job at {store.where} from {settings.address}, on {settings.interface}")
     options.say(TRUST)
     JobHost(settings, store, options.timeout, options.say).run(arrival)
@@ -283,7 +334,7 @@ def _find_job(options: Launch) -> tuple["JobStore", range, "Roster"]:
         raise UserError(f"no 'manyhands launch' answers at {where}: check the address and the --port") from None
 
 
-def _print_torchrun(options: Launch, command: Sequence[str]) -> None:
+def _print_torchrun(options: Launch, command: ScriptCommand) -> None:
     from torch.distributed.launcher.api import LaunchConfig
 
     hosts = _read_hosts(options.hosts) if options.hosts else _find_job(options)[1]
@@ -294,20 +345,37 @@ def _print_torchrun(options: Launch, command: Sequence[str]) -> None:
         warning = "this version of torchrun ignores --grace, and kills the script 30 s after SIGTERM"
         terminal.warn([f"{warning}: upgrade PyTorch, or remove --print"], always=True)
     if settings.has_store and hosts[-1] > 1:
-        options.say(f"each other machine gets its command from: {_command_for_others(options, settings)}")
+        options.say(f"each other machine gets its command from: {_command_for_others(options, settings, command)}")
+    if settings.has_store:
+        options.say(f"in a Slurm job with one task on each node, run instead: {_slurm_command(settings)}")
+
+
+def _slurm_command(settings: "HostSettings") -> str:
+    """A line for a job script. Slurm decides the hosts, so the line has no address or interface of this machine."""
+    first_host = '$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)'
+    return (
+        f'srun torchrun --nnodes "$SLURM_NNODES" --nproc-per-node {settings.processes} --rdzv-id "$SLURM_JOB_ID" '
+        f'--rdzv-backend c10d --rdzv-endpoint "{first_host}:{settings.store[1]}" '
+        f"{shell.join(settings.torchrun_command())}"
+    )
 
 
 # ---- emulated hosts
 
 
-def _emulate(options: Launch, arguments: Sequence[str]) -> int:
+def _emulate(options: Launch, command: ScriptCommand) -> int:
     from manyhands.clusters.emulated_hosts.commands import run_on_hosts
     from manyhands.clusters.emulated_hosts.errors import CannotEmulate
     from manyhands.clusters.emulated_hosts.hosts import Hosts
 
     count = _read_hosts(options.hosts)[-1]
     launch = [sys.executable, "-m", "manyhands", "launch", "--quiet", *_shared_options(options)]
-    script = [os.path.abspath(options.script), *arguments]
+    variables = {}
+    if command.is_module:  # the hosts work in other folders, but must find the module in this one
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getcwd(), os.environ.get("PYTHONPATH")]))
+    else:
+        command = replace(command, name=os.path.abspath(command.name))
+    script = command.words()
     try:
         link = network_options(options.emulate, simulated=False)
         delay = nanoseconds(link["delay"]) / 1e9 if "delay" in link else 0.0
@@ -318,7 +386,7 @@ def _emulate(options: Launch, arguments: Sequence[str]) -> int:
             join = ["--join", hosts.address(0), "--wait", str(options.timeout)]
             roles = [["--hosts", options.hosts], *[join] * (count - 1)]
             commands = [[*launch, *role, "--address", hosts.address(host), *script] for host, role in enumerate(roles)]
-            statuses = run_on_hosts(hosts, commands, folders)
+            statuses = run_on_hosts(hosts, commands, folders, variables)
     except CannotEmulate as error:
         raise UserError(
             error.problem, "start each host in its own terminal instead, with --address 127.0.0.1"

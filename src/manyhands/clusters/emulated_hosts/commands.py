@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TextIO
@@ -17,13 +17,15 @@ NO_NAME = "[c10d] The hostname of the client socket cannot be retrieved"
 """torch warns of this at each connection, because the hosts have no name server"""
 
 
-def run_on_hosts(hosts: Hosts, commands: Sequence[Sequence[str]], folders: Sequence[Path]) -> list[int]:
+def run_on_hosts(
+    hosts: Hosts, commands: Sequence[Sequence[str]], folders: Sequence[Path], variables: Mapping[str, str]
+) -> list[int]:
     """Returns the exit status of each command. After Ctrl-C or SIGTERM, they all get SIGTERM, and time to end."""
     processes = [
         subprocess.Popen(
             command,
             cwd=folder,
-            env=os.environ | VARIABLES,
+            env={**os.environ, **VARIABLES, **variables},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

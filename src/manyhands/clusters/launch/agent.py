@@ -44,8 +44,12 @@ STABLE = 600
 class HostSettings:
     """How one host takes part in a job."""
 
+    script: str
+    """the name of the user's file or module"""
     command: Sequence[str]
-    """the script and its arguments; empty on a host that has only the store"""
+    """the words after ``python`` that start it; empty on a host that has only the store"""
+    strategy: str
+    """what takes the place of DDP in the script; empty if it runs as it is"""
     hosts: range
     processes: int
     address: str
@@ -104,7 +108,13 @@ class HostSettings:
             "rdzv-conf": f"is_host={self.has_store:d},last_call_timeout={LAST_CALL},join_timeout={JOIN_TIMEOUT}",
         }
         words = [word for name, value in options.items() for word in (f"--{name}", str(value))]
-        return ["torchrun", *words, *self.command]
+        return ["torchrun", *words, *self.torchrun_command()]
+
+    def torchrun_command(self) -> list[str]:
+        """The `command` for torchrun. Without ``--``, it would read a script's ``--log`` as one of its own options."""
+        if self.command[0] == "-m":
+            return ["-m", "--", *self.command[1:]]
+        return ["--", *self.command]
 
 
 class _StoppableBackend(C10dRendezvousBackend):
@@ -239,7 +249,7 @@ class HostAgent(LocalElasticAgent):
         if self._members and self._members != self.rounds.members:
             self._failures, self._attempts = 0, 2 * ATTEMPTS  # if all scripts fail, a newcomer gives up first
         self._members, self._started = self.rounds.members, time.monotonic()
-        script, addresses = self._settings.command[0], ", ".join(address for address, _ in self._members)
+        script, addresses = self._settings.script, ", ".join(address for address, _ in self._members)
         if self._settings.is_alone:
             self._say(f"starting {script} in {self._settings.devices}")
         else:
@@ -271,7 +281,7 @@ class HostAgent(LocalElasticAgent):
 
     def _count_failure(self, result: RunResult) -> None:
         rank, first = next(iter(result.failures.items()))
-        failure = f"{self._settings.command[0]} has stopped at rank {rank} ({cause_of_end(first.exitcode)})"
+        failure = f"{self._settings.script} has stopped at rank {rank} ({cause_of_end(first.exitcode)})"
         if not self._settings.is_elastic or self.rounds.is_closed():
             raise RunError(failure)
         self._failures += 1

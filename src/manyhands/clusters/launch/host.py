@@ -20,9 +20,10 @@ from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousError
 
 from manyhands.clusters.launch.agent import HostAgent, HostSettings
+from manyhands.clusters.launch.slow_link import SlowLinkWatch
 from manyhands.clusters.launch.store import JobStore, Roster
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import launcher, network, signals
+from manyhands.utils.system import launcher, network, signals, terminal
 
 T = TypeVar("T")
 
@@ -31,6 +32,10 @@ PERIOD = 0.5
 """seconds between two looks at the store"""
 FAREWELL = 5.0
 """seconds to wait for each step of leaving"""
+SLOW_LINK = (
+    "the link between the hosts is busy most of the time. If your script uses DDP, it can send far less without a "
+    "change: give launch the option --strategy auto on all machines"
+)
 
 
 def in_background(act: Callable[[], T]) -> Future[T]:
@@ -73,6 +78,8 @@ class JobHost:
         self._agent: HostAgent | None = None
         self._script = Future[None]()
         self._status = ""
+        self._members: tuple[str, ...] = ()
+        self._link_watch: SlowLinkWatch | None = None
 
     def run(self, arrival: int) -> None:
         """Take part until the job has finished. Raises RunError if it fails, or goes on without this host."""
@@ -109,7 +116,25 @@ class JobHost:
         if self._settings.is_elastic:
             os.environ[launcher.ARRIVAL] = f"{arrival} {self._settings.address}"
             os.environ[launcher.REFUSAL_FILE] = str(self._agent.refusal_file)
+        if not (self._settings.strategy or self._settings.is_alone):
+            self._watch_link(folder / "uses-manyhands")
         self._script = in_background(self._agent.run_script)
+
+    def _watch_link(self, use_file: Path) -> None:
+        """Let the host of rank 0 suggest a strategy, if the link is slow for a script that does not use manyhands."""
+        os.environ[launcher.USE_FILE] = str(use_file)
+
+        def peers() -> set[str]:
+            members, address = self._members, self._settings.address
+            if members[:1] != (address,) or use_file.exists():
+                return set()
+            return set(members) - {address}
+
+        def suggest_strategy() -> None:
+            if not use_file.exists():
+                terminal.warn([SLOW_LINK], always=True)
+
+        self._link_watch = SlowLinkWatch(peers, suggest_strategy)
 
     def _watch(self) -> None:
         while not wait([self._script], PERIOD).done:
@@ -121,6 +146,7 @@ class JobHost:
             if reason:
                 wait([self._script], FAREWELL)  # the script may know more, and say it
                 raise RunError(reason)
+            self._members = roster.members
             status = describe(roster, self._settings.hosts)
             if not self._agent:
                 if roster.is_finished:
@@ -144,6 +170,8 @@ class JobHost:
                 wait([self._script], FAREWELL)
             with suppress(*NO_ANSWER):
                 in_background(lambda: self._sign_off(failure)).result(FAREWELL)
+            if self._link_watch:
+                self._link_watch.close()
         if failure and self._settings.has_store:  # the others must read the reason, and may still have to save
             self._wait_for_others(self._settings.grace + FAREWELL)
 

@@ -95,14 +95,21 @@ class JobStore:
                 )
         return range(*job["hosts"])
 
-    def admit(self, devices: str) -> int:
-        """Returns this host's place in the order of arrival. Raises UserError unless it has the first one's devices."""
+    def admit(self, devices: str, strategy: str) -> int:
+        """Returns this host's place in the order of arrival.
+
+        Raises UserError unless it has the devices and the ``--strategy`` of the first one.
+        """
         usual = self._store.compare_set("launch/devices", "", devices).decode()
         if devices != usual:
             raise UserError(
                 f"this host would use {devices}, but each host of the job uses {usual}: choose the same on all hosts, "
                 "with --per-host or CUDA_VISIBLE_DEVICES"
             )
+        option = f"--strategy {strategy}" if strategy else "no --strategy"
+        usual = self._store.compare_set("launch/strategy", "", option).decode()
+        if option != usual:
+            raise UserError(f"this host has {option}, but the job has {usual}: give the same on all hosts")
         return self._store.add("launch/arrivals", 1)
 
     def end(self, reason: str) -> None:

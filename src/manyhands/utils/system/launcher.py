@@ -1,12 +1,15 @@
 """What torchrun, a script for srun, or another launcher of PyTorch tells a process in its environment."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from manyhands.utils.errors import UserError
 
 ARRIVAL, REFUSAL_FILE = "MANYHANDS_ARRIVAL", "MANYHANDS_REFUSAL_FILE"
 """variables that ``manyhands launch`` sets if hosts may come and go"""
+USE_FILE = "MANYHANDS_USE_FILE"
+"""set by ``manyhands launch``, which gives no hint about plain DDP once the file with this name exists"""
 PROTECT_LOADERS = "MANYHANDS_PROTECT_LOADERS"
 """if this variable is 1, ``import manyhands`` calls `loaders.protect`"""
 
@@ -54,6 +57,13 @@ def arrival() -> tuple[int, str] | None:
         return None
     place, address = os.environ[ARRIVAL].split()
     return int(place), address
+
+
+def report_use() -> None:
+    """Tell ``manyhands launch``, if it has started this process, that the script trains with manyhands."""
+    if USE_FILE in os.environ:
+        with suppress(OSError):  # the launcher has ended
+            Path(os.environ[USE_FILE]).touch()
 
 
 def stay_out(reason: str) -> None:

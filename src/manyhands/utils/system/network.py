@@ -4,9 +4,13 @@ import os
 import socket
 import subprocess
 import sys
+from collections.abc import Collection
+from ipaddress import ip_address
 from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
+_ZERO_WINDOW_TIMER = "04"
+"""in /proc/net/tcp: the receiver has no room for more data"""
 
 
 def interface_names() -> list[str]:
@@ -72,6 +76,37 @@ def interface_variables(interfaces: str) -> dict[str, str]:
 def use_interfaces(interfaces: str) -> None:
     """Set the `interface_variables` in this process."""
     os.environ.update(interface_variables(interfaces))
+
+
+def bytes_under_way(addresses: Collection[str]) -> int:
+    """The most bytes that one TCP connection has yet to deliver to any of these IP addresses. Only Linux tells; else 0.
+
+    A connection does not count while the other end is silent, or does not read.
+    """
+    if sys.platform != "linux":
+        return 0
+    wanted = set(map(_as_in_proc, addresses))
+    most = 0
+    for table in {"tcp6" if ":" in address else "tcp" for address in addresses}:
+        try:
+            rows = Path("/proc/net", table).read_text(encoding="ascii").splitlines()[1:]
+        except OSError:
+            continue
+        for row in rows:
+            _, _, remote, _, queues, timer, timeouts, *_ = row.split()
+            is_stalled = int(timeouts, 16) > 0 or timer.startswith(_ZERO_WINDOW_TIMER)
+            if remote.partition(":")[0] in wanted and not is_stalled:
+                most = max(most, int(queues.partition(":")[0], 16))
+    return most
+
+
+def _as_in_proc(address: str) -> str:
+    """An address as /proc/net/tcp shows it: in words of 32 bits, each in the byte order of this machine."""
+    try:
+        words = memoryview(ip_address(address).packed).cast("I")
+    except ValueError:  # a host's name, which matches no connection
+        return ""
+    return "".join(f"{word:08X}" for word in words)
 
 
 def is_behind_wsl_nat() -> bool:
