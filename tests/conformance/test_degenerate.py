@@ -65,13 +65,14 @@ NEVER_ONE = {
     "fedasync",
     "fedbuff",
     "noloco",
+    "streaming-sgd",
 }
 """strategies whose workers differ by design: no option makes them one"""
 
 
 def test_every_strategy_states_when_it_is_large_batch_sgd() -> None:
     assert AS_ONE.keys() | NEVER_ONE == {*ON_DATA}
-    late_in_pairs_or_never = {"eager-diloco", "noloco", "alone"}
+    late_in_pairs_or_never = {"eager-diloco", "streaming-sgd", "noloco", "alone"}
     assert {name for name in NEVER_ONE if not parse_strategy(name).order_matters} == late_in_pairs_or_never
 
 

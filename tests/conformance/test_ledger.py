@@ -69,6 +69,7 @@ EXPECTED: dict[str, Callable[["Case", int], float]] = {
         case.averagings * ((WORKERS - 1) * case.blocks_sent(0.02, bits=2) + case.ring(case.rest))
     ),
     "streaming-diloco": lambda case, rank: case.fragments(rank),
+    "streaming-sgd": lambda case, rank: (WORKERS - 1) * case.streamed,
     "tensor-parallel": lambda case, rank: case.steps * 2 * case.ring(case.activations),
     "zero": lambda case, rank: case.steps * case.blocks(rank),
 }
@@ -117,6 +118,13 @@ class Case:
             times = len(range(first, self.steps + 1 - overlap, period))
             sent += times * (self.travelled(len(part), rank) + (0 if number else self.ring(self.rest)))
         return sent
+
+    @property
+    def streamed(self) -> int:
+        """The toy model is one block of signs. It travels once in each period, and at the end, as do the statistics."""
+        period, overlap = self.strategy.period, self.strategy.overlap
+        with_signs, with_statistics = self.steps // period, ceil(self.steps / max(period, overlap))
+        return 4 * (self.steps + 1) + 34 * (with_signs + 1) + self.rest * (with_statistics + 1)
 
     def meetings(self, rank: int) -> int:
         """How often a worker has a partner: one of the five always stays alone."""

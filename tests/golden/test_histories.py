@@ -44,6 +44,7 @@ GOLDEN: dict[str, Result] = {
     "diloco:period=3": (0.015958586, 0.74769, 753600),
     "decoupled-diloco:period=3": (0.009844584, 0.83429, 879200),
     "streaming-diloco": (0.013842244, 1.06887, 313992),
+    "streaming-sgd:period=2": (0.014109849, 1.05515, 89160),
     "eager-diloco": (0.013455736, 1.31489, 188400),
     "sparse-loco:period=3": (0.028723777, 1.49779, 20160),
     "noloco:period=3": (0.013740339, 0.98267, 502400),
@@ -93,8 +94,9 @@ def test_last_row(case: str, tmp_path: Path) -> None:
     changed = [number for number, results in REVISED.items() if case in results]
     assert set(changed) <= set(run.read_run()["source"]["revisions"]), "the revision does not concern this run"
     seconds, loss, sent = REVISED[max(changed)][case] if changed else GOLDEN[case]
-    # Processors differ in the last bits, and these grow.
-    assert result_of(run) == (pytest.approx(seconds, rel=1e-9), pytest.approx(loss, rel=1e-3), sent)
+    # Processors differ in the last bits, and these grow, most of all where they decide a sign.
+    tolerance = 1e-2 if case.startswith("streaming-sgd") else 1e-3
+    assert result_of(run) == (pytest.approx(seconds, rel=1e-9), pytest.approx(loss, rel=tolerance), sent)
 
 
 def test_every_strategy_has_a_history() -> None:

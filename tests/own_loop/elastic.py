@@ -24,7 +24,10 @@ sys.path.insert(0, str(Path(__file__).parent))
 from scripts import CASES, batch, start, step
 
 STEPS, DILOCO = 13, "diloco:period=3"
-STRATEGIES = ("all-reduce:compression=powersgd:2", "gossip:compression=top-k:0.3", "push-sum", "eager-diloco:period=3")
+STRATEGIES = (
+    *("all-reduce:compression=powersgd:2", "gossip:compression=top-k:0.3", "push-sum"),
+    *("eager-diloco:period=3", "streaming-sgd:overlap=2"),
+)
 LAYOUTS = ("whole", "ddp", "fsdp")
 """of a worker: one rank, or two"""
 JOBS = count()

@@ -28,7 +28,7 @@ OF_GRADIENTS = ("all-reduce", "demo", "all-reduce:compression=top-k:0.2")
 STRATEGIES = ("all-reduce", "peer-gradients", *OF_WEIGHTS)
 RESUMED = (
     *("all-reduce", "demo", "gossip", "gossip:compression=top-k:0.3", "push-sum", "post-local-sgd:period=3"),
-    *("diloco:period=3", "eager-diloco:period=3", "streaming-diloco:period=3", "lookahead"),
+    *("diloco:period=3", "eager-diloco:period=3", "streaming-diloco:period=3", "streaming-sgd:overlap=2", "lookahead"),
 )
 
 

@@ -59,6 +59,7 @@ TEXTS = [
     *("all-reduce", "peer-gradients", "demo", "gossip", "push-sum"),
     *(f"{name}:period=3" for name in PERIODIC.split()),
     "diloco:period=9",
+    "streaming-sgd:overlap=2",
     "all-reduce:combine=adasum",
     "all-reduce:collective=ring",
     "all-reduce:compression=top-k:0.1",

@@ -33,7 +33,10 @@ HABITS = {
     **dict.fromkeys(["loads_one_layer", "copies_earlier_weights", "loads_one_shard", "evaluates"], (DILOCO,)),
     **dict.fromkeys(["guards_the_scaler", "guards_one_scaler"], (DILOCO,)),
 }
-RESUMED = (DILOCO, "all-reduce", "gossip:compression=top-k:0.3", "push-sum", "streaming-diloco:period=3", "lookahead")
+RESUMED = (
+    *(DILOCO, "all-reduce", "gossip:compression=top-k:0.3", "push-sum"),
+    *("streaming-diloco:period=3", "streaming-sgd:overlap=2", "lookahead"),
+)
 REFUSALS = {
     "three": "start a multiple of 3",
     "unequal": "rank 0 has ranks_per_worker=1, but rank 2 has ranks_per_worker=2",

@@ -43,6 +43,10 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 3))
 
 
+def wide() -> nn.Module:
+    return nn.Sequential(nn.Linear(6, 60), nn.Tanh(), nn.Linear(60, 3))
+
+
 def normed() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 3))
 
@@ -129,6 +133,11 @@ CASES: dict[str, list[Case]] = {
     "ditto": [
         Case("ditto", MOMENTUM | {"epochs": 6}),
         Case("ditto:pull=0.1,fraction=0.5,local_epochs=2", UNEQUAL | {"epochs": 6}),
+    ],
+    "streaming-sgd": [
+        Case("streaming-sgd"),
+        Case("streaming-sgd:period=2,overlap=3,outer_lr=1.2", ADAMW | {"epochs": 1}, wide),
+        Case("streaming-sgd:period=5,overlap=1", UNEQUAL, wide),
     ],
     "eager-diloco": [
         Case("eager-diloco", ADAMW),

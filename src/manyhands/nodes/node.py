@@ -37,6 +37,7 @@ from manyhands.nodes.layout import Layout, Ranges
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
+from manyhands.nodes.pending_swap import PendingSwap
 from manyhands.nodes.trace import Kind
 from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
@@ -54,6 +55,8 @@ from manyhands.utils.system.spill import NO_SPILL, Spill, release_pages
 Role = Literal["worker", "server"]
 StateRole = Literal["anchor", "residual", "other"]
 EVERYTHING = slice(None)
+SHARED_WEIGHTS = "shared weights"
+"""the name under which a strategy keeps `Node.shared_weights`"""
 READ_TOGETHER = 50
 """losses of a node to read from a GPU at once"""
 
@@ -151,6 +154,18 @@ class Node:
     def sliced_parameters(self) -> Tensor | Sliced:
         """The `parameters`, for code that only reads and assigns slices."""
         return self.parameters
+
+    def exact_parameters(self) -> Tensor | Sliced:
+        """Like `sliced_parameters`. If a script's model has 16 bits, this keeps what assignments lose by rounding."""
+        return self.sliced_parameters
+
+    @property
+    def shared_weights(self) -> Tensor | None:
+        """The weights that all workers have besides their own, float32 [P], if the strategy keeps such.
+
+        They are the weights of the run, in the place of the workers' mean.
+        """
+        return self.state.get(SHARED_WEIGHTS)
 
     def shards(self, vector: Tensor) -> list[Tensor]:
         """Cut a vector over the parameters [T] into one part for each server: views."""
@@ -882,6 +897,13 @@ class Node:
             yield
 
     @contextmanager
+    def coding(self, size_bytes: int) -> Iterator[None]:
+        """Like `compressing`, for a strategy's own code, which reads and writes this many bytes of memory."""
+        self.vector_bytes += size_bytes
+        with self._booking("compression"):
+            yield
+
+    @contextmanager
     def _booking(self, kind: Kind) -> Iterator[None]:
         """Book the arithmetic in this block as this kind of time."""
         self.lap()
@@ -934,9 +956,34 @@ class Node:
         return pending.part, await pending.result()
 
     async def _finish_pending(self) -> None:
-        """Wait for the mean if it has left, so that no message is on its way."""
+        """Wait for a mean that has left, and for all that is `posted`, so that no message is on its way."""
         if self._pending and self._pending.has_left:
             await self._pending.result()
+        for swap in self.posted:
+            await swap.result()
+
+    # ---- messages to all workers that travel while the node computes
+
+    posted: list[PendingSwap] = field(default_factory=list)
+    """what `post` has started, the oldest first. Checkpoints have them until the strategy removes them"""
+
+    async def post(self, step: int, part: slice, message: Tensor) -> None:
+        """Start to send bytes to each worker, and to get as many from each. The message must not change any more.
+
+        ``step`` and ``part`` say what it is for. At the end of an epoch, workers wait for it.
+        """
+        self.posted.append(PendingSwap(step, part, message, await self._start_swap(message)))
+
+    async def _start_swap(self, message: Tensor) -> Started[list[Tensor]]:
+        """The messages of all workers, by rank. They may arrive in the host's memory."""
+        others = [rank for rank in self.workers if rank != self.rank]
+        await self.broadcast(others, message)
+        await self.ask(others)
+
+        async def finish() -> list[Tensor]:
+            return [message if rank == self.rank else (await self.receive(rank)).tensors[0] for rank in self.workers]
+
+        return finish
 
     # ---- a part of the model. Its layers are in chunks; each computes a micro-batch forward, and later backward
 
@@ -1509,6 +1556,8 @@ class Node:
         saved |= {f"optimizer/{key}": value for key, value in self.optimizer_state.items()}
         if self._pending:
             saved |= {f"state/{key}": value for key, value in self._pending.state().items()}
+        for swap in self.posted:
+            saved |= {f"state/{key}": value for key, value in swap.state().items()}
         if self.sampler and self.sampler.actor:
             saved |= {f"actor/{key}": value for key, value in self.sampler.actor.state().items()}
         return saved | {"weights": self.weights} if self.keeps_weights else saved
@@ -1540,6 +1589,7 @@ class Node:
                 self.state[name] = self.spill.hold(value.to(device, copy=True))
             release_pages()
         self._pending = PendingAllReduce.take_from(self.state, self)
+        self.posted = PendingSwap.take_from(self.state, self.initial_weights.device)
         if self.sampler and self.sampler.actor:
             self.sampler.actor.restore(experience, self.initial_weights.device)
 

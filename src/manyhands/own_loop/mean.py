@@ -2,12 +2,13 @@
 
 from collections.abc import Sequence
 from math import gcd, sqrt
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
 from manyhands.learner.mesh import Ranks
+from manyhands.own_loop.flat import relative
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.watcher import RunWarnings
@@ -64,13 +65,18 @@ class WorkersMean:
         )
         self._weights.take_from(source)
 
-    def put_into_model(self) -> float:
-        """Give the model the mean, and return its squared distance from this rank's part. All ranks must call this."""
+    def put_into_model(self, shared: Literal["ignore", "use", "update"] = "ignore") -> float:
+        """Give the model the mean, and return its squared distance from this rank's part. All ranks must call this.
+
+        If the strategy has ``shared`` weights, they can take the place of the mean, as they are or after an update.
+        """
         node, weights = self._node, self._weights
         if node.grid.world == 1:
             return 0.0
         told = self._job.gather("run.averaged()", (*weights.checksums(), bool(self._parameters)))
         parameter_sums, statistics_sums, have_last = map(list, zip(*told, strict=True))
+        if shared != "ignore" and node.shared_weights is not None and node.grid.differ_between_workers(parameter_sums):
+            return self._put_shared(node.shared_weights, must_update=shared == "update")
         must_join = len(set(statistics_sums)) > 1
         if must_join:
             ranks = range(node.grid.world) if weights.is_sharded else node.workers
@@ -93,6 +99,21 @@ class WorkersMean:
             self._parameters = own[: len(self._weights.parameters)]
         else:
             self._weights.put(own)
+
+    def _put_shared(self, shared: Tensor, *, must_update: bool) -> float:
+        weights, distance = self._weights, 0.0
+        vector = weights.flat()
+        self.forget()
+        for piece in vector.pieces(weights.own_parameters):
+            distance += float((vector[piece] - shared[relative(piece, weights.part.place)]).square_().sum())
+        if must_update:
+            self._node.finish_sharing()
+        else:
+            vector[weights.part.place] = shared
+            weights.join_parts()
+        if weights.is_sharded:  # each rank of a worker has statistics of its own
+            self._average(weights.own_statistics, range(self._node.grid.world), in_float64=True)
+        return distance
 
     def _average_parameters(self, sums: list[int]) -> _LastMean:
         node, weights = self._node, self._weights

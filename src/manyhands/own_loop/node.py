@@ -17,7 +17,8 @@ from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Tensors
-from manyhands.nodes.node import StateRole
+from manyhands.nodes.node import SHARED_WEIGHTS, StateRole
+from manyhands.own_loop.compensated import CompensatedVector
 from manyhands.own_loop.flat import PIECE, VectorWindow
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import Hints
@@ -38,6 +39,8 @@ UNSETTLED = 10_000
 """the most steps whose collective operations a timer keeps until the ranks meet"""
 SAMPLES = np.zeros(1, dtype=np.int64)
 """of each batch, whose real samples only the script has"""
+ROUNDING_ERRORS = "rounding errors"
+"""the name of those that `ScriptNode.exact_parameters` keeps"""
 UNREAD = torch.empty(0, dtype=torch.float32, device="cpu")
 """in the place of a gradient that stays in the model, because the strategy only passes it on to its step"""
 
@@ -196,7 +199,12 @@ class ScriptNode(ConnectedNode):
         self._launch()
 
     def change_strategy(self, strategy: Strategy, capabilities: Capabilities, *, offloads: bool) -> None:
-        """Let another strategy go on from the present step. It inherits only the `first_weights`."""
+        """Let another strategy go on from the present step. It inherits only the `first_weights`.
+
+        If the present one has shared weights, all workers go on from these.
+        """
+        if self.capabilities.has_shared_weights and self.done:
+            self.finish_sharing()
         first_weights = self.first_weights
         self.cancel()
         self.free()
@@ -227,11 +235,24 @@ class ScriptNode(ConnectedNode):
     def free(self) -> None:
         """Forget all that the strategy keeps."""
         self.state.clear()
+        self.posted.clear()
         self.roles.clear()
         self.first_weights, self.initial_weights = None, absent(self.initial_weights)
 
     def rebase(self, places: Sequence[slice]) -> None:
-        """Give the anchors the present weights in these places of the `part`."""
+        """Give the anchors the present weights in these places of the `part`.
+
+        What is `posted` is dropped, since it may be about the earlier weights. Its progress travels again later.
+        """
+        if self.posted:
+            self.await_mean()
+            self.posted.clear()
+        if (errors := self.state.get(ROUNDING_ERRORS)) is not None:
+            for place in places:
+                errors[place] = 0
+        is_whole = sum(place.stop - place.start for place in places) == self.layout.parameters
+        if self.capabilities.has_shared_weights and is_whole and self.layout.buffers:
+            places = [*places, slice(self.layout.parameters, len(self.part))]
         anchors = [self.state[name] for name in self.anchors & self.state.keys()]
         if self.first_weights is not None:
             anchors.append(self.first_weights)
@@ -249,11 +270,17 @@ class ScriptNode(ConnectedNode):
     @property
     def has_sent(self) -> bool:
         """Whether messages of an unfinished step or mean may be on their way."""
-        return self.start.has_sent or bool(self._pending and self._pending.has_left)
+        return self.start.has_sent or bool(self.posted) or bool(self._pending and self._pending.has_left)
 
     def await_mean(self) -> None:
         """Wait for a mean that travels while the script computes, if there is one."""
         self._complete(self._finish_pending())
+
+    def finish_sharing(self) -> None:
+        """Let a strategy with shared weights update these, and give them to the model. All ranks must call this."""
+        self.part.open()
+        self._complete(self.strategy.finish(self))
+        self._publish_weights()
 
     def average_now(self, vector: Sliced) -> None:
         """Replace a vector by its mean over all workers, without a turn of the strategy."""
@@ -360,6 +387,18 @@ class ScriptNode(ConnectedNode):
     @property
     def sliced_parameters(self) -> Sliced:
         return VectorWindow(self.part, slice(0, self.layout.parameters))
+
+    def exact_parameters(self) -> Sliced:
+        if all(parameter.itemsize >= 4 for parameter in self.shared.parameters):
+            return self.sliced_parameters
+        errors = self.kept(ROUNDING_ERRORS, self.zeros[:1].to(torch.int8).expand_as(self.zeros), role="other")
+        self.state[ROUNDING_ERRORS] = errors = errors.to(self.zeros.device)  # a checkpoint gives them to the host
+        return CompensatedVector(self.sliced_parameters, errors)
+
+    @property
+    def shared_weights(self) -> Tensor | None:
+        """Until the strategy has begun, they are the `first_weights`."""
+        return self.state.get(SHARED_WEIGHTS, self.first_weights) if self.capabilities.has_shared_weights else None
 
     @property
     def works_in_chunks(self) -> bool:

@@ -91,9 +91,9 @@ class SharedWeights:
         """Complete the model after each rank of the worker has changed its `part`. All of them must call this."""
         reshard(self._fsdp_layers)
         if self.is_divided:
-            self._gather(self.flat())
+            self.gather(self.flat())
 
-    def _gather(self, vector: FlatVector) -> None:
+    def gather(self, vector: FlatVector) -> None:
         """Give weights [P] or a gradient [T] the parts of the worker's other ranks."""
         for position, part in enumerate(self._parts):
             for piece in vector.pieces(part):
@@ -175,7 +175,7 @@ class SharedWeights:
         vector = self._flat_gradient(gradients)
         yield vector
         if self.is_divided:
-            self._gather(vector)
+            self.gather(vector)
         for parameter, gradient in zip(self.parameters, gradients, strict=True):
             if parameter.grad is None and parameter.requires_grad and self._was_used(local(gradient)):
                 parameter.grad = gradient

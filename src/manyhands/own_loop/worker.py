@@ -264,7 +264,9 @@ class Worker:
         """Give the model the workers' mean; returns its squared distance from this rank's part of the weights."""
         with self.overheads.counting(purpose):
             self._mean.spread_loaded(has_loaded)
-            return self._mean.put_into_model()
+            if any(has_loaded) or not self.done:  # shared weights would be from before the loading
+                return self._mean.put_into_model()
+            return self._mean.put_into_model("update" if purpose == "end" else "use")
 
     def log(self, scores: Mapping[str, float], others: Mapping[str, float]) -> None:
         """Record the script's numbers. The ``scores`` become columns of the history; the ``others`` are averaged."""
@@ -326,6 +328,8 @@ class Worker:
             raise UserError("call run.finish() after `with run.averaged():`, not in it")
         self.end_if_saved()
         with self._meeting_for_mean("run.finish()") as has_loaded:
+            if self.node.posted:
+                self.node.await_mean()
             self._record(self._average("end", has_loaded), traced=True)
             if self.node.rank == 0 and not self.may_end_early and 0 < self.done < self.node.plan.steps < ENDLESS:
                 self.warn(

@@ -35,7 +35,7 @@ _RELATED = (
     ("parameter-server", "zero", "scaffold", "fedasync", "fedbuff", "streaming-diloco"),
     ("gossip", "ad-psgd", "push-sum", "fednova", "fedrep", "ape-x", "decoupled-diloco"),
     ("local-sgd", "post-local-sgd", "slow-momentum", "elastic-averaging", "moon", "noloco"),
-    ("pipeline", "fedavg", "fedbn", "fedper", "dd-ppo", "sparse-loco"),
+    ("pipeline", "fedavg", "fedbn", "fedper", "dd-ppo", "sparse-loco", "streaming-sgd"),
     ("tensor-parallel", "diloco", "fedopt", "feddyn", "ditto", "impala", "demo"),
 )  # for each colour; federated methods are mostly compared with each other, so they are spread over the colours
 _LONGEST = 80  # characters of a name in a key

@@ -41,6 +41,7 @@ from manyhands.strategies.single import Single
 from manyhands.strategies.slow_momentum import SlowMomentum
 from manyhands.strategies.sparse_loco import SparseLoCo
 from manyhands.strategies.streaming_diloco import StreamingDiLoCo
+from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.updates import dp_sgd  # noqa: F401  (registers a kind of privacy)
@@ -88,6 +89,7 @@ __all__ = [
     "SparseLoCo",
     "Strategy",
     "StreamingDiLoCo",
+    "StreamingSGD",
     "TensorParallel",
     "Zero",
     "elementwise",

@@ -142,6 +142,9 @@ class Strategy(Component):
         """What each server does, if the strategy has `servers`."""
         raise NotImplementedError
 
+    async def finish(self, node: "Node") -> None:
+        """With shared weights: bring them up to date, and give them to the worker, because a script ends its run."""
+
     @property
     def own_step(self) -> Callable[..., Any] | None:
         """The strategy's own local steps for `Node.train`, if it defines any: see `Federated.local_step`."""

@@ -28,6 +28,9 @@ class Capabilities:
     """whether it must know the number of steps in advance"""
     keeps_replicas_equal: bool | None = None
     """whether it exchanges only gradients, so that all workers have the same parameters after every step"""
+    has_shared_weights: bool = False
+    """whether all workers have the same `Node.shared_weights` after every step, besides their own. Evaluations and
+    saves then use these, and send no weights"""
     steps_with_mean_gradient: bool = False
     """whether it uses gradients only to step with their mean. DDP can then average them in place"""
     may_move_before_gradient: bool = True

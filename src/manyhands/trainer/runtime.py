@@ -344,8 +344,10 @@ class Runtime:
     def contribution(self, node: Node) -> Tensor:
         """What a coordinator adds to the run's weights: its share of the mean, or the parameters it is responsible for.
 
-        Servers do not share batch statistics; the first server adds them.
+        Servers do not share batch statistics; the first server adds them. The first worker adds all shared weights.
         """
+        if (shared := node.shared_weights) is not None:
+            return shared.clone() if node.rank == node.coordinators[0] else torch.zeros_like(shared)
         if parallel_plan := self.experiment.placement.parallel_plan:
             return parallel_plan.contribution(node.rank, node.weights)
         if not self.experiment.specification.strategy.sharded:

@@ -1,5 +1,6 @@
 """The plug-in with compiled code for exchanges. It gives the same bits as PyTorch, so no run has to choose."""
 
+from collections.abc import Sequence
 from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Protocol
@@ -21,6 +22,16 @@ class ExchangeKernels(Protocol):
         self, weights: "Tensor", gradient: "Tensor", velocity: "Tensor", lr: float, momentum: float
     ) -> bool:
         """Take a step with Nesterov momentum; False if PyTorch must do it."""
+
+    def encode_progress(
+        self, own: "Tensor", shared: "Tensor", unmerged: Sequence["Tensor"], out: "Tensor", factor: float, added: float
+    ) -> bool:
+        """See `manyhands.updates.signs`; False if PyTorch must do it."""
+
+    def merge_progress(
+        self, own: "Tensor", shared: "Tensor", sent: "Tensor", codes: Sequence["Tensor"], shares: Sequence[float]
+    ) -> bool:
+        """See `manyhands.updates.signs`; False if PyTorch must do it."""
 
 
 @cache

@@ -3,12 +3,14 @@
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
 from manyhands.clusters.processes import wire
 from manyhands.clusters.processes.account import Stopwatch, Timer, Timestamp, Transfer
+from manyhands.clusters.processes.background_swap import BackgroundSwaps
 from manyhands.clusters.processes.carrier import ProcessCarrier
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.ddp import count, count_numbers
@@ -246,6 +248,33 @@ class ConnectedNode(Node):
 
             timer.later(book)
             return received
+
+        return finish
+
+    @cached_property
+    def _swaps(self) -> BackgroundSwaps:
+        return BackgroundSwaps(self.links.wire, self.watch.wall)
+
+    async def _start_swap(self, message: Tensor) -> Started[list[Tensor]]:
+        timer, ledger = self.timer, self.account.ledger
+        timer.arithmetic()
+        start, arrival = self.watch.wall(), self._swaps.start(message, self.workers, self.links.groups[self.workers])
+        others = [rank for rank in self.workers if rank != self.rank]
+        for rank in others:
+            ledger.note_sent(len(message), rank)
+        timer.lap("exposed", "to all")
+
+        async def finish() -> list[Tensor]:
+            timer.arithmetic()
+            messages, end = arrival()
+
+            def book(_: Timestamp) -> None:
+                timer.booked = self.account.book_transfer(timer.booked, start, end, "from all")
+
+            timer.later(book)
+            for _ in others:
+                self.account.ledger.note_received(len(message))
+            return messages
 
         return finish
 

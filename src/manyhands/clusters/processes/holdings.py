@@ -59,8 +59,9 @@ class Holding:
 
         All coordinators call this together.
         """
-        weights = self.runtime.contribution(self.node)
-        if self.group:
+        shared = self.node.shared_weights
+        weights = self.runtime.contribution(self.node) if shared is None else shared.clone()
+        if self.group and shared is None:
             add_up(weights, self.group)
         return weights, self.runtime.squared_distance(self.node, weights)
 
@@ -70,11 +71,15 @@ class Holding:
 
     def snapshot(self) -> Tensor:
         """What the node keeps of its weights to have them evaluated later."""
+        if (shared := self.node.shared_weights) is not None:
+            return self._scratch.copy(shared)
         is_sharded = self.runtime.experiment.specification.strategy.sharded
         return self._scratch.copy(self.runtime.contribution(self.node) if is_sharded else self.node.weights)
 
     def contribution(self, snapshot: Tensor) -> Tensor | None:
         """What it adds to the weights of the run at that time. All coordinators call this together."""
+        if self.node.shared_weights is not None:
+            return snapshot if self.node.rank == self.node.coordinators[0] else None
         if not self.runtime.experiment.specification.strategy.sharded:
             for (piece,) in windows(snapshot):
                 piece /= len(self.node.coordinators)

@@ -1,4 +1,4 @@
-"""The `ExchangeKernels`: calls `quantisation.cpp` for int8 and e3m0, and `nesterov.cpp` for the outer step."""
+"""The `ExchangeKernels`: calls `quantisation.cpp` for int8 and e3m0, `nesterov.cpp` and `signs.cpp`."""
 
 import ctypes
 from collections.abc import Iterator, Sequence
@@ -16,6 +16,7 @@ from manyhands.updates.chunks import Piece, chunks, scratch
 from manyhands.updates.compiled import is_plain
 from manyhands.updates.compression import Compression, CompressionKernels, Feedback, Stream
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
+from manyhands.updates.signs import code_bytes
 
 FORMATS: dict[type[Bucketed], int] = {Int8: 0, E3M0: 1}
 """``Format`` in `quantisation.cpp`"""
@@ -32,6 +33,35 @@ def nesterov_step(weights: Tensor, gradient: Tensor, velocity: Tensor, lr: float
     functions.manyhands_nesterov(*(address(vector, TensorForm(size)) for vector in vectors), size, lr, momentum)
     increment_version((weights, velocity))  # a script's run finds out by this what has changed
     return True
+
+
+def encode_progress(
+    own: Tensor, shared: Tensor, unmerged: Sequence[Tensor], out: Tensor, factor: float, added: float
+) -> bool:
+    if not (functions := _functions()):
+        return False
+    size, length = own.numel(), code_bytes(own.numel())
+    weights = vector_address(own, size), vector_address(shared, size)
+    codes = _addresses(unmerged, length), len(unmerged), vector_address(out, length, torch.uint8)
+    functions.manyhands_encode_progress(*weights, size, *codes, factor, added)
+    if added:
+        increment_version(own)
+    return True
+
+
+def merge_progress(own: Tensor, shared: Tensor, sent: Tensor, codes: Sequence[Tensor], shares: Sequence[float]) -> bool:
+    if not (functions := _functions()):
+        return False
+    size, length = own.numel(), code_bytes(own.numel())
+    weights = vector_address(own, size), vector_address(shared, size)
+    messages = vector_address(sent, length, torch.uint8), _addresses(codes, length)
+    functions.manyhands_merge_progress(*weights, size, *messages, (ctypes.c_float * len(codes))(*shares), len(codes))
+    increment_version((own, shared))
+    return True
+
+
+def _addresses(messages: Sequence[Tensor], length: int) -> "ctypes.Array[ctypes.c_void_p]":
+    return (ctypes.c_void_p * len(messages))(*(vector_address(message, length, torch.uint8) for message in messages))
 
 
 def kernels_of(compression: Compression) -> CompressionKernels | None:
@@ -70,9 +100,7 @@ class BucketKernels(CompressionKernels):
 
     def mean(self, messages: Sequence[Tensor], size: int) -> Iterator[Piece]:
         length, like = self._compression.message_bytes(size), messages[0]
-        addresses = (ctypes.c_void_p * len(messages))(
-            *(vector_address(message, length, torch.uint8) for message in messages)
-        )
+        addresses = _addresses(messages, length)
         for chunk in chunks(size, like, self._compression.bucket):
             mean = scratch(chunk.stop - chunk.start)
             self._functions.manyhands_quantised_mean(
@@ -127,4 +155,7 @@ def _functions() -> ctypes.CDLL | None:
     functions.manyhands_quantised_mean.argtypes = [chunk, pointer, number, pointer]
     functions.manyhands_uniform.argtypes = [ctypes.c_uint32, pointer, number]
     functions.manyhands_nesterov.argtypes = [pointer, pointer, pointer, number, ctypes.c_float, ctypes.c_float]
+    factors = [ctypes.c_float] * 2
+    functions.manyhands_encode_progress.argtypes = [pointer, pointer, number, pointer, number, pointer, *factors]
+    functions.manyhands_merge_progress.argtypes = [pointer, pointer, number, pointer, pointer, pointer, number]
     return functions

@@ -1,0 +1,63 @@
+"""Signs of each worker's progress, one slice in each step, with the merge of CocktailSGD.
+
+Wang et al. 2023, CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks, algorithm 1,
+https://proceedings.mlr.press/v202/wang23t.html. The paper compresses in another way, and has a server and a delay of
+one step. Here, the training ends with an exchange of all slices.
+"""
+
+from math import ceil, frexp, ldexp
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from problem import Problem
+
+BLOCK = 256
+
+
+def signs(vector: Tensor, factor: float) -> Tensor:
+    """In each block, the signs times a multiple of the mean magnitude. One with a zero sends only its larger half."""
+    blocks = F.pad(vector, (0, -len(vector) % BLOCK)).view(-1, BLOCK)
+    for block in blocks:
+        if not block.all():
+            first, second = block.chunk(2)
+            (first if second.abs().sum() > first.abs().sum() else second).zero_()
+        if block.any():
+            mantissa, exponent = frexp(factor * block[block != 0].abs().mean())
+            block.sign_().mul_(ldexp(int(128 * mantissa), exponent - 7))  # the scale has 7 binary digits
+    return blocks.flatten()[: len(vector)]
+
+
+def streaming_sgd(problem: Problem, *, steps: int, period: int, overlap: int, outer_lr: float) -> Tensor:
+    n, optimizers = problem.n, [problem.optimizer() for _ in range(problem.n)]
+    shared, x = problem.x0.clone(), [problem.x0.clone() for _ in range(n)]
+    blocks, under_way = ceil(len(shared) / BLOCK), list[list[Tensor]]()
+
+    def send(part: slice) -> None:
+        messages = [torch.zeros_like(shared) for _ in range(n)]
+        for i in range(n):
+            unsent = x[i] - shared - sum(earlier[i] for earlier in under_way)
+            messages[i][part] = signs(unsent[part], 1.5 * outer_lr)
+            x[i] = x[i] + (1 - 1 / outer_lr) * messages[i]
+        under_way.append(messages)
+
+    def merge() -> None:
+        messages = under_way.pop(0)
+        mean = sum(messages) / n
+        shared.add_(mean)
+        for i in range(n):
+            x[i] = x[i] + (mean - messages[i])
+
+    for t in range(steps):
+        for i, optimizer in enumerate(optimizers):
+            x[i] = optimizer(x[i], problem.gradient(x[i], problem.batch(i)), problem.lr(t))
+        if t >= overlap:
+            merge()
+        turn = t % period
+        send(slice(turn * blocks // period * BLOCK, (turn + 1) * blocks // period * BLOCK))
+    while under_way:
+        merge()
+    send(slice(None))
+    merge()
+    return shared

@@ -1,0 +1,66 @@
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from manyhands.strategies.base import Strategy, register
+from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
+from manyhands.updates.compression import Uncompressed
+from manyhands.utils.bounds import Count, Positive
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from manyhands.nodes.layout import Layout
+    from manyhands.nodes.node import Node
+    from manyhands.nodes.progress_stream import ProgressStream
+
+
+@register("streaming-sgd")
+@dataclass(frozen=True, kw_only=True)
+class StreamingSGD(Strategy):
+    """During each step, a slice of every worker's progress travels at one bit per weight; no step waits for it.
+
+    When the slice arrives, the shared weights move by the workers' mean, and each worker replaces its own contribution
+    by that mean. All workers have the same shared weights after every step; they are the result. The merge is that of
+    CocktailSGD, and works with any optimizer.
+    """
+
+    period: Count = 1
+    """number of slices, of which one leaves after each step. A slower link needs more"""
+    overlap: Count = 1
+    """number of steps that a slice has to arrive. A longer latency or uneven steps need more"""
+    outer_lr: Positive = 1.0
+    """factor by which a worker multiplies the progress that it sends. The optimizer's learning rate stays as it is"""
+
+    paper = "Wang et al. 2023, CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks"
+    url = "https://proceedings.mlr.press/v202/wang23t.html"
+    sends = "at most (n − 1) · (G/30 + B) every k steps, and (n − 1) · (G/30 + B) once, and 38 (n − 1) per step"
+    joint_steps = False
+    capabilities = replace(MEAN_OF_WEIGHTS, has_shared_weights=True)
+
+    async def worker(self, node: "Node") -> None:
+        stream = self._stream(node)
+        async for batch in node.batches():
+            await node.learn(batch)
+            await stream.merge(until=batch.step - self.overlap)
+            part = stream.part(batch.step % self.period, self.period)
+            await stream.send(batch.step, part, with_statistics=batch.step % max(self.period, self.overlap) == 0)
+            if batch.step + 1 == node.plan.steps:
+                await stream.flush()
+
+    async def finish(self, node: "Node") -> None:
+        await self._stream(node).flush()
+
+    def _stream(self, node: "Node") -> "ProgressStream":
+        from manyhands.nodes.progress_stream import ProgressStream  # it imports torch, which a list of options does not
+
+        return ProgressStream(node, self.outer_lr)
+
+    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
+        return {"k": self.period}
+
+    def cycle(self, workers: int) -> int:
+        return self.period
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not isinstance(self.compression, Uncompressed):
+            raise UserError(f"{self.name} always sends one bit per weight: remove the compression, or raise the period")

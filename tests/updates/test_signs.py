@@ -1,0 +1,65 @@
+"""The code of streaming-sgd, in PyTorch and compiled."""
+
+from math import inf, nan
+
+import pytest
+import torch
+
+from manyhands.updates import signs
+from manyhands.updates.signs import code_bytes, decode, encode, encode_progress, merge_progress
+
+
+def progress(size, seed=0):
+    """Magnitudes that differ from block to block, with scattered zeros in the second and all zeros in the fourth."""
+    generator = torch.Generator().manual_seed(seed)
+    numbers = torch.randn(size, generator=generator) * 10.0 ** -(torch.arange(size) // 256 % 5)
+    numbers[256:512:3] = numbers[768:1024] = numbers[1024:1100] = 0
+    return numbers
+
+
+def test_a_block_sends_its_signs_and_one_and_a_half_times_its_mean_magnitude():
+    numbers = torch.tensor([1.0, -3.0]).repeat(128)
+    assert len(encode(numbers)) == 34
+    assert decode(encode(numbers), 256).equal(3 * numbers.sign())
+
+
+def test_a_block_with_zeros_sends_its_larger_half_and_keeps_the_zeros():
+    numbers, expected = torch.zeros(256), torch.zeros(256)
+    numbers[[5, 130, 255]], expected[[130, 255]] = torch.tensor([2.0, -1.0, 3.0]), torch.tensor([-3.0, 3.0])
+    assert decode(encode(numbers), 256).equal(expected)
+
+
+@pytest.mark.parametrize("size", [1, 200, 256, 3001])
+def test_what_is_left_unsent_vanishes(size):
+    wanted, received = progress(size), torch.zeros(size)
+    for _ in range(150):
+        received += decode(encode(wanted - received), size)
+    assert not received[wanted == 0].any()
+    torch.testing.assert_close(received, wanted, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize("value", [nan, inf, -inf, 3e38])
+def test_a_block_that_is_not_finite_sends_nothing(value):
+    numbers = torch.ones(512)
+    numbers[300] = value
+    assert decode(encode(numbers), 512).tolist() == [1.5] * 256 + [0] * 256
+
+
+@pytest.mark.parametrize("size", [1, 129, 256, 1500, 70_001])
+@pytest.mark.parametrize("rate", [1, 1.3])
+def test_the_compiled_code_has_the_bits_of_pytorch(size, rate, monkeypatch):
+    if not signs.compiled().merge_progress(torch.ones(1), torch.ones(1), encode(torch.ones(1)), [], []):
+        pytest.skip("needs the kernels")
+
+    def exchange():
+        shared = torch.randn(size, generator=torch.Generator().manual_seed(9))
+        own, code = shared + progress(size), torch.empty(code_bytes(size), dtype=torch.uint8)
+        own[1300:1301] = inf
+        earlier, others = encode(progress(size) / 2), [encode(progress(size, seed)) for seed in (1, 2)]
+        encode_progress(own, shared, [earlier, earlier], code, rate)
+        merge_progress(own, shared, code, [others[0], code, others[1]], [0.3, 1 / 3, 0.77])
+        return code, own, shared
+
+    compiled = exchange()
+    monkeypatch.setattr(signs, "is_plain", lambda tensor: False)
+    torch.testing.assert_close(compiled, exchange(), rtol=0, atol=0)
