@@ -71,8 +71,6 @@ ARGUMENTS = {  # the mistake, and the script after each part of the advice
         {"strategy": "diloco:period=50,compression=top-k:0.1"} | options(offload=True),
         {"strategy": "diloco:period=50,compression=e3m0"} | options(offload=True),
     ),
-    "correct `steps`": (options(steps=3), options(**BY_STEPS)),
-    "correct `epochs` and `steps_per_epoch`": (options(epochs=1, steps_per_epoch=2), options(**BY_EPOCHS)),
     "`out` must be the path": (options(out=True), with_out("mine")),
     "choose another `out`": (with_out("of-a-task"), with_out("mine")),
     "must be a torch.amp.GradScaler": (options(scaler=True), options(scaler=torch.amp.GradScaler(enabled=False))),

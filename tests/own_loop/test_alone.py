@@ -323,7 +323,6 @@ def in_averaged(run, optimizer):
 @pytest.mark.parametrize(
     ("strategy", "mistake", "words"),
     [
-        ("diloco", lambda *both: train(*both, 13), "more than 3 × 4 steps"),
         ("diloco", in_averaged, "would be lost"),
         (OwnSteps(), lambda run, optimizer: (train(run, optimizer, 1), run.state_dict()), "save after an epoch"),
         ("diloco", lambda run, _: run.load_state_dict({}), "takes what"),

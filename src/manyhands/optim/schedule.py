@@ -5,6 +5,7 @@ part in it, so a schedule means the same for any number of workers and any batch
 """
 
 from dataclasses import dataclass
+from functools import cached_property
 from math import cos, pi, sqrt
 from typing import Annotated, Literal, NamedTuple
 
@@ -154,7 +155,7 @@ class TrainingPlan:
     last_batch: int | None = None
     """samples of each worker in the last step of an epoch; None: as many as in the others"""
 
-    @property
+    @cached_property
     def steps(self) -> int:
         """Steps of each worker in the whole training."""
         return self.total * self.steps_per_epoch

@@ -12,7 +12,10 @@ from manyhands.utils.system import launcher
 def require_alike(job: ScriptJob, settings: Sequence[Json]) -> None:
     """Raise UserError at all ranks unless they have the same ``settings``, which are given by rank."""
     _keep_out_unlike_hosts(job, settings)
-    check_alike(settings, [f"rank {rank}" for rank in range(len(settings))], "all ranks need the same")
+    advice = "all ranks need the same"
+    if len({(other.get("steps"), other.get("epochs")) for other in settings}) > 1:
+        advice += f"; if they have resumed from files of different steps, {job.hints.resume}"
+    check_alike(settings, [f"rank {rank}" for rank in range(len(settings))], advice)
 
 
 def _keep_out_unlike_hosts(job: ScriptJob, settings: Sequence[Json]) -> None:

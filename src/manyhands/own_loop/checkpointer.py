@@ -45,6 +45,7 @@ class Checkpointer:
 
     def state(self) -> State:
         """Copy the state of this worker; at rank 0, those of all workers."""
+        self._worker.own_weights_watcher.note_checkpoint()
         with self._worker.pausing_for_checkpoint("run.state_dict()"):
             self._worker.warn_of_model_copies()
             own = checkpoint.copied(self._own_state())
@@ -101,6 +102,7 @@ class Checkpointer:
     ) -> bool:
         """Continue from a checkpoint, and return whether the folder has one. See `CheckpointStore.loading`."""
         self._worker.prepare_loading(LOAD)
+        self._worker.own_weights_watcher.note_checkpoint()
         self._claim(folder)
         ranks_per_worker, warn = self._node.grid.ranks_per_worker, self._worker.warn.for_all
         loading = self.store.loading(folder, ranks_per_worker, self._mismatch, warn, is_chosen=is_chosen, number=number)
@@ -169,7 +171,7 @@ class Checkpointer:
         if self._logger:
             self._logger.resume(state["run"], self._worker.done)
         if self._job.place.local_rank == 0:
-            ending = ENDED if self._worker.done >= self._node.plan.steps else ""
+            ending = ENDED if self._worker.done == self._node.last_step else ""
             inform(
                 f"continuing from step {self._worker.done:,}, from a state loaded on {self._job.host_of(rank)}{ending}"
             )
@@ -203,6 +205,7 @@ class Checkpointer:
                 chooser.begin_trial()
         if not swaps_weights(self._worker.optimizer):
             self._guard_loaded_state()
+        self._worker.own_weights_watcher.note_checkpoint()
 
     def _guard_loaded_state(self) -> None:
         """Scripts for DDP often load the weights and the optimizer of rank 0, which would replace this worker's."""

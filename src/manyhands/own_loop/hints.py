@@ -31,12 +31,20 @@ class Hints:
     choose_optimizer: str
     give_shares: str = "divide the total batch in this ratio, and give each host its batch size as `weight`"
     """after the shares that would balance unequal hosts"""
+    use_mean: str = ""
+    """in evaluations and exports; empty if the script never sees one worker's weights there"""
+    give_intervals: str = "give the `intervals=` at which you evaluate and save, so that auto counts them"
     calls: Mapping[str, str] = field(default_factory=dict)
     """the library's counterparts of calls such as ``run.save()``"""
 
     def call(self, name: str) -> str:
         """Return the call that the user has made in the place of this one of `DistributedRun`."""
         return self.calls.get(name, name)
+
+    @property
+    def resume(self) -> str:
+        """How all ranks come to continue from the same step."""
+        return f"save with {self.call('run.save()')} and resume with {self.call('run.load()')}"
 
 
 def in_script(error: UserError | RunError) -> str:
@@ -70,4 +78,5 @@ OWN_LOOP = Hints(
         f"ranks_per_worker='host'; {LIBRARIES}; with Fabric, leave out fabric.setup()"
     ),
     choose_optimizer="use an ordinary optimizer",
+    use_mean="evaluate and export the model in `with run.averaged():`, which all ranks must enter",
 )

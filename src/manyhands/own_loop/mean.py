@@ -1,7 +1,7 @@
 """The mean of the workers' weights, for evaluations, for a library's checkpoints and for the end."""
 
 from collections.abc import Sequence
-from math import gcd, sqrt
+from math import sqrt
 from typing import Literal, NamedTuple
 
 import torch
@@ -13,14 +13,10 @@ from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.watcher import RunWarnings
 from manyhands.own_loop.weights import crc_of
-from manyhands.strategies.auto import nearest_period
-from manyhands.strategies.local_sgd import Periodic
 from manyhands.utils.system.tensors import exact_norm, to_float64
 
 DRIFT = 1e-4
 """the relative distance between replicas that the rounding of unlike processors may explain"""
-EXPENSIVE = 0.5
-"""the bytes of the means, as a share of those of the exchanges, from which they deserve a warning"""
 
 
 class _LastMean(NamedTuple):
@@ -40,9 +36,6 @@ class WorkersMean:
     def __init__(self, job: ScriptJob, node: ScriptNode, warn: RunWarnings, intervals: tuple[int, ...]) -> None:
         self._job, self._node, self._weights, self._warn = job, node, node.shared, warn
         self.intervals = intervals
-        self._paid_steps: set[int] = set()
-        """those after which the parameters have travelled"""
-        self._has_warned = False
         self.forget()
 
     def forget(self) -> None:
@@ -119,7 +112,6 @@ class WorkersMean:
         node, weights = self._node, self._weights
         distance = self._average(weights.own_parameters, node.workers, in_float64=False)
         weights.join_parts()
-        self._paid_steps.add(node.done)
         if node.capabilities.keeps_replicas_equal:
             vector = weights.flat()
             norms = [exact_norm(vector[piece]) for piece in vector.pieces(weights.own_parameters)]
@@ -142,24 +134,3 @@ class WorkersMean:
             vector[piece] = mean = total.div_(len(ranks)).to(own)
             distance += float(own.sub_(mean).square_().sum())
         return distance
-
-    def warn_if_expensive(self) -> None:
-        """Warn once it is clear that the script often needs the mean between two exchanges."""
-        strategy, ledger = self._node.strategy, self._node.account.ledger
-        if not (isinstance(strategy, Periodic) and strategy.symmetric) or self._has_warned:
-            return
-        period = strategy.length(self._node)
-        between = [step for step in self._paid_steps if step % period]
-        is_routine = len(between) > 1 or (between and gcd(*self.intervals) % period)
-        for_means, _ = ledger.overheads["means"]
-        for_exchanges = ledger.bytes_sent - ledger.overhead_bytes
-        if not is_routine or for_means <= EXPENSIVE * for_exchanges:
-            return
-        remedy = f"evaluate and save after multiples of {period:,} steps"
-        if (fitting := nearest_period(period, [*between, *self.intervals])) > 1:
-            remedy = f"use period={fitting}, or {remedy}"
-        self._has_warned = True
-        self._warn.for_all(
-            "each evaluation or save between two exchanges sends all trainable weights in float32, so far "
-            f"{100 * for_means / (for_means + for_exchanges):.0f} % of the traffic: {remedy}"
-        )

@@ -6,6 +6,7 @@ from math import inf
 import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from manyhands.own_loop.ddp import StandIn
 from manyhands.own_loop.hints import LIBRARIES
@@ -22,16 +23,29 @@ WATCHED = 20
 
 
 class ReplicaWatcher(StepWatcher):
-    """Warns unless the ranks begin with the same weights, and with different samples.
+    """Warns unless the ranks begin with the same weights and at the same step, but with different samples.
 
     The first gradient that is finite and not zero decides. ``hooks``: closes when the run finishes.
+    ``may_skip``: whether a scaler skips steps, so that the optimizers of the ranks may count differently.
     """
 
-    def __init__(self, job: ScriptJob, node: ScriptNode, warn: RunWarnings, hooks: ExitStack) -> None:
-        self._job, self._node, self._warn = job, node, warn
+    def __init__(
+        self,
+        job: ScriptJob,
+        node: ScriptNode,
+        optimizer: Optimizer,
+        warn: RunWarnings,
+        hooks: ExitStack,
+        *,
+        may_skip: bool,
+    ) -> None:
+        self._job, self._node, self._optimizer, self._warn = job, node, optimizer, warn
+        self._may_skip = may_skip
         self.is_done = job.place.world == 1
         self._first_weights: int | None = None
         """their checksum"""
+        self._earlier_steps = 0
+        """that the optimizer had taken before the run"""
         self._norms: dict[int, Tensor] = {}
         """of each parameter's gradient before any exchange"""
         self._hooks = hooks.enter_context(ExitStack())
@@ -45,14 +59,24 @@ class ReplicaWatcher(StepWatcher):
     def after_change(self, *, is_exchange: bool) -> None:
         if not (self.is_done or is_exchange or self._node.done):
             self._first_weights, _ = self._node.shared.checksums()
+            self._earlier_steps = _steps_taken(self._optimizer)
 
     def after_step(self, step: StepView) -> None:
         node, grid = self._node, self._node.grid
-        own = sum(map(float, self._norms.values())), self._first_weights if step.number == 1 else None
+        start = (self._first_weights, self._earlier_steps) if step.number == 1 else (None, 0)
+        own = sum(map(float, self._norms.values())), *start
         node.timer.lap("compute", "between steps")
-        norms, first_weights = zip(*self._job.gather("its first step", own, may_take_long=True), strict=True)
+        told = self._job.gather("its first step", own, may_take_long=True)
         node.timer.lap("waiting", "for all")
-        if grid.differ_between_workers(first_weights):
+        norms, first_weights, earlier_steps = zip(*told, strict=True)
+        first, last = min(earlier_steps), max(earlier_steps)
+        if first != last and not self._may_skip:
+            self._warn.for_all(
+                f"the ranks have resumed from different snapshots: the optimizer of rank {earlier_steps.index(first)} "
+                f"has taken {first:,} steps, and that of rank {earlier_steps.index(last)} {last:,}. Give all hosts the "
+                f"same file, or {node.hints.resume}"
+            )
+        elif grid.differ_between_workers(first_weights):
             self._warn.for_all(
                 "the ranks begin with different weights, which most strategies never correct: "
                 "initialise or load the model before you call distribute"
@@ -115,6 +139,13 @@ class ScriptWatcher(StepWatcher):
                 f"round trip and the wait for the slowest rank, which {strategy.name} would save: "
                 "gather metrics less often"
             )
+
+
+def _steps_taken(optimizer: Optimizer) -> int:
+    """Return the steps that an optimizer has counted, as Adam does; 0 if it counts none."""
+    counts = [state.get("step") for state in optimizer.state.values() if isinstance(state, dict)]
+    numbers = [count for count in counts if isinstance(count, int) or (isinstance(count, Tensor) and not count.dim())]
+    return max(map(int, numbers), default=0)
 
 
 def _refuse_training(*_: object) -> None:

@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
 from math import isfinite
@@ -18,6 +18,7 @@ from manyhands.learner.parallel.empty_weights import absent
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import SHARED_WEIGHTS, StateRole
+from manyhands.own_loop.checks import ENDLESS
 from manyhands.own_loop.compensated import CompensatedVector
 from manyhands.own_loop.flat import PIECE, VectorWindow
 from manyhands.own_loop.grid import RankGrid
@@ -86,6 +87,8 @@ class ScriptNode(ConnectedNode):
     """see `ScriptJob.watch`"""
     on_exchange: Callable[[], None] = lambda: None
     """is called when the strategy has changed the weights"""
+    on_extension: Callable[[], None] = lambda: None
+    """is called when the script begins a step after its planned ones"""
     first_weights: Tensor | None = None
     """the values of `initial_weights`, for as long as the strategy needs them"""
     has_epochs: bool
@@ -93,6 +96,8 @@ class ScriptNode(ConnectedNode):
     request: ScriptRequest = field(init=False)
     done: int = 0
     """steps of the script so far, also those that its scaler has skipped"""
+    last_step: int = field(init=False)
+    """after which the strategy ends: that of the plan, or `ENDLESS` once the script has gone beyond it"""
     loops_over_epochs: bool = False
     """whether the strategy counts the steps of an epoch by itself, so that it cannot start again within one"""
     start: StepStart = field(init=False)
@@ -112,6 +117,7 @@ class ScriptNode(ConnectedNode):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.keeps_weights, self.part, self._script_thread = False, self.shared.part, threading.current_thread()
+        self.last_step = self.plan.steps
         self.reserve_first_weights()
         self._launch()
 
@@ -119,10 +125,30 @@ class ScriptNode(ConnectedNode):
 
     def begin_step(self, *, is_before_forward: bool) -> None:
         """Let the strategy run until it needs the gradient of the next step, unless it has done so."""
-        if self.request.kind == "start" and self.take_turn("between steps") and not is_before_forward:
+        if self.done >= self.last_step:
+            if not is_before_forward or self.shared.model.training:  # otherwise the script evaluates its result
+                self._begin_extra_step()
+        elif self.request.kind == "start" and self.take_turn("between steps") and not is_before_forward:
             raise UserError(
                 f"{self.strategy.name} changes the weights before the forward pass: {self.hints.announce_forward}"
             )
+
+    def _begin_extra_step(self) -> None:
+        """Let the strategy go on after its planned end, as it would from a checkpoint."""
+        self.cancel()
+        self._drop_last_step()
+        self._launch()
+        self.on_extension()
+        self.take_turn("between steps")
+
+    def _drop_last_step(self) -> None:
+        """Let the training have no end. A strategy that needs a length keeps its plan, and so its schedule."""
+        self.last_step = ENDLESS
+        if self.capabilities.needs_length:
+            return
+        self.plan = (
+            replace(self.plan, total=ENDLESS) if self.has_epochs else replace(self.plan, steps_per_epoch=ENDLESS)
+        )
 
     def end_step(self, loss: Tensor | None) -> bool:
         """Count a step, and let the strategy finish it. Returns whether the strategy has changed the weights."""
@@ -195,6 +221,8 @@ class ScriptNode(ConnectedNode):
         self.free()
         super().restore(numbers, tensors)
         self.done, self.state_before_exchange = numbers["sampler"]["drawn"], None
+        if self.done > self.last_step:
+            self._drop_last_step()
         self.completed, self.begun = divmod(self.done, self.steps_per_epoch)
         self._launch()
 
@@ -338,11 +366,11 @@ class ScriptNode(ConnectedNode):
     async def steps(self) -> AsyncIterator[int]:
         """Yield the number of each step, and again if the script has dropped it. Nobody waits after an epoch."""
         self.account.ledger.hold("weights", self.model_bytes)
-        length, per_epoch = self.plan.steps, self.plan.steps_per_epoch
+        planned, per_epoch = self.plan.steps, self.plan.steps_per_epoch
         acts_early = self.capabilities.acts_before_gradient
-        while self.done < length:
+        while self.done < self.last_step:
             self.completed, self.begun = divmod(self.done, per_epoch)
-            self.progress = self.done / length
+            self.progress = min(1.0, self.done / planned)
             if self._pending:
                 await self._pending.step()
             if acts_early:
@@ -350,7 +378,7 @@ class ScriptNode(ConnectedNode):
             yield self.done
             if acts_early:
                 self.start.clear()
-            if self.done < length:
+            if self.done < self.last_step:
                 self._ask(ScriptRequest("start"))
 
     def next_batch(self, step: int | None = None) -> Batch:
@@ -366,11 +394,16 @@ class ScriptNode(ConnectedNode):
         if not self.has_epochs:
             raise UserError(f"{self.strategy.name} loops over epochs: {self.hints.give_epochs}")
         self.loops_over_epochs = True
-        async for epoch in super().epochs():
+        self.account.ledger.hold("weights", self.model_bytes)
+        while self.completed * self.steps_per_epoch < self.last_step:
             if self.capabilities.acts_before_gradient:
                 self.start.open(self)
-            yield epoch
+            yield self.completed
             self.start.clear()
+            await self._finish_pending()
+            self.completed += 1
+            self.progress = min(1.0, self.completed / self.plan.total)
+            await self._end_round()
 
     @property
     def weights(self) -> Tensor:
@@ -476,7 +509,7 @@ class ScriptNode(ConnectedNode):
         self._ask(ScriptRequest("step", gradient=gradient, scale=scale))
 
     async def _end_round(self) -> None:
-        if 0 < self.completed < self.plan.total:
+        if self.completed * self.steps_per_epoch < self.last_step:
             self._ask(ScriptRequest("start"))
 
     # A step that is skipped must not use up the errors that compression has kept.
@@ -519,14 +552,10 @@ class ScriptNode(ConnectedNode):
             f"{LOCAL_SGD}, or all-reduce without options"
         )
 
-    def no_step_left(self) -> UserError | RunError:
-        """Return the error for a step after the end of the strategy."""
-        plan = self.plan
-        if self.done < plan.steps:
-            return RunError(f"{self.strategy.name} has ended after {self.done:,} of {plan.steps:,} steps")
-        length = f"{plan.total:,} × {plan.steps_per_epoch:,}" if self.has_epochs else f"{plan.steps:,}"
-        remedy = self.hints.correct_length.format(self.length_options)
-        return UserError(f"rank {self.rank} takes more than {length} steps: {remedy}")
+    def no_step_left(self) -> RunError:
+        """Return the error for a strategy that has left its loop, although the script has another step."""
+        planned = f" of {self.last_step:,}" if self.last_step < ENDLESS else ""
+        return RunError(f"{self.strategy.name} has ended after {self.done:,}{planned} steps")
 
     @property
     def length_options(self) -> str:

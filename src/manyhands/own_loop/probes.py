@@ -1,4 +1,7 @@
-"""Notices weights that a script loads, as in a rollback. A strategy must not take them for progress."""
+"""Notices weights that a script loads, as in a rollback. A strategy must not take them for progress.
+
+The hooks that a run puts on the model's layers are here too.
+"""
 
 import json
 from collections.abc import Callable, Sequence
@@ -7,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands.own_loop.checks import parameters_of
@@ -53,7 +56,7 @@ class LoadWatcher(StepWatcher):
         shared = set(self._weights.parameters)
         for layer in self._weights.model.modules():
             if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
-                hooks.enter_context(layer.register_load_state_dict_pre_hook(_LoadHook(self._before_loading)))  # type: ignore[no-untyped-call]
+                hooks.enter_context(layer.register_load_state_dict_pre_hook(_LayerHook(self._before_loading)))  # type: ignore[no-untyped-call]
 
     def follow_strategy(self) -> None:
         """Make or drop the probes, as the node's present strategy needs."""
@@ -256,7 +259,7 @@ class WeightProbes:
         self.usual = self.usual.maximum(self._change.where(torch.tensor(is_routine, dtype=torch.bool, device="cpu"), 0))
 
 
-class _LoadHook:
+class _LayerHook:
     def __init__(self, watcher: Callable[[], None]) -> None:
         self._watcher = watcher
 
@@ -266,6 +269,31 @@ class _LoadHook:
     def __reduce__(self) -> tuple[object, ...]:
         """A copy or a pickle of the model gets a built-in that ignores its arguments, and so needs no manyhands."""
         return getattr, ("", "format")
+
+
+class StateHook(_LayerHook):
+    """Reports calls of ``state_dict``, and also copies and pickles of the layer."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        self._watcher()
+        return super().__reduce__()
+
+
+class EvaluationHook:
+    """Reports the forward passes in eval mode; if the model is trained in that mode, only those without gradients."""
+
+    def __init__(self, watcher: Callable[[], None], *, is_trained_in_eval_mode: bool) -> None:
+        self._watcher, self._is_trained_in_eval_mode = watcher, is_trained_in_eval_mode
+
+    def __call__(self, model: nn.Module, inputs: object) -> None:
+        if model.training or torch.compiler.is_compiling():
+            return
+        if not (self._is_trained_in_eval_mode and torch.is_grad_enabled()):
+            self._watcher()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """A copy or a pickle of the model gets a built-in that returns the inputs."""
+        return getattr, ({}, "get")
 
 
 def _spread_numbers(tensor: Tensor) -> Tensor:

@@ -45,4 +45,4 @@ class StepEvent(Enum):
     OTHERS_WENT_ON = "another rank has taken the step"
     NEW_GRADIENT = "a backward pass that the run does not follow has made a new gradient"
     NO_GRADIENT = "there is no gradient to exchange, so the script has skipped the batch"
-    NO_STEP_LEFT = "the strategy has taken all planned steps"
+    NO_STEP_LEFT = "the strategy has left its loop too early"

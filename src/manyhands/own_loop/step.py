@@ -432,7 +432,7 @@ class LoopStep:
     @property
     def exchanges_gradient(self) -> bool:
         """Whether the strategy must have the gradient of this step before the optimizer does."""
-        return self.node.request.kind != "local gradient"
+        return self.node.request.kind not in ("local gradient", "nothing")
 
     @property
     def can_sync_every_pass(self) -> bool:

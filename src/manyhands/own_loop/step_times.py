@@ -110,7 +110,7 @@ class StepTimer(StepWatcher):
     def after_step(self, step: StepView) -> None:
         if step.has_overflowed:
             return
-        node, is_last = self._node, step.number == self._node.plan.steps
+        node, is_last = self._node, step.number == self._node.last_step
         self._steps += 1
         self.is_done = self._steps == MOST_STEPS and not self._status
         collectives = count_collectives() if self._counts_collectives else 0

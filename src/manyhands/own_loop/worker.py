@@ -24,9 +24,11 @@ from manyhands.own_loop.choosing import StrategyChooser
 from manyhands.own_loop.clock import RunClock
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.mean import WorkersMean
+from manyhands.own_loop.mean_advice import MeanAdvice
 from manyhands.own_loop.mistakes import ReplicaWatcher, ScriptWatcher
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.overflows import Overflows
+from manyhands.own_loop.own_weights import OwnWeightsWatcher
 from manyhands.own_loop.probes import LoadWatcher
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.second_copies import OptimizerCopyWatcher, swaps_weights, warn_of_model_copies
@@ -89,8 +91,10 @@ class Worker:
         overflows = Overflows(node, optimizer, scaler, warn)
         self.scaler = overflows.scaler
         self._loads = LoadWatcher(node, optimizer, job.gather_if_all_come, warn, self.hooks)
+        self.own_weights_watcher = OwnWeightsWatcher(node, self._loads.seems_loaded, warn, self.hooks)
         watchers: list[StepWatcher] = [
-            ReplicaWatcher(job, node, warn, self.hooks),
+            self.own_weights_watcher,
+            ReplicaWatcher(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler)),
             ScriptWatcher(job, node, overflows, warn, self.hooks),
             OptimizerCopyWatcher(node, optimizer, warn),
         ]
@@ -102,7 +106,9 @@ class Worker:
         )
         self.step.rebase([slice(0, len(node.part))])
         self._mean, self.overheads = WorkersMean(job, node, warn, intervals), Overheads(job, node)
+        self._mean_advice, self._planned_steps = MeanAdvice(node, warn, intervals), node.plan.steps
         self.clock = RunClock(node)
+        node.on_extension = self._restart_clock
         job.trainings.append(self)
 
     def add_chooser(self, shares: Sequence[float]) -> None:
@@ -176,7 +182,11 @@ class Worker:
             self._logger.begin()
         self.overheads.book()
         self.has_started = True
-        if self.done < self.node.plan.steps:
+        if self.done < self.node.last_step:
+            self.clock.start()
+
+    def _restart_clock(self) -> None:
+        if self.has_started:  # otherwise `_start` will do it
             self.clock.start()
 
     def _after_step(self) -> None:
@@ -184,8 +194,11 @@ class Worker:
             self.job.grace.after_step()
         if self.chooser:
             self.chooser.after_step()
-        if self.node.done == self.node.plan.steps:
+        if self.node.done == self.node.last_step:
             self.clock.stop()
+        elif self.node.done == self._planned_steps + 1:
+            remedy = self.node.hints.correct_length.format(self.node.length_options)
+            self.warn.for_all(f"the training goes on beyond its {self._planned_steps:,} planned steps: {remedy}")
 
     # ---- meetings of all ranks
 
@@ -240,7 +253,9 @@ class Worker:
         if self.is_averaged:
             yield
             return
-        with self._meeting_for_mean("run.averaged()") as has_loaded:
+        if not is_hidden:
+            self.own_weights_watcher.note_averaging()
+        with self._meeting_for_mean("run.averaged()") as has_loaded, self.own_weights_watcher.ignoring():
             self._own, self.is_averaged, at_end = self.weights.copy(), True, None
             self._keeps_changes = not self.may_differ and (is_hidden or swaps_weights(self.optimizer))
             try:
@@ -258,7 +273,7 @@ class Worker:
                 self._own, self.is_averaged = [], False
             self._record(distance, traced=self.done > 0 and not self._has_traced)
             if not (self.chooser and self.chooser.has_counted_means):
-                self._mean.warn_if_expensive()
+                self._mean_advice.after_mean(is_auto=bool(self.chooser))
 
     def _average(self, purpose: Purpose, has_loaded: Sequence[bool]) -> float:
         """Give the model the workers' mean; returns its squared distance from this rank's part of the weights."""
@@ -327,14 +342,16 @@ class Worker:
         if self.is_averaged:
             raise UserError("call run.finish() after `with run.averaged():`, not in it")
         self.end_if_saved()
+        self.own_weights_watcher.warn_if_noticed()
         with self._meeting_for_mean("run.finish()") as has_loaded:
             if self.node.posted:
                 self.node.await_mean()
             self._record(self._average("end", has_loaded), traced=True)
-            if self.node.rank == 0 and not self.may_end_early and 0 < self.done < self.node.plan.steps < ENDLESS:
+            if self.node.rank == 0 and not self.may_end_early and 0 < self.done < self._planned_steps < ENDLESS:
                 self.warn(
-                    f"the run has finished after {self.done:,} of its {self.node.plan.steps:,} steps: unless you "
-                    f"have stopped it early or skipped steps, correct {self.node.length_options}"
+                    f"the run has finished after {self.done:,} of its {self._planned_steps:,} steps: unless you "
+                    f"have stopped it early or skipped steps, correct {self.node.length_options}; if the script has "
+                    f"resumed from a file of its own, {self.node.hints.resume}"
                 )
             if self._logger:
                 self._logger.close("finished", None, self.warn.shown)
@@ -351,7 +368,7 @@ class Worker:
 
     def end_if_saved(self) -> None:
         """End the process if all runs with ``grace`` have saved. After its last step, a script may export its model."""
-        if not self.has_saved_in_grace or self.done >= self.node.plan.steps:
+        if not self.has_saved_in_grace or self.done >= self.node.last_step:
             return
         if all(worker.has_saved_in_grace for worker in workers_of(self.job) if worker.settings["grace"]):
             if self.job.place.local_rank == 0:
@@ -382,7 +399,7 @@ class Worker:
                 self.step.notice_loading()
             self.overheads.book()
             self._await_messages(self._meet(call, (self.step.obstacle_to_saving(), self.node.has_sent)), call)
-            with self._off_the_clock(), self.overheads.counting("checkpoints"):
+            with self._off_the_clock(), self.overheads.counting("checkpoints"), self.own_weights_watcher.ignoring():
                 yield
         self.has_saved_in_grace = self.should_save
 
@@ -430,7 +447,7 @@ class Worker:
         rewind.take_back_start(self.node)
         self.node.timer.catch_up()
         self.node.timer.settle(None, 1)
-        if not self.has_started or self.done >= self.node.plan.steps:
+        if not self.has_started or self.done >= self.node.last_step:
             self.clock.start()
         self.has_started, self.is_paused = False, True
         yield
