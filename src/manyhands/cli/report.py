@@ -84,6 +84,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.pdf import write_pdf
     from manyhands.report.tables import for_terminal
     from manyhands.report.uncompared import why_not_ranked
+    from manyhands.report.worth import WORTH
     from manyhands.utils.system import terminal
 
     read_width(options.width)
@@ -123,6 +124,8 @@ def run(argv: Sequence[str]) -> int:
             terminal.console(stderr=True).print(
                 for_terminal([name.lower() for name in table.header], table.rows, table.title)
             )
+            if table.key == WORTH and table.words:
+                terminal.tell(terminal.wrapped(table.words) + "\n")
     for missing in chain(*(one.missing_baselines for one in contents.answers)):
         terminal.tell(missing.words)
         terminal.tell(missing.command)

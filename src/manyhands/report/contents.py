@@ -1,10 +1,10 @@
 """Everything that a report says about some runs and benchmarks, before it becomes a page or files."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import TypeVar, get_args
 
@@ -32,6 +32,7 @@ from manyhands.report.sites import site_tables
 from manyhands.report.tables import Row, Table, by_condition, summary_rows, summary_table
 from manyhands.report.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.report.uncompared import why_not_compared
+from manyhands.report.worth import worth_tables
 from manyhands.runs import commands
 from manyhands.runs.reading import RunView, StudyView, find_runs
 from manyhands.trainer.specification import Specification, with_defaults
@@ -82,6 +83,26 @@ def with_later_options(run: RunView) -> RunView:
     if "script" in run.record:  # our defaults say nothing about it
         return run
     return replace(run, record=run.record | {"specification": with_defaults(run.specification)})
+
+
+def _named_apart(runs: Sequence[RunView]) -> tuple[RunView, ...]:
+    """Runs that share a name get the end of their path instead, as long as it takes to tell them apart."""
+    namesakes = defaultdict(list)
+    for run in runs:
+        namesakes[run.name].append(run)
+    renamed = {}
+    for group in namesakes.values():
+        if len(group) > 1:
+            for run, name in zip(group, _distinct_ends([run.folder for run in group]), strict=True):
+                renamed[run.folder] = replace(run, record=run.record | {"name": name})
+    return tuple(renamed.get(run.folder, run) for run in runs)
+
+
+def _distinct_ends(folders: Sequence[Path]) -> list[str]:
+    """``one/run`` and ``two/run`` for ``runs/one/run`` and ``runs/two/run``."""
+    paths = [folder.resolve().parts for folder in folders]
+    length = next(length for length in count(1) if len({parts[-length:] for parts in paths}) == len(paths))
+    return [Path(*parts[-length:]).as_posix() for parts in paths]
 
 
 def _find(path: Path) -> tuple[list[Path], list[Path]]:
@@ -156,7 +177,7 @@ class Contents:
         is_study = len(with_runs) == 1 and (with_runs[0] / "study.json").exists()
         study = StudyView.read(with_runs[0]) if is_study else None
         target = study.target if target is None and study else target
-        return cls(tuple(runs), study, tuple(problems), target, kept_apart(sheets))
+        return cls(_named_apart(runs), study, tuple(problems), target, kept_apart(sheets))
 
     @property
     def title(self) -> str:
@@ -260,8 +281,8 @@ class Contents:
 
     @cached_property
     def scripts(self) -> list[Table]:
-        """The tables of each run of a script."""
-        return self._of_each_run(overhead_tables)
+        """The comparison of the runs of scripts, and the tables of each."""
+        return [*worth_tables(self.runs), *self._of_each_run(overhead_tables)]
 
     def _of_each_run(self, tables_of: Callable[[RunView, str], Iterable[Table]]) -> list[Table]:
         several = len(self.runs) > 1

@@ -264,7 +264,7 @@ def _is_one_worker_for(run: RunView, other: RunView) -> bool:
 
 def why_no_baseline(run: RunView, single: RunView) -> str:
     """Why the times of one worker with the run's task and clock give no speedup; empty if they do."""
-    if run.clock == "real" and single.record.get("hardware") != run.record.get("hardware"):
+    if run.clock == "real" and _hardware(single) != _hardware(run):
         return "was measured on other hardware"
     if _differ(_device(run), _device(single)):
         return "ran on another device"
@@ -290,6 +290,20 @@ def other_settings(run: RunView, baseline: RunView) -> list[str]:
 def _differ(first: object, second: object) -> bool:
     """Whether both are known, and not the same."""
     return first is not None and second is not None and first != second
+
+
+def processor_of(run: RunView) -> str:
+    """The name of the CPU or of the accelerators on which a real run has trained; empty if it is not known."""
+    hardware, chosen = run.record.get("hardware") or {}, run.record.get("device")
+    accelerated = isinstance(chosen, dict) and chosen.get("chosen") != "cpu"
+    return str(hardware.get("accelerator" if accelerated else "cpu") or "")
+
+
+def _hardware(run: RunView) -> object:
+    """What must be equal for a speedup. A script chooses itself how many of a machine's cores and GPUs it uses."""
+    if "script" in run.record:
+        return re.sub(r"\d+ × ", "", processor_of(run))
+    return run.record.get("hardware")
 
 
 def _device(run: RunView) -> object:

@@ -5,7 +5,7 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from manyhands.report import numbers
-from manyhands.report.series import Series
+from manyhands.report.series import Series, processor_of
 from manyhands.report.tables import Row
 from manyhands.runs import commands
 from manyhands.runs.files import finite
@@ -36,9 +36,7 @@ def _device(run: RunView) -> str:
     if run.clock == "simulated":
         profile = str(run.specification["cluster"].get("profile") or "")
         return DEVICES.get(profile, profile and f"the device of {profile}")
-    hardware, chosen = run.record.get("hardware") or {}, run.record.get("device")
-    accelerated = isinstance(chosen, dict) and chosen.get("chosen") != "cpu"
-    return str(hardware.get("accelerator" if accelerated else "cpu") or "")
+    return processor_of(run)
 
 
 def settings(series: Series) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Literal
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, bytes_per_worker, final, is_validated, staleness
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import Measure
 
 TOLERANCE = 0.2
 """how far a time to a target may be from the true one, as a share of that"""
@@ -36,14 +37,18 @@ def judged_on(run: RunView) -> Literal["validation", "test"]:
     return "validation" if run.specification.get("until") is not None and is_validated(run) else "test"
 
 
-def crossing(run: RunView, target: float, quantity: str = "seconds", *, data: str = "") -> Crossing | None:
+def crossing(
+    run: RunView, target: float, quantity: str = "seconds", *, data: str = "", measure: Measure | None = None
+) -> Crossing | None:
     """When the run's headline first reached ``target``; None if no evaluation did. ``data``: default `judged_on`.
+
+    ``measure``: another one than the headline.
 
     Between two consecutive steps, exchanges or rounds the model does not change, so such a crossing is exact. Between
     other evaluations that are close enough, it is interpolated on the curve of the best value so far (McMahan et al.
     2017, https://arxiv.org/abs/1602.05629), but never so far that the truth could be more than `TOLERANCE` away.
     """
-    headline = run.headline
+    headline = measure or run.headline
     key = headline.validation_key if (data or judged_on(run)) == "validation" else headline.key
     better = max if headline.higher_is_better else min
     before: Json = {quantity: 0.0, "step": 0, "exchange": 0, "round": 0}
