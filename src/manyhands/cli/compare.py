@@ -309,7 +309,7 @@ def _changed(member: C, axis: str, settings: dict[str, Any]) -> C:
     try:
         return changed(member, settings, f"{axis}.")
     except UserError as error:
-        raise UserError(str(error) if "--" in str(error) else f"{axis} {member.name}: {error}") from None
+        raise error.about(f"{axis} {member.name}") from None
 
 
 def _check_known(lists: Lists, runs: Sequence[Specification]) -> None:

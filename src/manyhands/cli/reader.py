@@ -86,9 +86,10 @@ class Reader:
                     values = _of_cluster(kind, values, network, flagged)
                 return kind(**values)
             except UserError as error:
-                if not prefix or "--" in str(error):
+                if not prefix:
                     raise
-                raise UserError(f"--{prefix[:-1]}: {error}") from None
+                flag = f"--{prefix[:-1]}"
+                raise error.about(flag, option=flag) from None
 
         return build
 
@@ -195,7 +196,8 @@ def _of_cluster(kind: type[Any], values: dict[str, Any], network: str | None, fl
     """The fields of a cluster, from the words that all commands have for networks."""
     meant = network_options(network, simulated=issubclass(kind, Simulated)) if network else {}
     if both := sorted(flagged & meant.keys() - {"network"}):
-        raise UserError(f"--network {network} sets the {both[0]}: remove it, or --cluster.{both[0]}")
+        flag = f"--cluster.{both[0]}"
+        raise UserError(f"--network {network} sets the {both[0]}: remove it, or {flag}", option=flag)
     return values | meant
 
 

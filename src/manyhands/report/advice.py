@@ -59,7 +59,7 @@ def read_advice(folder: Path) -> Json:
         if "status" in content:
             check_type(list[str], [content["status"], content["sentence"], *content["details"], *content["notes"]])
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError):
-        raise UserError(f"{file} is damaged: run manyhands advise again") from None
+        raise UserError(file, " is damaged", advice=": run manyhands advise again") from None
     return content
 
 

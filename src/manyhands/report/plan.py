@@ -435,7 +435,7 @@ def read_plan(folder: Path) -> Json:
     try:
         json.dumps([figure.chart.spec for figure in plan_sheet(content).figures], allow_nan=False)
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError):
-        raise UserError(f"{folder / PLAN} is damaged: run manyhands plan again") from None
+        raise UserError(folder / PLAN, " is damaged", advice=": run manyhands plan again") from None
     return content
 
 

@@ -168,7 +168,7 @@ def read_prediction(folder: Path) -> Json:
     try:
         json.dumps([figure.chart.spec for figure in prediction_sheet(content).figures], allow_nan=False)
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise UserError(f"{file} is damaged: run manyhands predict again") from None
+        raise UserError(file, " is damaged", advice=": run manyhands predict again") from None
     return content
 
 

@@ -49,6 +49,14 @@ MOST_STATE_BYTES = 16_000_000
 """largest ``state.json`` of a checkpoint that is read; those of thousands of nodes are skipped"""
 
 
+class NotWrittenYet(str):
+    """A problem that is none while the run goes on, because some files are written only at its end."""
+
+
+class IgnoredPart(str):
+    """A problem with something that is there, but cannot be used."""
+
+
 def read_history(file: Path, problems: list[str]) -> list[Json]:
     """The complete rows of the history; quantities that are missing or impossible are None.
 
@@ -60,7 +68,7 @@ def read_history(file: Path, problems: list[str]) -> list[Json]:
         problems.append(f"{file.name} is missing or cannot be read")
         return []
     if not rows:
-        problems.append(f"{file.name} has no evaluation yet")
+        problems.append(NotWrittenYet(f"{file.name} has no evaluation yet"))
     return rows
 
 
@@ -73,7 +81,7 @@ def read_optional_rows(file: Path, convert: Callable[[Json], Json], problems: li
     except OSError:
         problems.append(f"{file.name} cannot be read")
     except UserError:
-        problems.append(f"{file.name} is too large for this machine and ignored")
+        problems.append(IgnoredPart(f"{file.name} is too large for this machine and ignored"))
     return []
 
 
@@ -92,10 +100,10 @@ def _read_rows(file: Path, convert: Callable[[Json], Json], problems: list[str])
     if damaged:
         listed = ", ".join(damaged[:MOST_NAMED]) + _and_more(len(damaged) - MOST_NAMED)
         lines_are = f"lines {listed} are" if len(damaged) > 1 else f"line {listed} is"
-        problems.append(f"{file.name}: {lines_are} damaged and ignored")
+        problems.append(IgnoredPart(f"{file.name}: {lines_are} damaged and ignored"))
     if impossible:
         these_are = f"this value{_and_more(len(impossible) - 1)} {'are' if len(impossible) > 1 else 'is'}"
-        problems.append(f"{file.name}: {impossible[0]}; {these_are} ignored")
+        problems.append(IgnoredPart(f"{file.name}: {impossible[0]}; {these_are} ignored"))
     return rows
 
 
@@ -149,17 +157,17 @@ def read_part(
     ``kind``: that of a file with a format of its own.
     """
     if not file.exists():
-        problems.append(f"{file.name} is missing")
+        problems.append(NotWrittenYet(f"{file.name} is missing"))
         return None
     try:
         content: Json = read_json(file)
         content = migrated(kind, content, file) if kind else content
         check(content)
     except NewerFormatError as error:
-        problems.append(str(error).removeprefix(f"{file.parent}/"))
+        problems.append(error.describe_within(file.parent))
         return None
     except UserError:
-        problems.append(f"{file.name} is damaged and ignored")
+        problems.append(IgnoredPart(f"{file.name} is damaged and ignored"))
         return None
     return content
 

@@ -230,7 +230,7 @@ class RunFolder:
         """The last row of the history; raises UserError if there is none."""
         if rows := self.read_history():
             return rows[-1]
-        raise UserError(f"{self.path / HISTORY} has no row: the run has not begun, or the file is incomplete")
+        raise UserError(self.path / HISTORY, " has no row", advice=": the run has not begun, or the file is incomplete")
 
     def read_model(self) -> dict[str, "Tensor"]:
         """The named tensors of the final model; raises UserError if they are missing or damaged."""
@@ -306,9 +306,8 @@ class RunFolder:
             if state["rows"] <= rows:
                 return state, tensors
             why = f"its {HISTORY} is incomplete"
-        raise UserError(
-            f"{self.path} cannot continue, because {why}: restore a copy, or start again with --from {self.path}"
-        )
+        advice = f": restore a copy, or start again with --from {self.path}"
+        raise UserError(f"{self.path} cannot continue, because {why}", advice=advice)
 
 
 def _read_checkpoint(path: Path) -> tuple[dict[str, Any], Path] | None:
@@ -344,7 +343,7 @@ def read_record(file: Path, what: Kind, kind: Any) -> dict[str, Any]:
     try:
         check_type(kind, record)
     except UserError as error:
-        raise UserError(f"{file} is damaged: {error}") from None
+        raise UserError(file, " is damaged", advice=f": {error}") from None
     return record
 
 

@@ -51,10 +51,10 @@ def format_of(content: Json, file: Path | str) -> int:
     try:
         check_type(Formatted, {"format": number})
     except UserError as error:
-        raise UserError(f"{file} is damaged: {error}") from None
+        raise UserError(file, " is damaged", advice=f": {error}") from None
     if number > FORMAT:
         raise NewerFormatError(
-            f"{file} has format {number}, but this manyhands reads formats up to {FORMAT}: update manyhands"
+            file, f" has format {number}, but this manyhands reads formats up to {FORMAT}", advice=": update manyhands"
         )
     return number
 

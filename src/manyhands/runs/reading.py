@@ -17,6 +17,7 @@ import numpy as np
 
 from manyhands.nodes import trace
 from manyhands.runs.files import (
+    IgnoredPart,
     check_episode,
     check_evaluation,
     check_ledger,
@@ -126,7 +127,7 @@ class RunView:
     @property
     def ignored(self) -> list[str]:
         """The ``problems`` about what is there, but cannot be used."""
-        return [problem for problem in self.problems if problem.endswith("ignored")]
+        return [problem for problem in self.problems if isinstance(problem, IgnoredPart)]
 
     @property
     def name(self) -> str:

@@ -145,8 +145,13 @@ class Asynchronous(Federated):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.cohort != Uniform():
-            raise UserError(f"{self.name} chooses one client at a time, uniformly: do not use --strategy.cohort")
+            raise UserError(
+                f"{self.name} chooses one client at a time, uniformly: do not use --strategy.cohort",
+                option="--strategy.cohort",
+            )
         if self.drops_stragglers:
             raise UserError(
-                f"{self.name} never waits for slow clients: do not use --strategy.deadline or --strategy.over-selection"
+                f"{self.name} never waits for slow clients: "
+                "do not use --strategy.deadline or --strategy.over-selection",
+                option="--strategy.deadline",
             )

@@ -55,5 +55,6 @@ class FedSGD(Federated):
         if self.local_epochs != 1 or self.local_steps:
             raise UserError(
                 f"{self.name} takes no local steps, only one gradient over all of a client's samples: "
-                "do not use --strategy.local-epochs or --strategy.local-steps"
+                "do not use --strategy.local-epochs or --strategy.local-steps",
+                option="--strategy.local-epochs",
             )

@@ -39,7 +39,10 @@ class Zero(DividedModel):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.overlap and self.stage == 1:
-            raise UserError("--strategy.overlap needs workers that go block by block: use --strategy.stage 2 or 3")
+            raise UserError(
+                "--strategy.overlap needs workers that go block by block: use --strategy.stage 2 or 3",
+                option="--strategy.overlap",
+            )
 
     @from_options
     def divisible(self) -> bool:

@@ -344,7 +344,7 @@ class _Kept:
             except NewerFormatError:
                 raise
             except UserError as error:
-                damaged[run.path] = f"{str(error).partition(': ')[0]}: the study leaves that folder as it is"
+                damaged[run.path] = f"{error.problem}: the study leaves that folder as it is"
                 continue
             record["specification"] = with_defaults(record["specification"])
             for one in planned:

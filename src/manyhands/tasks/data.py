@@ -222,7 +222,7 @@ class Conversion:
             return torch.stack([column.long() if whole else column.float() for column in columns], dim=1)
         if hasattr(value, "to_numpy"):
             if (missing := np.flatnonzero(value.isna())).size and value.to_numpy().dtype.kind != "f":
-                raise UserError(f"row {missing[0]} has no value")
+                raise _MissingValue(f"row {missing[0]} has no value")
             value = np.array(value.to_numpy())  # a copy that can be written to
         return as_tensor(value)
 
@@ -230,7 +230,7 @@ class Conversion:
         try:
             return self._column(value, targets)
         except UserError as error:
-            reason = error if str(error).startswith("row") else "it must have numbers, equally many in each row"
+            reason = error if isinstance(error, _MissingValue) else "it must have numbers, equally many in each row"
             raise UserError(f"the column {name!r} cannot be used: {reason}") from None
 
     # ---- one dataset for each client
@@ -344,6 +344,10 @@ def _words(data: Any) -> list[str]:
     if is_frame(data) or isinstance(data, Mapping):
         return _words_in(data[key]) if (key := target_key(data)) else []
     return _words_in(data[-1]) if isinstance(data, tuple) and data else []
+
+
+class _MissingValue(UserError):
+    """A cell of a column is empty."""
 
 
 def _words_in(column: Any) -> list[str]:

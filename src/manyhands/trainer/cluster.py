@@ -75,7 +75,8 @@ def without_network(options: dict[str, Any]) -> dict[str, Any]:
     meant = network_options(network, simulated=True)
     is_copy = options.keys() >= {field.name for field in fields(Simulated)}  # replace() passes every field
     if not is_copy and (both := sorted(meant.keys() & options.keys())):
-        raise UserError(f"--network {network} sets the {both[0]}: remove it, or --cluster.{both[0]}")
+        flag = f"--cluster.{both[0]}"
+        raise UserError(f"--network {network} sets the {both[0]}: remove it, or {flag}", option=flag)
     return options | meant
 
 
@@ -141,7 +142,10 @@ class Simulated(Cluster):
         if self.uplink:
             bytes_per_second(self.uplink)
             if self.racks == 1:
-                raise UserError("--cluster.uplink connects racks: add --cluster.racks 2 or more, or omit it")
+                raise UserError(
+                    "--cluster.uplink connects racks: add --cluster.racks 2 or more, or omit it",
+                    option="--cluster.uplink",
+                )
 
     def check(self, nodes: int) -> None:
         if self.racks > nodes > 1:  # one node, such as the baseline of a study, does not use the network
@@ -200,7 +204,9 @@ class Processes(Cluster):
         super().__post_init__()
         meant = network_options(self.network, simulated=False)
         if self.delay and "delay" in meant:
-            raise UserError(f"--network {self.network} sets the delay: remove it, or --cluster.delay")
+            raise UserError(
+                f"--network {self.network} sets the delay: remove it, or --cluster.delay", option="--cluster.delay"
+            )
         for name, value in {**meant, "slow": slow_nodes(self.slow)}.items():
             object.__setattr__(self, name, value)
         self._check_hosts()
@@ -211,7 +217,8 @@ class Processes(Cluster):
     def _check_hosts(self) -> None:
         for name in ("network", "delay", "cpus", "slow"):
             if not self.hosts and getattr(self, name) != getattr(Processes, name):
-                raise UserError(f"--cluster.{name} is for emulated hosts: add --cluster.hosts, or remove it")
+                flag = f"--cluster.{name}"
+                raise UserError(f"{flag} is for emulated hosts: add --cluster.hosts, or remove it", option=flag)
         self.slow_factors()
         if self.hosts:
             check_count(self.hosts)
@@ -219,7 +226,10 @@ class Processes(Cluster):
             if self.delay:
                 nanoseconds(self.delay)
             if self.interface:
-                raise UserError("emulated hosts have their own network interfaces: remove --cluster.interface")
+                raise UserError(
+                    "emulated hosts have their own network interfaces: remove --cluster.interface",
+                    option="--cluster.interface",
+                )
 
     def check(self, nodes: int) -> None:
         if self.hosts > nodes:
@@ -264,7 +274,9 @@ class Sites(Cluster):
         try:
             ip_address(self.listen)
         except ValueError:
-            raise UserError(f"--cluster.listen takes an IP address, such as 0.0.0.0, not '{self.listen}'") from None
+            raise UserError(
+                f"--cluster.listen takes an IP address, such as 0.0.0.0, not '{self.listen}'", option="--cluster.listen"
+            ) from None
 
     @property
     def default_workers(self) -> int:  # type: ignore[override]

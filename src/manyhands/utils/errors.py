@@ -2,6 +2,7 @@
 
 import traceback
 from collections.abc import Callable
+from pathlib import Path
 
 
 class OptionName(str):
@@ -9,10 +10,15 @@ class OptionName(str):
 
 
 class _OneLine(Exception):
-    """If a script can get the error too, give the message in parts: ``"choose another ", OptionName("--out")``."""
+    """If a script can get the error too, give the message in parts: ``"choose another ", OptionName("--out")``.
 
-    def __init__(self, *parts: object, option: str | None = None) -> None:
-        super().__init__(*parts)
+    If a caller may end the message in another way, give its end as ``advice``, with the punctuation before it.
+    """
+
+    def __init__(self, *parts: object, option: str | None = None, advice: str = "") -> None:
+        super().__init__(*parts, *filter(None, [advice]))
+        self.problem, self.advice = "".join(map(str, parts)), advice
+        """the message up to the advice, and the rest"""
         self.option = option or next((part for part in parts if isinstance(part, OptionName)), None)
         """the option that the error concerns, if that is known; by default, the first one among the parts"""
 
@@ -23,6 +29,13 @@ class _OneLine(Exception):
         """Join the parts of the message. ``spell`` returns the name by which the user knows an option."""
         return "".join(spell(part) if isinstance(part, OptionName) else str(part) for part in self.args)
 
+    def describe_within(self, folder: Path) -> str:
+        """The message for someone who looks at a folder. A first part that is a file there is shown by its name."""
+        match self.args:
+            case (Path() as file, *rest) if file.parent == folder:
+                return "".join(map(str, [file.name, *rest]))
+        return str(self)
+
     def _render_traceback_(self) -> list[str]:
         """What IPython and Jupyter show: the line, after the traceback of its cause if it has one."""
         cause = "".join(traceback.format_exception(self.__cause__)).splitlines() if self.__cause__ else []
@@ -31,6 +44,12 @@ class _OneLine(Exception):
 
 class UserError(_OneLine, ValueError):
     """A mistake that the user can fix. The message is one line that says what is wrong and what to do."""
+
+    def about(self, subject: str, option: str | None = None) -> "UserError":
+        """The same error with a ``subject`` before it, unless it already names the option that it concerns."""
+        if self.option:
+            return UserError(str(self), option=self.option)
+        return UserError(f"{subject}: {self}", option=option)
 
 
 class BusyError(UserError):

@@ -12,6 +12,7 @@ from manyhands.cli.ui import forms
 from manyhands.report.live.form import Form
 from manyhands.strategies import STRATEGIES
 from manyhands.trainer.specification import Specification
+from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
 
 TRAIN, COMPARE = forms()["train"], forms()["compare"]
@@ -135,7 +136,8 @@ def test_a_study_says_how_many_runs_it_is() -> None:
     ],
 )
 def test_what_the_command_finds_wrong_is_placed_too(message: str, flag: str) -> None:
-    assert TRAIN.place(message) == flag
+    assert TRAIN.place(UserError(message)) == flag
+    assert TRAIN.place(UserError(message, option="--lr")) == "--lr"
 
 
 @st.composite

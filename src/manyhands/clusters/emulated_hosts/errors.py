@@ -6,8 +6,7 @@ WITHOUT_HOSTS = "remove --cluster.hosts to run the processes over this machine's
 
 
 class CannotEmulate(UserError):
-    """``problem``: the message up to the ``advice``, which is for the commands that have ``--cluster``."""
+    """The ``advice`` is for the commands that have ``--cluster``."""
 
     def __init__(self, problem: str, advice: str = WITHOUT_HOSTS) -> None:
-        super().__init__(problem, advice)
-        self.problem = problem
+        super().__init__(problem, advice=advice)

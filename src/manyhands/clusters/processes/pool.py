@@ -54,7 +54,7 @@ PERIOD = 0.05
 
 
 class Killed(RunError):
-    """A process has ended without an error of its own. The arguments are what has happened, and what follows."""
+    """A process has ended without an error of its own."""
 
 
 @dataclass
@@ -174,7 +174,7 @@ class ProcessPool:
                 if (newest := folder.newest_checkpoint()) == before:
                     raise
                 before = newest
-                warning = f"{error.args[0]}; all go on from the last checkpoint"
+                warning = f"{error.problem}; all go on from the last checkpoint"
                 folder.update_run(warnings=[*folder.read_run().get("warnings", []), warning], resumed=True)
                 callback.on_restart(folder.read_run(), warning)
             else:
@@ -364,7 +364,7 @@ def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], lat
         raise own[0].late or RunError(own[0].text)
     silent = [rank for rank in died if not workers[rank].failure]
     if silent:
-        raise Killed(f"node {silent[0]} died ({cause_of_end(codes[silent[0]])})", STOPPED)
+        raise Killed(f"node {silent[0]} died ({cause_of_end(codes[silent[0]])})", advice=STOPPED)
     if None not in codes or late:
         # Everybody only reports a lost peer. A node that is still running then does not respond.
         running = [str(rank) for rank, code in enumerate(codes) if code is None and not workers[rank].results]

@@ -61,7 +61,7 @@ class Form:
             value = self.kind(**values)
             note = self.check(value)
         except UserError as error:
-            flag = self.place(str(error))
+            flag = self.place(error)
             if not errors or flag in texts:  # other errors may only follow from fields that cannot be read
                 errors.setdefault(flag, str(error))
         value, note = (None, "") if errors else (value, note)
@@ -71,9 +71,10 @@ class Form:
         """The texts of the fields, by flag, for a value in its JSON form. Fields at their default are skipped."""
         return _fill(self._options, value)
 
-    def place(self, message: str) -> str:
-        """The flag that an error message is about, or "" if it names none."""
-        for flag in _FLAG.findall(message):
+    def place(self, error: UserError) -> str:
+        """The flag of the field at which to show an error: that of its option, or else one that it names, or ""."""
+        message = str(error)
+        for flag in filter(None, [error.option, *_FLAG.findall(message)]):
             for known in (flag, flag.rpartition(".")[0]):
                 if known in self._flags:
                     return str(known)
@@ -99,7 +100,7 @@ class _Filled:
     """Reads the ``texts`` of a form, by flag, and collects the words of its command and its errors."""
 
     texts: Mapping[str, str]
-    place: Callable[[str], str]
+    place: Callable[[UserError], str]
     words: list[str] = field(default_factory=list)
     errors: dict[str, str] = field(default_factory=dict)
 
@@ -148,7 +149,7 @@ class _Filled:
         except UserError as error:
             said = str(error)  # such as "momentum must be at least 0"
             named = next((own.flag for own in options if said.startswith(_label(own))), option.flag)
-            self.errors[self.place(said) or named] = said
+            self.errors[self.place(error) or named] = said
             return None
 
 

@@ -203,8 +203,7 @@ class Index:
             self._check_links(path)
             record = read_record(path / "run.json", "run", RunRecord)
         except (UserError, OSError) as error:
-            problem = str(error).removeprefix(f"{path}/")
-            return content | {"problem": problem, "strategy": "", "colour": "currentColor"}
+            return content | {"problem": _problem(error, path), "strategy": "", "colour": "currentColor"}
         if study and self._records.get(id_) != record:
             self._records[id_] = record
             self._to_colour.add(study)
@@ -219,7 +218,7 @@ class Index:
             self._check_links(path)
             record = read_record(path / "study.json", "study", StudyRecord)
         except (UserError, OSError) as error:
-            return content | {"problem": str(error).removeprefix(f"{path}/")}
+            return content | {"problem": _problem(error, path)}
         known = {"title": str(record.get("name") or path.name), "created": _text(record.get("created"))}
         runs = [Path(id_, name).as_posix() for name in record["runs"]]
         planned = finite(record.get("planned")) or len(runs)
@@ -232,8 +231,12 @@ class Index:
             self._check_links(file.parent)
             title, sentence = title_and_sentence(file)
         except (UserError, OSError) as error:
-            return content | {"title": file.parent.name, "problem": str(error).removeprefix(f"{file.parent}/")}
+            return content | {"title": file.parent.name, "problem": _problem(error, file.parent)}
         return content | {"title": title, "sentence": sentence}
+
+
+def _problem(error: UserError | OSError, folder: Path) -> str:
+    return error.describe_within(folder) if isinstance(error, UserError) else str(error)
 
 
 def _without_results(folder: Path, record: Json) -> RunView:

@@ -35,7 +35,7 @@ from manyhands.report.series import Series, collect_series
 from manyhands.report.sites import site_tables, untested
 from manyhands.report.tables import Row, columns_of, heading_apart
 from manyhands.runs import commands
-from manyhands.runs.files import accounts_so_far
+from manyhands.runs.files import NotWrittenYet, accounts_so_far
 from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.units import timestamp
@@ -118,11 +118,10 @@ class Views:
         try:
             run = read_run(folder)
         except UserError as error:
-            problem = str(error).removeprefix(f"{folder}/")
+            problem = error.describe_within(folder)
             return {"problems": [problem], "tiles": [], "scales": [], "figures": [], "nodes": [], "facts": []}
         nodes = run.ledger["nodes"] if run.ledger else accounts_so_far(folder, run.workers)
-        missing = "is missing" if not run.finished else ""  # some files are written only at the end
-        problems = [text for text in run.problems if not (missing and text.endswith((missing, "yet")))]
+        problems = [problem for problem in run.problems if run.finished or not isinstance(problem, NotWrittenYet)]
         return {
             "problems": [*problems, *filter(None, [untested(run)])],
             "tiles": _tiles(run),

@@ -59,9 +59,9 @@ def read_json(file: Path | Traversable, kind: Any = Json, *, missing: str = "") 
         except _NotJsonError:
             return parse_json(strict(text), kind)
     except UserError as error:
-        raise UserError(f"{file} is damaged: {error}") from None
+        raise UserError(file, " is damaged", advice=f": {error}") from None
     except MemoryError:
-        raise UserError(f"{file} does not fit into the memory: use a smaller file") from None
+        raise UserError(file, " does not fit into the memory", advice=": use a smaller file") from None
 
 
 def read_json_lines(file: Path, kind: Any = Json) -> list[Any]:
@@ -71,7 +71,7 @@ def read_json_lines(file: Path, kind: Any = Json) -> list[Any]:
         try:
             rows.append(parse_json(line, kind))
         except UserError as error:
-            raise UserError(f"{file} is damaged: in line {number}, {error}") from None
+            raise UserError(file, " is damaged", advice=f": in line {number}, {error}") from None
     return rows
 
 

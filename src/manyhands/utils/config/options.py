@@ -14,7 +14,7 @@ from typing import Any, Literal, Union, get_args, get_origin
 
 from manyhands.utils.config import syntax
 from manyhands.utils.config.unstated import is_unstated, plain
-from manyhands.utils.config.values import Component, Family, field_types, is_list, is_value, read
+from manyhands.utils.config.values import Component, Family, field_types, is_list, is_value, option_in, read
 from manyhands.utils.errors import UserError
 
 _END_OF_FIELDS = re.compile(r"^(?:    )?(?:@|def |async def )|^[\w#]", re.MULTILINE)
@@ -140,7 +140,7 @@ def read_texts(label: str, kind: Any, texts: Sequence[str]) -> Any:
     if not is_list(kind):
         return _read_path(label, texts[0]) if Path in alternatives(kind) else read(label, kind, texts[0])
     if not texts:
-        raise UserError(f"{label} needs at least one value")
+        raise UserError(f"{label} needs at least one value", option=option_in(label))
     return tuple(read_texts(label, get_args(kind)[0], [text]) for text in texts)
 
 
@@ -152,7 +152,8 @@ def _read_path(label: str, text: str) -> Path:
     except (FileNotFoundError, NotADirectoryError):
         pass  # perhaps a file to write
     except (OSError, ValueError) as error:  # `Path.exists` hides the ValueError
-        raise UserError(f"{label} cannot be a file or folder: {getattr(error, 'strerror', error)}") from None
+        reason = getattr(error, "strerror", error)
+        raise UserError(f"{label} cannot be a file or folder: {reason}", option=option_in(label)) from None
     return path
 
 

@@ -36,7 +36,7 @@ def read_text(file: Path | Traversable, *, missing: str = "", warn: Callable[[li
     try:
         return as_utf8(file, read_bytes(file), warn).decode()
     except MemoryError:
-        raise UserError(f"{file} does not fit into the memory: use a smaller file") from None
+        raise UserError(file, " does not fit into the memory", advice=": use a smaller file") from None
 
 
 def as_utf8(file: Path | Traversable, content: bytes, warn: Callable[[list[str]], None] | None) -> bytes:
@@ -50,7 +50,7 @@ def as_utf8(file: Path | Traversable, content: bytes, warn: Callable[[list[str]]
         content = content.replace(b"\n" + BOM_UTF8, b"\n")  # files that were joined have several marks
     if (place := content.find(b"\0")) >= 0:
         line = content.count(b"\n", 0, place) + 1
-        raise UserError(f"{file} is damaged or not a text file: line {line} has a zero byte")
+        raise UserError(file, " is damaged or not a text file", advice=f": line {line} has a zero byte")
     return content.removesuffix(b"\x1a")  # the end of a file in DOS
 
 
@@ -61,12 +61,12 @@ def read_bytes(file: Path | Traversable, missing: str = "", most: int = -1) -> b
             with file.open("rb") as opened:
                 return opened.read(most)
     except FileNotFoundError:
-        raise UserError(f"{file} is missing{missing}") from None
+        raise UserError(file, " is missing", advice=missing) from None
     except (OSError, ValueError) as error:  # a ValueError for names that no file can have
         if isinstance(file, Path) and os.path.isdir(file):  # Windows would only say "Permission denied"
-            raise UserError(f"cannot read {file}: it is a folder") from None
-        raise UserError(f"cannot read {file}: {getattr(error, 'strerror', error)}") from None
-    raise UserError(f"cannot read {file}: it is a pipe or a device")  # that could take forever
+            raise UserError(f"cannot read {file}", advice=": it is a folder") from None
+        raise UserError(f"cannot read {file}", advice=f": {getattr(error, 'strerror', error)}") from None
+    raise UserError(f"cannot read {file}", advice=": it is a pipe or a device")  # that could take forever
 
 
 def check_size(file: Path | Traversable) -> None:
@@ -75,7 +75,9 @@ def check_size(file: Path | Traversable) -> None:
     with suppress(OSError, ValueError):  # the reader says what is wrong
         size = file.stat().st_size if isinstance(file, Path) else 0
     megabytes = ceil(size / 10**6)
-    FILE_SIZE.check(megabytes, f"{file} has {megabytes:,} MB", "check its name, or read large data in your own task")
+    if megabytes > FILE_SIZE.most:
+        advice = ": check its name, or read large data in your own task"
+        raise UserError(file, f" has {megabytes:,} MB, but the limit is {FILE_SIZE}", advice=advice)
 
 
 def line_at(text: str, place: int) -> int:
@@ -86,9 +88,9 @@ def line_at(text: str, place: int) -> int:
 def _check_beginning(file: Path | Traversable, content: bytes) -> None:
     for signature, kind in _NOT_TEXT.items():
         if content.startswith(signature):
-            raise UserError(f"{file} is not a text file, but {kind}: save its content as plain text or CSV")
+            raise UserError(file, f" is not a text file, but {kind}", advice=": save its content as plain text or CSV")
     if b"\0" * 8 in content:
-        raise UserError(f"{file} is damaged or not a text file: it has zero bytes")
+        raise UserError(file, " is damaged or not a text file", advice=": it has zero bytes")
 
 
 def _decode(file: Path | Traversable, content: bytes, warn: Callable[[list[str]], None] | None) -> str:
@@ -103,10 +105,8 @@ def _decode(file: Path | Traversable, content: bytes, warn: Callable[[list[str]]
             if warn and "\0" not in text:
                 warn([f"{file} is not UTF-8, so it is read as Windows-1252 (Western European)"])
             return text
-    raise UserError(
-        f"{file} is damaged or in an unknown encoding: line {line_at(before, len(before))} is not "
-        f"{encoding.removesuffix('-sig').upper()}; save it as UTF-8"
-    )
+    advice = f": line {line_at(before, len(before))} is not {encoding.removesuffix('-sig').upper()}; save it as UTF-8"
+    raise UserError(file, " is damaged or in an unknown encoding", advice=advice)
 
 
 def _is_mostly_utf8(content: bytes) -> bool:

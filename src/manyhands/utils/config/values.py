@@ -130,10 +130,12 @@ class Family(dict[str, type[T]]):
             if name in self.placeholders:
                 return self.placeholders[name]
             if ours := self.other_names.get("".join(filter(str.isalnum, name.lower()))):
-                raise UserError(f"unknown {label or self.title} '{name}': here it is called {ours}")
+                raise UserError(
+                    f"unknown {label or self.title} '{name}': here it is called {ours}", option=option_in(label)
+                )
             own = ", or write FILE.py:NAME" if issubclass(self.base, Component) and not label else ""
             choices = f"choose from {self.usage()}{own}{perhaps(name, [*self, *self.placeholders])}"
-            raise UserError(f"unknown {label or self.title} '{name}': {choices}")
+            raise UserError(f"unknown {label or self.title} '{name}': {choices}", option=option_in(label))
         return self[name]
 
     def usage(self) -> str:
@@ -154,7 +156,7 @@ class Family(dict[str, type[T]]):
         try:
             return member(**self.read_options(member, options))
         except UserError as error:
-            raise UserError(f"{self.title} '{text}': ", *error.args) from None
+            raise UserError(f"{self.title} '{text}': ", *error.args, option=error.option) from None
 
     def find(self, text: str) -> T:
         """Like `parse`, but ``FILE.py:NAME`` runs your file and makes its class a member. Not for texts from others."""
@@ -164,7 +166,7 @@ class Family(dict[str, type[T]]):
     def member_in(self, text: str, flag: str) -> type[T]:
         """The class of ``NAME``, ``NAME:OPTIONS`` or ``FILE.py:NAME``, which was given for this flag."""
         if text.endswith(".py"):
-            raise UserError(f"{flag} {text} needs the name of a class: write {text}:NAME")
+            raise UserError(f"{flag} {text} needs the name of a class: write {text}:NAME", option=option_in(flag))
         return self.member(self.load(split_name(text)[0]), flag)
 
     def options_in(self, text: str, member: type[T]) -> dict[str, Any]:
@@ -172,7 +174,7 @@ class Family(dict[str, type[T]]):
         try:
             return self.read_options(member, split_name(text)[1])
         except UserError as error:
-            raise UserError(f"{self.title} '{text}': {error}") from None
+            raise UserError(f"{self.title} '{text}': {error}", option=error.option) from None
 
     def split(self, text: str, *others: str) -> list[str]:
         """The texts in a list such as ``gossip,fedavg:fraction=0.5,local_epochs=2``; ``others``: more valid names."""
@@ -209,7 +211,8 @@ class Family(dict[str, type[T]]):
                 raise UserError(f"{key} is given twice")
             texts[key] = value
         if missing := [key for key in _required(member) if key not in texts]:
-            raise UserError(f"needs {missing[0]} ({kind_name(kinds[missing[0]])}): write {self.usage_of(member)}")
+            problem = f"needs {missing[0]} ({kind_name(kinds[missing[0]])})"
+            raise UserError(problem, advice=f": write {self.usage_of(member)}")
         return {key: read(key, kinds[key], value) for key, value in texts.items()}
 
 
@@ -233,8 +236,8 @@ class Unnamed(Family[T]):
         try:
             return self.base(**self.read_options(self.base, text))
         except UserError as error:
-            hint = "" if str(error).endswith(self._usage) else f"; write {self._usage}"
-            raise UserError(f"{self.title} '{text}': {error}{hint}") from None
+            advice = error.advice or f"; write {self._usage}"
+            raise UserError(f"{self.title} '{text}': {error.problem}", option=error.option, advice=advice) from None
 
 
 def parts_of(value: Any) -> Iterator[Any]:
@@ -324,7 +327,12 @@ def read(key: str, kind: Any, text: str) -> Any:
                 return choice(text)
         elif text == str(choice):
             return choice
-    raise UserError(f"{key} must be {kind_name(kind)}, not '{text}'")
+    raise UserError(f"{key} must be {kind_name(kind)}, not '{text}'", option=option_in(key))
+
+
+def option_in(label: str) -> str | None:
+    """The option in the label of a value, such as ``--strategy fedprox``; None for the name of a plain field."""
+    return label.partition(" ")[0] if label.startswith("--") else None
 
 
 _NAMES = {
@@ -427,7 +435,7 @@ def accept(label: str, kind: Any, given: Any) -> Any:
         return given
     if callable(given) and get_origin(kind) is Callable:
         return given
-    raise UserError(_wrong_type(label, kind, given))
+    raise UserError(_wrong_type(label, kind, given), option=option_in(label))
 
 
 def _listed(each: Any, given: Any) -> Iterable[Any]:
@@ -446,23 +454,24 @@ def _from_text(label: str, kind: Any, text: str) -> Any:
         try:
             return member(**options)
         except UserError as error:
-            raise UserError(str(error) if "--" in str(error) else f"{label}: {error}") from None
+            raise error.about(label, option_in(label)) from None
     if isinstance(first, type) and is_dataclass(first) and not is_value(first):  # a group, such as --loss.one-hot
         options = {_key(word.strip()): word.partition("=")[2] for word in text.split(",") if word}
         if not options.keys() <= field_types(first).keys():
             usage = ",".join(f"{name}=…" for name in field_types(first))
-            raise UserError(f"{label} takes {usage}, not '{text}'")
+            raise UserError(f"{label} takes {usage}, not '{text}'", option=option_in(label))
         return first(**options)
     return read(label, kind, text)
 
 
 def _from_mapping(label: str, kind: Any, given: Mapping[Any, Any]) -> Any:
     """A value from ``{"name": "fedprox", "mu": 0.1}``. The usual member of a family needs no name."""
+    option = option_in(label)
     options = {str(key).replace("-", "_"): value for key, value in given.items()}
     if is_value(kind) and not isinstance(family := family_of(kind), Unnamed):
         name = options.pop("name", family.usual)
         if not name or not isinstance(name, str):
-            raise UserError(f"{label} needs the key 'name', with one of {', '.join(family)}")
+            raise UserError(f"{label} needs the key 'name', with one of {', '.join(family)}", option=option)
         kind = family.member_in(name, label)
         if split_name(name)[1]:  # such as gossip:topology=complete
             options = family.options_in(name, kind) | options
@@ -471,14 +480,15 @@ def _from_mapping(label: str, kind: Any, given: Mapping[Any, Any]) -> Any:
     try:
         return kind(**options)
     except UserError as error:
-        raise UserError(str(error) if "--" in str(error) else f"{label}: {error}") from None
+        raise error.about(label, option) from None
     except TypeError as error:  # some classes take more keywords than they have fields, so only they can tell
         names = [field.name for field in fields(kind)]
         if unknown := [key for key in options if key not in names and repr(key) in str(error)]:
             takes = f"it takes {', '.join(names) or 'none'}{perhaps(unknown[0], names)}"
-            raise UserError(f"{label} has no option '{unknown[0]}'; {takes}") from None
+            raise UserError(f"{label} has no option '{unknown[0]}'; {takes}", option=option) from None
         if missing := [key for key in _required(kind) if key not in options]:
-            raise UserError(f"{label} needs {missing[0]} ({kind_name(field_types(kind)[missing[0]])})") from None
+            wanted = kind_name(field_types(kind)[missing[0]])
+            raise UserError(f"{label} needs {missing[0]} ({wanted})", option=option) from None
         raise
 
 

@@ -29,6 +29,7 @@ def check_rows(file: Path) -> None:
         size, there = file.stat().st_size / 2**30, memory_gib()
         if there and size * limits.GROWTH_OF_ROWS > there:
             raise UserError(
-                f"{file} has {size:,.1f} GiB, but the limit is {there / limits.GROWTH_OF_ROWS:,.1f} GiB on this "
-                "machine: remove some of its lines, or use a machine with more memory"
+                file,
+                f" has {size:,.1f} GiB, but the limit is {there / limits.GROWTH_OF_ROWS:,.1f} GiB on this machine",
+                advice=": remove some of its lines, or use a machine with more memory",
             )
