@@ -67,6 +67,7 @@ def meet(place: ProcessRank, timeout: float, store: Store | None = None) -> Iter
 
     ``store``: one that they share already.
     """
+    launcher.report_use()
     where = "the meeting of all ranks" if store is not None else ":".join(map(str, _master()))
     interfaces.choose_before_meeting()
     with ExitStack() as sockets:
