@@ -138,6 +138,7 @@ def test_one_gpu_and_ddp(strategy, disks, passes, tmp_path):
         (DILOCO, "bf16", 2),
         (DILOCO, "fp32", 1),
         ("diloco:period=2", "bf16", 1),
+        ("streaming-sgd", "bf16", 1),
         ("local-sgd:period=2", "bf16", 1),
         ("local-sgd:period=2,compression=bf16", "bf16", 1),
         ("all-reduce:compression=bf16", "bf16", 1),

@@ -36,7 +36,7 @@ def test_the_chart_has_the_answer_for_a_slower_link(tmp_path: Path) -> None:
 
 
 def test_the_period_divides_the_intervals(tmp_path: Path) -> None:
-    local = advise(**GPT2, steps=5000, intervals=(90, 180), out=tmp_path / "long", quiet=True).ways[2]
+    local = advise(**GPT2, steps=5000, intervals=(90, 180), optimizer="sgd", out=tmp_path / "long", quiet=True).ways[2]
     assert 90 % parse_strategy(local["strategy"]).cycle(2) == 0
     assert 'strategy="auto", steps=5000, intervals=90' in local["distribute"]
     assert TOO_SHORT in advise(**GPT2, steps=3, out=tmp_path / "short", quiet=True).content["details"]

@@ -77,10 +77,36 @@ def test_trainer_keeps_its_total_batch_and_gets_auto(recorded: Path, tmp_path: P
     record["script"] |= {"accumulation": 4, "intervals": [42]}
     (folder / "run.json").write_text(json.dumps(record))
     advice = advise(run=tmp_path, hosts=2, network="100Mbit/s", steps=1000, out=tmp_path / "advice")
-    assert 42 % parse_strategy(advice.ways[2]["strategy"]).cycle(2) == 0
+    assert parse_strategy(advice.ways[2]["strategy"]).name == "streaming-sgd"
     for words in ('strategy="auto"', "batch_size=2, gradient_accumulation_steps=2, max_steps=1000"):
         assert words in str(advice)
     assert "no_sync" not in str(advice)
+
+
+def test_plain_sgd_gets_diloco_with_a_period_that_fits_the_evaluations(recorded: Path, tmp_path: Path) -> None:
+    options = with_step(recorded, tmp_path, shapes=[[5_000_000]], leads=[0.0])
+    record = json.loads((file := options["run"] / "run.json").read_text())
+    record["specification"]["optimizer"] = {"name": "SGD", "momentum": 0}
+    file.write_text(json.dumps(record))
+    way = advise(**options, hosts=2, network="100Mbit/s", steps=1000, intervals=(42,)).ways[2]
+    assert (way["name"], 42 % parse_strategy(way["strategy"]).cycle(2)) == ("diloco", 0)
+
+
+def test_streaming_waits_only_if_its_signs_fill_the_link(recorded: Path, tmp_path: Path) -> None:
+    def seconds(strategy: str) -> Any:
+        options = with_step(recorded, tmp_path, gpu="NVIDIA H100", free_memory=10**10)
+        advice = advise(**options, hosts=2, network="100Mbit/s", strategy=strategy, intervals=(1,))
+        return advice.ways[2]["step_seconds"]["value"]
+
+    assert seconds("streaming-sgd:period=3") == pytest.approx(0.5, rel=0.02)
+    assert seconds("streaming-sgd:overlap=2") == pytest.approx(100e6 * 34 / 256 / (LINK / 10), rel=0.03)
+
+
+def test_auto_offloads_diloco_if_a_gpu_has_no_room_for_streaming(recorded: Path, tmp_path: Path) -> None:
+    for free, name in ((10e9, "streaming-sgd"), (1.2e9, "diloco")):
+        gpu = {"gpu": "NVIDIA GeForce RTX 3090", "used_memory": int(24 * 2**30 - free), "free_memory": int(free)}
+        way = advise(**with_step(recorded, tmp_path, **gpu), hosts=2, steps=1000).ways[-1]
+        assert (way["name"], bool(way["offload"])) == (name, name == "diloco")
 
 
 def test_the_update_the_means_and_the_round_trips_take_their_time(recorded: Path, tmp_path: Path) -> None:

@@ -214,7 +214,7 @@ def test_predict_gives_the_same_answer_for_diloco(capsys, tmp_path):
 
 
 @pytest.mark.slow
-def test_diloco_gets_a_verdict_a_command_and_a_line_in_the_chart(capsys, tmp_path):
+def test_the_choice_of_auto_gets_a_verdict_a_command_and_a_line_in_the_chart(capsys, tmp_path):
     words = "--model gpt2 --gpu rtx4090 --hosts 2 --per-host 2 --network 300Mbit/s --batch 512"
     assert main(["plan", *words.split(), "--out", str(tmp_path / "plan")]) == 0
     shown, content = (

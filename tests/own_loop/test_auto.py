@@ -3,6 +3,7 @@
 import json
 import re
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +14,7 @@ from torch.testing import assert_close
 
 from hosts import on_hosts, own_rank
 from manyhands import RunView, distribute
-from manyhands.own_loop import choosing, link
+from manyhands.own_loop import choosing, link, worker
 from manyhands.own_loop.link import WorkersLink, measure_link
 from manyhands.own_loop.step import LoopStep
 from manyhands.strategies import parse_strategy
@@ -37,7 +38,9 @@ def train(
     choosing.choose = lambda conditions: choose(replace(conditions, **stated))
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 10), nn.BatchNorm1d(10), nn.Linear(10, 2))
-    optimizer = {"AdamW": torch.optim.AdamW, "modes": WithModes}[kind](model.parameters(), 0.01)
+    optimizer = {"AdamW": torch.optim.AdamW, "plain": torch.optim.SGD, "modes": WithModes}[kind](
+        model.parameters(), 0.01
+    )
     scaler = torch.amp.GradScaler("cpu", 8, enabled=overflow is not None)
     options = {"steps": 100, "intervals": 10, "out": f"{folder}-run", "ranks_per_worker": "host", "scaler": scaler}
     with distribute(model, optimizer, strategy, **options) as run:
@@ -57,16 +60,16 @@ def train_with(options):
     return train(**options)
 
 
-def train_and_paste(link):
-    chosen, weights = train(link=link)
-    return chosen, weights, train(chosen, folder="pasted")[1]
+def train_and_paste(link, kind):
+    chosen, weights = train(link=link, kind=kind)
+    return chosen, weights, train(chosen, folder="pasted", kind=kind)[1]
 
 
 @pytest.mark.parametrize(
-    ("link", "name", "per_host"), [(FAST, "all-reduce", 1), (SLOW, "diloco", 1), (SLOW, "diloco", 2)]
+    ("link", "kind", "name", "per_host"), [(FAST, "AdamW", "all-reduce", 1), (SLOW, "plain", "diloco", 2)]
 )
-def test_the_printed_choice_gives_the_same_weights_when_it_is_pasted(link, name, per_host, tmp_path):
-    for rank in on_hosts(tmp_path, train_and_paste, link, per_host=per_host)[::per_host]:
+def test_the_printed_choice_gives_the_same_weights_when_it_is_pasted(link, kind, name, per_host, tmp_path):
+    for rank in on_hosts(tmp_path, train_and_paste, link, kind, per_host=per_host)[::per_host]:
         chosen, weights, pasted = rank.result
         assert "find_unused_parameters" not in rank.printed
         (printed,) = re.findall(r'auto chose "(.*)": \w', rank.printed)
@@ -86,7 +89,33 @@ def train_in_unusual_ways():
 
 def test_the_workers_agree_after_a_trial_with_the_other_kind_of_strategy(tmp_path):
     first, second = (rank.result for rank in on_hosts(tmp_path, train_in_unusual_ways))
-    assert [chosen.partition(":")[0] for chosen, _ in first] == ["all-reduce", "diloco", "local-sgd", "all-reduce"]
+    assert [chosen.partition(":")[0] for chosen, _ in first] == [
+        "all-reduce",
+        "streaming-sgd",
+        "local-sgd",
+        "all-reduce",
+    ]
+    assert_close([weights for _, weights in first], [weights for _, weights in second], atol=0, rtol=0)
+
+
+def train_with_shared_weights():
+    """For each way, the strategies that have run, and the final weights."""
+    worker.StrategyChooser = partial(choosing.StrategyChooser, needs_shared_weights=True)
+    change, names, results = LoopStep.change_strategy, [], []
+    LoopStep.change_strategy = lambda step, new, *args, **options: (
+        names.append(new.name) or change(step, new, *args, **options)
+    )
+    quick_but_thin = SLOW._replace(exchange_seconds=0.05)
+    for way in ({"link": FAST}, {"link": quick_but_thin}, {"kind": "plain"}, {"step_seconds": 100}):
+        weights = train(stop=100, **way)[1]
+        results.append((names.copy(), weights))
+        names.clear()
+    return results
+
+
+def test_workers_that_need_shared_weights_never_take_local_steps(tmp_path):
+    first, second = (rank.result for rank in on_hosts(tmp_path, train_with_shared_weights))
+    assert [names for names, _ in first] == [[], ["streaming-sgd"], ["streaming-sgd"] * 2, ["streaming-sgd"] * 2]
     assert_close([weights for _, weights in first], [weights for _, weights in second], atol=0, rtol=0)
 
 
@@ -159,18 +188,20 @@ def test_a_run_without_a_choice_makes_it_when_it_resumes(disks, step, tmp_path):
     on_hosts(tmp_path, train_with, {"save": step, "stop": step}, disks=disks)
     first, second = on_hosts(tmp_path, train_with, {"stop": 100})
     assert f"continuing from step {step}" in first.printed
-    assert first.result[0].startswith("diloco")
+    assert first.result[0].startswith("streaming-sgd")
     assert_close(first.result[1], second.result[1], atol=0, rtol=0)
 
 
 @pytest.mark.parametrize(
-    ("first_link", "words"), [(FAST, "a step takes"), (SLOW, "the run keeps its choice")], ids=["all-reduce", "diloco"]
+    ("first_link", "words"),
+    [(FAST, "a step takes"), (SLOW, "the run keeps its choice")],
+    ids=["all-reduce", "streaming-sgd"],
 )
 def test_when_a_worker_joins_only_all_reduce_is_chosen_again(first_link, words, tmp_path):
     on_hosts(tmp_path, train_with, {"link": first_link, "save": 13, "stop": 13})
     first, *others = on_hosts(tmp_path, train_with, {"stop": 100}, disks="abc")
     assert words in first.printed
-    assert first.result[0].startswith("diloco")
+    assert first.result[0].startswith("streaming-sgd")
     for other in others:
         assert_close(first.result[1], other.result[1], atol=0, rtol=0)
 

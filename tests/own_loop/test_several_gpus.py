@@ -60,7 +60,7 @@ def train(link, has_gpu, default_device):
 
 @pytest.mark.parametrize(
     ("link", "per_host", "name", "default_device"),
-    [(FAST, 1, "all-reduce", False), (SLOW, 2, "diloco", True)],
+    [(FAST, 1, "all-reduce", False), (SLOW, 2, "streaming-sgd", True)],
     ids=["one GPU each", "two GPUs each, as default devices"],
 )
 def test_the_script_for_two_machines(link, per_host, name, default_device, tmp_path_factory):

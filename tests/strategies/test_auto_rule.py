@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
-from manyhands.strategies import DiLoCo, LocalSGD, parse_strategy
-from manyhands.strategies.auto import TrainingConditions, choose, nearest_period, short_run_warning
+from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, StreamingSGD, parse_strategy
+from manyhands.strategies.auto import TrainingConditions, choose, expected_efficiency, nearest_period, short_run_warning
 
 
 def chosen(link, **options):
@@ -18,35 +18,85 @@ def strategy(link, **options):
     return parse_strategy(chosen(link, **options).strategy)
 
 
+def diloco(link, **options):
+    return strategy(link, allowed=frozenset({"diloco"}), **options)
+
+
 def test_all_reduce_stays_while_it_loses_less_than_a_tenth():
     assert chosen(0.11).strategy == chosen(0.5, overlap_seconds=0.04).strategy == "all-reduce"
     assert chosen(0.11).worth == pytest.approx(2 / 1.11)
     assert chosen(1000, workers=1).strategy == "all-reduce"
-    assert strategy(0.5).name == strategy(0.01, latency=0.05).name == "diloco"
+    assert strategy(0.5).name == strategy(0.01, latency=0.05).name == "streaming-sgd"
+
+
+@pytest.mark.parametrize(("workers", "link", "period"), [(2, 10, 1), (2, 50, 3), (4, 7, 1), (4, 33, 5)])
+def test_slices_are_small_enough_to_arrive_within_a_step(workers, link, period):
+    found = strategy(link, workers=workers)
+    assert (found.name, found.period, found.overlap) == ("streaming-sgd", period, 1)
+    assert chosen(link, workers=workers).seconds_per_step == pytest.approx(0.1, rel=0.05)
+
+
+@pytest.mark.parametrize("link", [1, 10, 100])
+@pytest.mark.parametrize("latency", [0, 0.04, 0.2])
+def test_no_step_waits_for_the_link(link, latency):
+    found = strategy(link, latency=latency, allowed=frozenset({"streaming-sgd"}))
+    sending = 10**6 * 34 / 256 / found.period / (4e7 / link)
+    assert sending < 0.09
+    assert found.overlap * 0.1 > 2 * latency + sending + 0.01
+
+
+def test_a_slow_encoder_gets_smaller_slices():
+    assert strategy(10, compression_seconds=0.1).period > strategy(10).period
+
+
+def test_only_adaptive_optimizers_get_a_larger_outer_rate():
+    assert strategy(5, workers=4).outer_lr > strategy(5, workers=4, optimizer_is_adaptive=False).outer_lr == 1
+
+
+def test_plain_sgd_gets_diloco_if_that_is_allowed():
+    plain = {"optimizer_is_adaptive": False, "optimizer_is_plain": True}
+    assert strategy(10, **plain).name == "diloco"
+    assert strategy(10, allowed=frozenset({"all-reduce", "streaming-sgd"}), **plain).name == "streaming-sgd"
+
+
+def test_only_allowed_strategies_are_chosen_unless_none_can_run():
+    only = frozenset({"streaming-sgd"})
+    assert strategy(0.01, allowed=only).name == strategy(1e6, allowed=only).name == "streaming-sgd"
+    assert strategy(10, allowed=only, free_memory=0) == AllReduce()
+
+
+def test_the_expected_efficiency_is_that_of_the_choice():
+    for options in ({}, {"allowed": frozenset({"diloco"})}, {"free_memory": 0}):
+        choice = chosen(10, **options)
+        share = expected_efficiency(parse_strategy(choice.strategy), 2)
+        assert share * 0.2 / choice.seconds_per_step == pytest.approx(choice.worth)
+    assert expected_efficiency(AllReduce(), 8) == expected_efficiency(StreamingSGD(), 1) == 1
+    for text in ("gossip", "local-sgd", "diloco:period=50"):
+        assert expected_efficiency(parse_strategy(text), 2) is None
 
 
 def test_slower_links_get_longer_periods():
-    first, second, third = (strategy(link).period for link in (1, 10, 50))
+    first, second, third = (diloco(link).period for link in (1, 10, 50))
     assert first < second < third
 
 
 def test_exchanges_are_compressed_if_that_saves_time():
-    assert str(strategy(10).compression) == "e3m0"
-    assert strategy(10, workers=8).compression.by_slices
-    assert strategy(10, compression_seconds=2).compression.lossless
+    assert str(diloco(10).compression) == "e3m0"
+    assert diloco(10, workers=8).compression.by_slices
+    assert diloco(10, compression_seconds=2).compression.lossless
 
 
 def test_sgd_gets_less_outer_momentum():
-    assert strategy(10, optimizer_is_adaptive=False).outer_momentum < strategy(10).outer_momentum
+    assert diloco(10, optimizer_is_adaptive=False).outer_momentum < diloco(10).outer_momentum
 
 
 @pytest.mark.parametrize("intervals", [(500,), (30, 90), (13,), (94, 0)])
 def test_the_period_divides_the_intervals(intervals):
-    assert not any(interval % strategy(10, intervals=intervals).period for interval in intervals)
+    assert not any(interval % diloco(10, intervals=intervals).period for interval in intervals)
 
 
 def test_an_interval_without_a_near_divisor_does_not_decide_the_period():
-    assert strategy(10, intervals=(997,), steps=10_000) == strategy(10, steps=10_000)
+    assert diloco(10, intervals=(997,), steps=10_000) == diloco(10, steps=10_000)
 
 
 @pytest.mark.parametrize(
@@ -63,14 +113,22 @@ def test_an_interval_without_a_near_divisor_does_not_decide_the_period():
         ({"free_memory": 7e6}, "local-sgd", "none", False),
     ],
 )
-def test_the_state_fits_into_the_memory(options, name, compression, offload):
+def test_the_state_of_diloco_fits_into_the_memory(options, name, compression, offload):
+    options = options | {"allowed": frozenset({"diloco"})}
     found = strategy(10, **options)
     assert (found.name, found.compression.name, chosen(10, **options).offload) == (name, compression, offload)
 
 
+def test_streaming_needs_room_on_the_device():
+    assert strategy(10, free_memory=6e6).name == strategy(10, free_memory=3e6, ranks_per_worker=2).name
+    assert strategy(10, free_memory=6e6).name == "streaming-sgd"
+    assert strategy(10, free_memory=4e6).name == "local-sgd"
+    assert strategy(10, free_memory=4e6, can_offload=True).name == "diloco"
+
+
 def test_it_says_if_one_host_is_faster():
     assert "one host" not in str(chosen(50))
-    assert "beat one host" in str(chosen(5000))
+    assert "beat one host" in str(chosen(50_000))
     assert "beat one host" in str(chosen(0.01, alone_seconds=0.07))
 
 

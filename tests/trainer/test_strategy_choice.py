@@ -56,6 +56,8 @@ def test_the_same_call_continues_the_run_and_the_start_shows_the_choice(tmp_path
         ({"workers": 2, "network": "30Mbit/s", "slow": "1:3", "accumulate": 2}, "diloco"),
         ({"workers": 4, "network": "100Mbit/s,2ms"}, "diloco"),
         ({"workers": 2, "network": "100Mbit/s", "profile": "a100"}, "diloco"),
+        ({"workers": 2, "network": "30Mbit/s", "optimizer": "adamw"}, "streaming-sgd"),
+        ({"workers": 4, "network": "100Mbit/s,2ms", "optimizer": "sgd:momentum=0.9"}, "streaming-sgd"),
         ({"workers": 1, "network": "1Mbit/s"}, "all-reduce"),
     ],
 )

@@ -1,18 +1,18 @@
 """What `manyhands.distribute` costs if each host is one worker, for a planned model as for a measured script."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
 from math import ceil, lcm
 
 from manyhands.advice.evidence import MOST_WORKERS, ExtraSteps, expected_by_auto
 from manyhands.advice.stand_in import StandInModel, StrategyCost
-from manyhands.advice.step import exchange_seconds
+from manyhands.advice.step import exchange_seconds, steps_between_exchanges
 from manyhands.clusters.simulated.gpus import PAYLOAD
 from manyhands.own_loop.choosing import GPU_COMPRESSION
 from manyhands.own_loop.suitability import Usage, check_usage
-from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, parse_strategy
-from manyhands.strategies.auto import AutoStrategy, TrainingConditions, choose
+from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, StreamingSGD, parse_strategy
+from manyhands.strategies.auto import CHOICES, AutoStrategy, TrainingConditions, choose
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import NetworkKind
@@ -20,9 +20,7 @@ from manyhands.updates.chunks import GPU_CHUNK
 from manyhands.utils.config.units import bytes_per_second, format_size, nanoseconds
 from manyhands.utils.errors import UserError
 
-TOO_SHORT = "The training is too short for DiLoCo."
-HUGE_GRADIENT = 10**24
-"""bytes with which all-reduce never wins"""
+TOO_SHORT = "The training is too short for local steps."
 OFFLOAD_RATE = 12e9
 """bytes/s between a GPU and its host's memory; an assumption, which is half the rate of PCIe 4"""
 WORKING_CHUNKS = 8
@@ -65,8 +63,11 @@ class HostWorkers:
     intervals: tuple[int, ...]
     """the steps between the script's evaluations, and between its saves"""
 
-    def choice_of_auto(self, steps: float | None, *, optimizer_is_adaptive: bool) -> PeriodicChoice | None:
-        """The choice for a training of so many steps; None if it is too short for any period."""
+    def choices_of_auto(self, steps: float | None, *, is_adaptive: bool, is_plain: bool) -> Iterator[PeriodicChoice]:
+        """The choice for a training of so many steps, and then the one if the devices have no room for that.
+
+        There is none if the training is too short for any period. The flags describe the optimizer.
+        """
         conditions = TrainingConditions(
             workers=self.hosts,
             step_seconds=self.step_seconds,
@@ -76,24 +77,28 @@ class HostWorkers:
             gradient_bytes=4 * self.weights if self.ranks > 1 else self.gradient_bytes,  # parts travel in float32
             steps=ceil(steps) if steps else None,
             ranks_per_worker=self.ranks,
-            optimizer_is_adaptive=optimizer_is_adaptive,
+            optimizer_is_adaptive=is_adaptive,
+            optimizer_is_plain=is_plain,
             intervals=self.intervals,
         )
         if self.on_gpus:
             fixed, per_weight = GPU_COMPRESSION
             conditions = replace(conditions, compression_seconds=fixed + per_weight * self.weights / self.ranks)
-        choice = choose(replace(conditions, gradient_bytes=HUGE_GRADIENT))
-        if (strategy := parse_strategy(choice.strategy)) == AllReduce():
-            return None
-        speedup = self.hosts * self.step_seconds / choice.seconds_per_step
-        is_auto = choose(conditions).strategy == choice.strategy
-        return PeriodicChoice(strategy, speedup / choice.worth, is_auto, self.hosts)
+        for allowed in (CHOICES, CHOICES - {StreamingSGD.name}):
+            choice = choose(replace(conditions, allowed=allowed - {AllReduce.name}))
+            if (strategy := parse_strategy(choice.strategy)) == AllReduce():
+                return
+            speedup = self.hosts * self.step_seconds / choice.seconds_per_step
+            is_auto = choose(replace(conditions, allowed=allowed)).strategy == choice.strategy
+            yield PeriodicChoice(strategy, speedup / choice.worth, is_auto, self.hosts)
+            if not isinstance(strategy, StreamingSGD):  # the others can offload their state
+                return
 
     def predict(self, strategy: Strategy, parts: Iterable[StandInModel]) -> StrategyCost:
         """What a strategy costs if the ranks of a host have such parts. See `StandInModel.predict`."""
         cluster = Simulated(bandwidth=f"{self._bandwidth / self.ranks}B/s", latency=self.network.latency)
         seconds, kept = max(part.predict(strategy, self.hosts, cluster, self.step_seconds) for part in parts)
-        seconds += self.gather_seconds / strategy.cycle(self.hosts)
+        seconds += self.gather_seconds / steps_between_exchanges(strategy, self.hosts)
         seconds += self._means_per_step(strategy) * self._mean_seconds
         if not self.on_gpus:
             seconds += exchange_seconds(strategy, self.hosts)
@@ -115,7 +120,8 @@ class HostWorkers:
 
     def _means_per_step(self, strategy: Strategy) -> float:
         """The share of the steps after which an evaluation or a save sends all weights."""
-        if capabilities_of(strategy).keeps_replicas_equal:
+        capabilities = capabilities_of(strategy)
+        if capabilities.keeps_replicas_equal or capabilities.has_shared_weights:
             return 0.0
         share = _share_of_multiples(self.intervals)
         if isinstance(strategy, LocalSGD | DiLoCo):  # right after an exchange, the hosts have the same weights
@@ -146,6 +152,8 @@ def working_bytes(strategy: Strategy, part: float) -> float:
     The numbers of float32 vectors are those that ``tests/advice/test_allocations.py`` finds.
     """
     if can_offload(strategy):
+        return 4 * WORKING_CHUNKS * min(part, GPU_CHUNK)
+    if isinstance(strategy, StreamingSGD):
         return 4 * WORKING_CHUNKS * min(part, GPU_CHUNK)
     if isinstance(strategy, StreamingDiLoCo):
         vectors = 3 / strategy.fragments

@@ -143,7 +143,7 @@ class Comparison:
         if not (extra and rival):
             return ""
         judged = verdict(alternative.plain_seconds, rival.seconds.value, extra)
-        if not isinstance(alternative.setting.strategy, OuterNesterov):  # the studies are of DiLoCo
+        if not (extra.basis or isinstance(alternative.setting.strategy, OuterNesterov)):  # the studies are of DiLoCo
             judged = f"{judged.partition('. ')[0].rstrip('.')}."
         elif not extra.outside and alternative.plain_seconds >= rival.seconds.value:
             judged += f" The table counts {extra.likely:.2f} times the steps."

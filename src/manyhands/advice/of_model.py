@@ -12,7 +12,7 @@ from manyhands.advice.plan import commands
 from manyhands.advice.plan.alternatives import in_turns
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.machines import Machines, memory_for_tensors
-from manyhands.advice.plan.methods import choice_of_auto
+from manyhands.advice.plan.methods import choices_of_auto
 from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, advisable, plain_ddp
 from manyhands.advice.plan.unlike import balanced, on_gpus
@@ -159,11 +159,11 @@ def _about_local(ways: Ways) -> list[str]:
         return [f"{numbers.listed(list(map(str, ways.strategies)))} cannot run here: manyhands plan says more."]
     if not ways.local:
         with suppress(UserError):
-            if not choice_of_auto(ways.job, ways.steps):
+            if not choices_of_auto(ways.job, ways.steps):
                 return [TOO_SHORT]
-        return ["DiLoCo does not fit here: manyhands plan says more."]
+        return ["Neither streaming SGD nor DiLoCo fits here: manyhands plan says more."]
     if ways.local.choice and not ways.tokens:
-        return ["Give --steps or --tokens, so that DiLoCo's period suits your training."]
+        return ["Give --steps or --tokens, so that the period suits your training."]
     if ways.local.steps and not (ways.local.steps.outside or ways.tokens):
         return ["This assumes pretraining. If you fine-tune, give --steps or --tokens."]
     return []

@@ -112,7 +112,7 @@ def advise_script(script: Script, options: AdviceOptions, resources: Resources, 
     content["steps"] = steps
     content["not_predicted"] = [{"strategy": str(strategy), "why": why} for strategy, why in refused.items()]
     if possible and not steps:
-        content["notes"].append("Give your training's --steps, so that DiLoCo's period suits its length.")
+        content["notes"].append("Give your training's --steps, so that the period suits its length.")
     if possible and script.parameters >= FEWEST_PARAMETERS and not (options.pretraining or script.frozen):
         content["notes"].append("If your script pretrains a language model, add --pretraining.")
     content["notes"] += [*model.notes(), *(f"Skipped {strategy}: {why}." for strategy, why in refused.items())]
@@ -286,12 +286,13 @@ class _ScriptModel:
         possible, refused = dict[Strategy, Alternative](), dict[Strategy, str]()
         if self.resources.hosts == 1:
             return possible, refused
-        choice = None if strategies else self._choice_of_auto(network)
-        for strategy in [choice.strategy] if choice else strategies:
+        if not strategies:
+            return self._with_auto(network)
+        for strategy in strategies:
             if strategy in (Single(), AllReduce()):
                 continue
             try:
-                possible[strategy] = self.local(strategy, network, choice)
+                possible[strategy] = self.local(strategy, network, None)
             except UserError as error:
                 refused[strategy] = str(error)
         return possible, refused
@@ -300,9 +301,17 @@ class _ScriptModel:
     def _steps_of_all(self) -> int | None:
         return ceil(self.steps * self.steps_factor(self.resources.size)) if self.steps else None
 
-    def _choice_of_auto(self, network: NetworkKind) -> PeriodicChoice | None:
-        is_adaptive = self.script.optimizer != "sgd"
-        return self._host_workers(network).choice_of_auto(self._steps_of_all, optimizer_is_adaptive=is_adaptive)
+    def _with_auto(self, network: NetworkKind) -> tuple[dict[Strategy, Alternative], dict[Strategy, str]]:
+        """Like `with_strategies`, for the first choice of ``auto`` that can run."""
+        refused, is_sgd = dict[Strategy, str](), self.script.optimizer == "sgd"
+        is_plain = is_sgd and self.script.momentum == 0
+        workers = self._host_workers(network)
+        for choice in workers.choices_of_auto(self._steps_of_all, is_adaptive=not is_sgd, is_plain=is_plain):
+            try:
+                return {choice.strategy: self.local(choice.strategy, network, choice)}, {}
+            except UserError as error:
+                refused[choice.strategy] = str(error)
+        return {}, refused
 
     def _alternative(
         self, strategy: Strategy, devices: int, seconds: float, *, kind: Kind, label: str, phrase: str

@@ -39,6 +39,8 @@ class Script:
     """parameters that are not trained"""
     optimizer: str = ""
     """its name in lower case"""
+    momentum: float | None = None
+    """if it is SGD, and the run has recorded it"""
     used_all_reduce: bool = False
     is_sharded: bool = False
     intervals: tuple[int, ...] = ()
@@ -82,6 +84,7 @@ class Script:
             batch_size=batch_size and batch_size // ranks_per_worker,
             frozen=frozen,
             optimizer=str((run.get("optimizer") or {}).get("name")).lower(),
+            momentum=(run.get("optimizer") or {}).get("momentum"),
             used_all_reduce=run["strategy"]["name"] == "all-reduce",
             is_sharded=bool(told.get("sharded")),
             intervals=tuple(told.get("intervals", ())),

@@ -3,7 +3,16 @@
 from dataclasses import dataclass
 from math import log2
 
-from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Single, Strategy, StreamingDiLoCo, parse_strategy
+from manyhands.strategies import (
+    AllReduce,
+    DiLoCo,
+    LocalSGD,
+    Single,
+    Strategy,
+    StreamingDiLoCo,
+    StreamingSGD,
+    parse_strategy,
+)
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
@@ -18,6 +27,7 @@ _NAMES: dict[type[Strategy], str] = {
     LocalSGD: "local SGD",
     DiLoCo: "DiLoCo",
     StreamingDiLoCo: "streaming DiLoCo",
+    StreamingSGD: "streaming SGD",
 }
 """the simplest first"""
 
@@ -65,8 +75,8 @@ class Setting:
 
     @property
     def period(self) -> int:
-        """The steps between two exchanges; 1 if the strategy has no such number."""
-        return self.strategy.cycle(self.workers) if isinstance(self.strategy, Periodic) else 1
+        """The steps between two exchanges of a weight; 1 if the strategy has no such number."""
+        return self.strategy.cycle(self.workers) if isinstance(self.strategy, Periodic | StreamingSGD) else 1
 
     @property
     def total_batch(self) -> int:

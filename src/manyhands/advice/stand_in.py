@@ -17,7 +17,7 @@ from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.learner import UNPROFILED
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.runs.format import StepRecord
-from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Single, Strategy
+from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Single, Strategy, StreamingSGD
 from manyhands.tasks.cost import Cost, buckets
 from manyhands.tasks.profile import Profile, State
 from manyhands.tasks.sources import Samples
@@ -92,7 +92,10 @@ class StandInModel:
         cycle, exchanges = strategy.cycle(workers), 1.0
         if isinstance(strategy, LocalSGD | DiLoCo):  # an exchange takes as long in any period, and a short one is quick
             strategy, exchanges = replace(strategy, period=1), 1 / cycle
-        steps = strategy.cycle(workers) * ceil(LEAST_STEPS / strategy.cycle(workers))
+        least = LEAST_STEPS
+        if isinstance(strategy, StreamingSGD):  # a late worker holds up the others only when its slack is used up
+            cycle = least = LEAST_STEPS * strategy.overlap
+        steps = strategy.cycle(workers) * ceil(least / strategy.cycle(workers))
         passes = max(computing - self._update_seconds, computing / 100)
         backward = min(max(self.leads) * computing, LONGEST_BACKWARD * passes)
         profile = replace(self.profile, overhead_seconds=passes, backward_to_forward=backward / (passes - backward))

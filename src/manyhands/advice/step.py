@@ -24,7 +24,7 @@ from manyhands.nodes.ledger import HEADERS, SEGMENT
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.runs.environment import hardware
-from manyhands.strategies import AllReduce, Strategy
+from manyhands.strategies import AllReduce, Strategy, StreamingSGD
 from manyhands.tasks.sampler import Batch
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import choose_hardware
@@ -58,7 +58,12 @@ def exchange_seconds(strategy: Strategy, workers: int) -> float:
     """The share of `EXCHANGE_SECONDS` in each step of a script on a CPU. DDP runs none of a strategy's code."""
     if workers == 1 or strategy == AllReduce():
         return 0.0
-    return EXCHANGE_SECONDS / strategy.cycle(workers)
+    return EXCHANGE_SECONDS / steps_between_exchanges(strategy, workers)
+
+
+def steps_between_exchanges(strategy: Strategy, workers: int) -> int:
+    """Streaming SGD exchanges a slice in every step of its period."""
+    return 1 if isinstance(strategy, StreamingSGD) else strategy.cycle(workers)
 
 
 def lag_of_slowest(workers: int) -> float:

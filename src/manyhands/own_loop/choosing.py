@@ -1,7 +1,8 @@
 """The strategy ``"auto"`` in a script: the first steps are a trial, after which the rule chooses.
 
-On a fast link, the trial uses all-reduce. Otherwise the workers take local steps, which become the start of the first
-period. Usually, the run therefore has the weights that it would have with the chosen strategy from the start.
+On a fast link, the trial uses all-reduce. Otherwise the workers take local steps, whose progress the chosen strategy
+sends later. With all-reduce and DiLoCo, the run therefore usually has the weights that it would have with that strategy
+from the start.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,32 +11,36 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.optim import SGD
+from torch.optim import SGD, Optimizer
 
 from manyhands.clusters.processes.notices import inform
 from manyhands.own_loop.accounts import Overheads
 from manyhands.own_loop.checks import ENDLESS, not_optimized
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.link import measure_link
+from manyhands.own_loop.link import WorkersLink, measure_link
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.step import LoopStep
 from manyhands.own_loop.step_times import memory_at_peak
 from manyhands.own_loop.torch_private import count_compilations, local, tree_leaves
-from manyhands.strategies import parse_strategy
-from manyhands.strategies.auto import StrategyChoice, TrainingConditions, choose
+from manyhands.strategies import StreamingSGD, parse_strategy
+from manyhands.strategies.auto import CHOICES, StrategyChoice, TrainingConditions, choose
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.system.machine_memory import free_memory_of_rank
 
 CALL = "the choice of its strategy"
 ALL_REDUCE, LOCAL_STEPS, EVERY_STEP = "all-reduce", "local-sgd:period=1000000", "local-sgd:period=1"
+STREAMING = "streaming-sgd:period=1,overlap=1"
+"""takes the place of the local steps if the workers need shared weights"""
 TRIAL_STEPS, MOST_TRIAL_STEPS = 4, 20
 """the first is not timed. The trial goes on until two steps agree, see `_has_settled`"""
 PAUSE = 0.5
 """seconds by which two steps may always differ, so that a busy machine does not change the length of the trial"""
 QUICK_EXCHANGE, FAST_LINK = 0.01, 5e8
 """seconds, and bytes per second; with either, the trial can afford all-reduce"""
+BEARABLE_EXCHANGE, BEARABLE_LINK = 0.1, 1e8
+"""the same if the trial would otherwise be `STREAMING`, after which all-reduce is no longer a choice"""
 ROOM_FOR_CHUNKS = 2**29
 GPU_COMPRESSION = 7e-4, 5e-10
 """estimated seconds of an exchange, and for each weight"""
@@ -62,10 +67,15 @@ def _has_settled(told: Sequence[Mapping[str, Any]]) -> bool:
     return len(seconds) > 1 and seconds[1] - seconds[0] <= max(seconds[0], PAUSE)
 
 
+def _is_plain_sgd(optimizer: Optimizer) -> bool:
+    return isinstance(optimizer, SGD) and not any(group["momentum"] for group in optimizer.param_groups)
+
+
 class StrategyChooser:
     """Measures the link and the first steps, and then changes the strategy. All ranks must make each call together.
 
-    ``shares``: of each rank in the samples, in any unit.
+    ``shares``: of each rank in the samples, in any unit. ``needs_shared_weights``: whether all workers must know the
+    same weights after every step, also in the trial. That leaves all-reduce and streaming SGD.
     """
 
     def __init__(
@@ -76,10 +86,15 @@ class StrategyChooser:
         overheads: Overheads,
         logger: RunLogger | None,
         shares: Sequence[float],
+        *,
+        needs_shared_weights: bool = False,
     ) -> None:
         self._job, self._step, self._node, self._weights = job, step, step.node, step.node.shared
         self._mean, self._overheads, self._logger = mean, overheads, logger
         self._shares, self._intervals = shares, mean.intervals
+        self._needs_shared_weights = needs_shared_weights
+        self.optimizer = step.optimizer
+        """whose kind the rule takes into account. Set it if the step has only a stand-in"""
         self._offloads = self._node.offloads
         """whether the script has asked for that"""
         sends_float32 = not self._weights.is_whole
@@ -92,13 +107,22 @@ class StrategyChooser:
         self._problem = ""
         """see `keep_replicas_equal`"""
         self._moments: list[_Moment] = []
-        self._link, self._prefers_local_steps = None, False
+        self.link: WorkersLink | None = None
+        """None if there is only one worker"""
+        self._trial = ALL_REDUCE
         if len(self._node.workers) > 1:
-            self._link = link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
-            first_weights_fit = all(self._job.gather(CALL, 4 * len(self._weights.part) <= self._free_host_memory()))
-            is_slow = link.exchange_seconds > QUICK_EXCHANGE and link.bandwidth < FAST_LINK
-            self._prefers_local_steps = is_slow and first_weights_fit
+            self.link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
+            self._trial = self._strategy_of_trial(self.link)
         self.begin_trial()
+
+    def _strategy_of_trial(self, link: WorkersLink) -> str:
+        if not all(self._job.gather(CALL, 4 * len(self._weights.part) <= self._free_host_memory())):
+            return ALL_REDUCE
+        if self._needs_shared_weights:
+            is_slow = link.exchange_seconds > BEARABLE_EXCHANGE and link.bandwidth < BEARABLE_LINK
+            return STREAMING if is_slow else ALL_REDUCE
+        is_slow = link.exchange_seconds > QUICK_EXCHANGE and link.bandwidth < FAST_LINK
+        return LOCAL_STEPS if is_slow else ALL_REDUCE
 
     def begin_trial(self) -> None:
         """Begin the trial, unless the choice is made. Call this again when a whole checkpoint is restored."""
@@ -107,8 +131,8 @@ class StrategyChooser:
             return
         if problem := self._problem or why_replicas_must_be_equal(self._step.optimizer, self._node.grid):
             self.keep_replicas_equal(problem)
-        elif self._prefers_local_steps and not self._step.has_gradient:
-            self._run(LOCAL_STEPS)
+        elif self._trial != ALL_REDUCE and not self._step.has_gradient:
+            self._run(self._trial)
 
     def keep_replicas_equal(self, problem: str) -> None:
         """Choose all-reduce before the first step. ``problem``: what would go wrong with other strategies."""
@@ -127,7 +151,7 @@ class StrategyChooser:
         node = self._node
         if self.choice or node.done >= node.plan.steps:
             return
-        if not self._link:
+        if not self.link:
             if self._running == LOCAL_STEPS:  # the others have left in the trial, and its first weights get old
                 self._run(ALL_REDUCE)
             if node.done == 1:
@@ -184,33 +208,42 @@ class StrategyChooser:
 
     def _conditions(self, told: Sequence[Mapping[str, Any]]) -> TrainingConditions:
         """Describe the trial for the rule. The fastest step of each rank counts, because a pause can only add time."""
-        assert self._link
+        assert self.link
         node, grid, is_on_gpu = self._node, self._node.grid, self._weights.device.type == "cuda"
         seconds = [max(min(told[rank]["computing"]) for rank in row) for row in grid.rows]
         shares = [sum(self._shares[rank] for rank in row) / sum(self._shares) for row in grid.rows]
         hidden = 0.0
         if self._running == ALL_REDUCE:
             exposed = min(min(rank["elapsed"]) - min(rank["computing"]) for rank in told)
-            hidden = max(0.0, self._link.exchange_seconds - exposed)
+            hidden = max(0.0, self.link.exchange_seconds - exposed)
         fixed, per_weight = GPU_COMPRESSION
         return TrainingConditions(
             workers=grid.workers,
             ranks_per_worker=grid.ranks_per_worker,
             step_seconds=max(seconds),
             alone_seconds=min(step / share for step, share in zip(seconds, shares, strict=True)),
-            bandwidth=self._link.bandwidth,
-            latency=self._link.latency,
+            bandwidth=self.link.bandwidth,
+            latency=self.link.latency,
             overlap_seconds=hidden,
             weights=sum(parameter.numel() for parameter in self._weights.parameters),
             gradient_bytes=self._gradient_bytes,
             compression_seconds=fixed + per_weight * node.layout.parameters if is_on_gpu else None,
             steps=node.plan.steps if node.plan.steps < ENDLESS else None,
-            free_memory=min(rank["free_memory"] for rank in told),
-            optimizer_is_adaptive=not isinstance(self._step.optimizer, SGD),
+            free_memory=None if self._running == STREAMING else min(rank["free_memory"] for rank in told),
+            optimizer_is_adaptive=not isinstance(self.optimizer, SGD),
+            optimizer_is_plain=_is_plain_sgd(self.optimizer),
             can_offload=is_on_gpu,
             free_host_memory=min(rank["free_host_memory"] for rank in told),
             intervals=self._intervals,
+            allowed=self._allowed(),
         )
+
+    def _allowed(self) -> frozenset[str]:
+        if self._running == STREAMING:
+            return frozenset({StreamingSGD.name})
+        if self._needs_shared_weights:
+            return frozenset({ALL_REDUCE, StreamingSGD.name})
+        return CHOICES - {StreamingSGD.name} if self._offloads else CHOICES  # its state cannot leave the device
 
     def _make_replicas_equal(self) -> bool:
         """Give all workers their mean, and the first one's optimizer state. False if more than tensors differs."""

@@ -1,22 +1,27 @@
-"""The rule behind ``"auto"``: it chooses all-reduce, DiLoCo or local SGD, and their settings, from a few numbers.
+"""The rule behind ``"auto"``: it chooses all-reduce, streaming SGD, DiLoCo or local SGD from a few numbers.
 
 The rule assumes that the workers divide one host's batch, and keep its steps and its learning rate. It takes the choice
 with the best *worth*: the time that one host needs for the same final loss, divided by the time of all hosts.
-The constants of `outer_step` and `efficiency` are from ``benchmarks/worth_search.py``.
+The constants of the outer steps and of the efficiencies are from ``benchmarks/worth_search.py``.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import product
-from math import cbrt, ceil, gcd, isqrt, log2
+from math import cbrt, ceil, gcd, isqrt, log2, sqrt
 
+from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import STRATEGIES, Strategy
 from manyhands.strategies.diloco import DiLoCo
+from manyhands.strategies.local_sgd import LocalSGD
+from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
 
 AUTO = "auto"
+CHOICES = frozenset({AllReduce.name, StreamingSGD.name, DiLoCo.name})
+"""the strategies that the rule knows. Local SGD counts as DiLoCo without its state"""
 TOLERATED_WAITING = 0.1
 """the share of its time that all-reduce may lose to the link, before the rule looks for something else"""
 PERIODS = (4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 160, 200, 250, 400, 500)
@@ -25,13 +30,27 @@ ASSUMED_STEPS = 2000
 FEWEST_EXCHANGES = 4
 EXCHANGES_FOR_DEFAULTS = 200
 """with fewer exchanges, DiLoCo's default outer step does harm"""
+MOST_MOMENTUM = 0.6
+"""of DiLoCo's outer step"""
 E3M0_BYTES = 0.5 + 4 / 512
 """per weight, with the scales"""
+SIGN_BYTES = 34 / 256
+"""the same for streaming SGD"""
+SIGN_COMPUTING = 0.6
+"""the time to encode and merge the signs of all weights, as a share of that of e3m0"""
+MESSAGE_SECONDS = 3e-4
+"""what a worker computes to start and to finish the messages of a step"""
+STREAMING_STATE = 5
+"""the bytes that streaming SGD keeps for each weight, at most, besides its messages"""
+LINK_SHARE = 0.85
+"""the share of the time for which streaming SGD may use the link. The rest lets it catch up after a pause"""
+UNEVENNESS = 0.25
+"""the share of a step by which a worker may be late, before another one waits for its message"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AutoStrategy(Strategy):
-    """Chooses all-reduce, or diloco with its settings, from the times of a step and of the link."""
+    """Chooses all-reduce, streaming-sgd or diloco, with their settings, from the times of a step and of the link."""
 
     name = AUTO
 
@@ -69,6 +88,8 @@ class TrainingConditions:
     """the length of the training, if it is known"""
     optimizer_is_adaptive: bool = True
     """whether it scales its steps by the size of the gradients, as AdamW does and SGD does not"""
+    optimizer_is_plain: bool = False
+    """whether it is SGD without momentum"""
     free_memory: float | None = None
     """the bytes that each rank's device has left at the peak of a step; default: enough"""
     ranks_per_worker: int = 1
@@ -78,6 +99,8 @@ class TrainingConditions:
     """the bytes that each rank could offload; default: enough"""
     intervals: tuple[int, ...] = ()
     """the steps between two evaluations, and between two saves"""
+    allowed: frozenset[str] = CHOICES
+    """the names of the strategies to choose from. If none of them can run, the choice is all-reduce"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,13 +131,49 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
 
     One worker gets all-reduce. If others may join later, choose again when they do.
     """
-    every_step = _all_reduce(conditions)
-    if conditions.step_seconds >= (1 - TOLERATED_WAITING) * every_step.seconds_per_step:
+    every_step, allowed = _all_reduce(conditions), conditions.allowed
+    is_fast = conditions.step_seconds >= (1 - TOLERATED_WAITING) * every_step.seconds_per_step
+    if conditions.workers == 1 or (is_fast and AllReduce.name in allowed):
         return every_step
     longest = (conditions.steps or ASSUMED_STEPS) // FEWEST_EXCHANGES
-    periods = [period for period in _periods(conditions.intervals) if period <= longest]
-    periodic = [_periodic(conditions, *options) for options in product(periods, _compressions(conditions))]
-    return max([every_step, *periodic], key=lambda choice: choice.worth)
+    choices = [every_step] if AllReduce.name in allowed else []
+    prefers_diloco = conditions.optimizer_is_plain and DiLoCo.name in allowed
+    if StreamingSGD.name in allowed and not prefers_diloco:
+        choices += _streaming_choices(conditions, longest)
+    if DiLoCo.name in allowed:
+        periods = [period for period in _periods(conditions.intervals) if period <= longest]
+        choices += [_periodic(conditions, *options) for options in product(periods, _compressions(conditions))]
+    return max(choices, key=lambda choice: choice.worth, default=every_step)
+
+
+def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool = True) -> float | None:
+    """The share of a strategy's steps in which one worker with the whole batch would reach the same loss.
+
+    None if the search has not covered the strategy, or such settings.
+    """
+    if workers == 1 or strategy == AllReduce():
+        return 1.0
+    if type(strategy) is StreamingSGD:
+        return streaming_efficiency(workers, strategy.period, strategy.overlap)
+    if type(strategy) is LocalSGD and strategy.period != "epoch":
+        return efficiency(workers, strategy.period, has_outer_step=False)
+    if type(strategy) is DiLoCo and strategy.period != "epoch" and strategy.outer_momentum <= MOST_MOMENTUM:
+        return efficiency(workers, strategy.period, is_adaptive=is_adaptive)
+    return None
+
+
+def streaming_rate(workers: int, period: int, is_adaptive: bool) -> float:
+    """The outer learning rate of streaming SGD.
+
+    It makes up for the shorter steps of an adaptive optimizer on a noisier batch, as far as old progress allows that.
+    """
+    return round(float(workers ** (0.25 / sqrt(period))), 2) if is_adaptive else 1.0
+
+
+def streaming_efficiency(workers: int, period: int, overlap: int) -> float:
+    """Like `efficiency`, for streaming SGD."""
+    age = (period - 1) / 2 + overlap  # of the mean progress, in steps, when it reaches the other workers
+    return float(workers ** -min(0.075 * age**0.7, 1))
 
 
 def outer_step(workers: int, period: int, steps: int, is_adaptive: bool) -> tuple[float, float]:
@@ -124,7 +183,7 @@ def outer_step(workers: int, period: int, steps: int, is_adaptive: bool) -> tupl
     """
     if not is_adaptive:
         return 0.8, 0.3
-    most = 0.6 if steps >= 10 * period else 0.45
+    most = MOST_MOMENTUM if steps >= 10 * period else 0.45
     return 0.8, round(min(0.1 + 0.1 * log2(workers) + 0.05 * log2(period), most), 2)
 
 
@@ -177,6 +236,33 @@ def _all_reduce(conditions: TrainingConditions) -> StrategyChoice:
     return StrategyChoice(strategy="all-reduce", reason=reason, seconds_per_step=seconds, worth=worth)
 
 
+def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator[StrategyChoice]:
+    """Streaming SGD with each period whose slices the link can carry, or else with the longest one."""
+    periods = [period for period in sorted({*range(1, 8), *PERIODS}) if period <= longest]
+    for period in periods:
+        message = SIGN_BYTES * conditions.weights / period
+        sending = (conditions.workers - 1) * message / conditions.bandwidth
+        computing = conditions.step_seconds + MESSAGE_SECONDS + SIGN_COMPUTING * _e3m0_seconds(conditions) / period
+        if sending > LINK_SHARE * computing and period != periods[-1]:
+            continue
+        seconds = max(computing, sending)
+        travelling = 2 * conditions.latency + sending  # Gloo first waits for word that the receiver is ready
+        overlap = ceil(travelling / seconds + UNEVENNESS)
+        kept = STREAMING_STATE * conditions.weights + overlap * conditions.workers * message
+        if _fits(conditions, kept / (4 * conditions.weights), conditions.free_memory):
+            yield _streaming(conditions, period, overlap, seconds)
+
+
+def _streaming(conditions: TrainingConditions, period: int, overlap: int, seconds: float) -> StrategyChoice:
+    rate = streaming_rate(conditions.workers, period, conditions.optimizer_is_adaptive)
+    return StrategyChoice(
+        strategy=f"{StreamingSGD.name}:period={period},overlap={overlap},outer_lr={rate:g}",
+        reason=f"{_times(conditions)}; this choice sends while it computes",
+        seconds_per_step=seconds,
+        worth=streaming_efficiency(conditions.workers, period, overlap) * _alone_seconds(conditions) / seconds,
+    )
+
+
 def _periodic(conditions: TrainingConditions, period: int, compression: str) -> StrategyChoice:
     """DiLoCo, or local SGD if there is no room for DiLoCo's state."""
     workers, steps = conditions.workers, conditions.steps or ASSUMED_STEPS
@@ -219,7 +305,7 @@ def _has_room(conditions: TrainingConditions, vectors: int) -> bool:
     return conditions.can_offload and _fits(conditions, vectors, conditions.free_host_memory)
 
 
-def _fits(conditions: TrainingConditions, vectors: int, free_bytes: float | None) -> bool:
+def _fits(conditions: TrainingConditions, vectors: float, free_bytes: float | None) -> bool:
     """Whether a rank's part of so many copies fits into its free bytes."""
     return free_bytes is None or 4 * vectors * conditions.weights / conditions.ranks_per_worker <= free_bytes
 
@@ -227,13 +313,16 @@ def _fits(conditions: TrainingConditions, vectors: int, free_bytes: float | None
 def _exchange_seconds(conditions: TrainingConditions, compression: str) -> float:
     if not compression:
         return _ring_seconds(conditions, 4 * conditions.weights)
-    computing = conditions.compression_seconds
-    if computing is None:
-        computing = 1e-3 + 4e-9 * conditions.weights / conditions.ranks_per_worker
-    message = E3M0_BYTES * conditions.weights
+    computing, message = _e3m0_seconds(conditions), E3M0_BYTES * conditions.weights
     if compression.endswith("slices"):
         return computing + _ring_seconds(conditions, message)
     return computing + (conditions.workers - 1) * (conditions.latency + message / conditions.bandwidth)
+
+
+def _e3m0_seconds(conditions: TrainingConditions) -> float:
+    if conditions.compression_seconds is None:
+        return 1e-3 + 4e-9 * conditions.weights / conditions.ranks_per_worker
+    return conditions.compression_seconds
 
 
 def _ring_seconds(conditions: TrainingConditions, size: float) -> float:

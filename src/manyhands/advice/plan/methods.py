@@ -16,7 +16,7 @@ from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, best_with
 from manyhands.advice.plan.stages import stages_of
 from manyhands.advice.stand_in import StandInModel
-from manyhands.optim.optimizers import AdamW, FromTask
+from manyhands.optim.optimizers import SGD, AdamW, FromTask
 from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
@@ -98,10 +98,12 @@ def among_machines(job: TrainingJob, strategy: Strategy) -> PredictedPlan:
     return replace(inside, layout=replace(inside.layout, data=machines.size), time=time)
 
 
-def choice_of_auto(job: TrainingJob, steps: float | None) -> PeriodicChoice | None:
-    """See `HostWorkers.choice_of_auto`. Raises UserError if a machine has no room for the model."""
+def choices_of_auto(job: TrainingJob, steps: float | None) -> list[PeriodicChoice]:
+    """See `HostWorkers.choices_of_auto`. Raises UserError if a machine has no room for the model."""
     inside = _within_machine(job, KEPT * job.model.trained / job.machines.per_machine, 0.0, may_offload=True)
-    return _host_workers(job, inside).choice_of_auto(steps, optimizer_is_adaptive=job.optimizer.name != "sgd")
+    is_sgd = isinstance(job.optimizer, SGD)
+    is_plain = isinstance(job.optimizer, SGD) and not job.optimizer.momentum
+    return list(_host_workers(job, inside).choices_of_auto(steps, is_adaptive=not is_sgd, is_plain=is_plain))
 
 
 def _host_workers(job: TrainingJob, inside: PredictedPlan) -> HostWorkers:

@@ -12,7 +12,7 @@ from manyhands.advice.evidence import ExtraSteps, extra_steps
 from manyhands.advice.plan.alternatives import SmallerCluster, on_fewer_gpus, what_would_fit
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
-from manyhands.advice.plan.methods import among_machines, choice_of_auto
+from manyhands.advice.plan.methods import among_machines, choices_of_auto
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, SearchResult, advisable, fastest, search, simplest, tuned
 from manyhands.advice.plan.step import StepModel, StepTime
 from manyhands.advice.plan.uncertainty import range_of
@@ -153,10 +153,20 @@ class Ways:
         for strategy in self.strategies:
             with suppress(UserError):
                 yield Way(self.job, among_machines(self.job, strategy), strategy, self._published_steps(strategy))
-        with suppress(UserError):
-            if not self.strategies and (choice := choice_of_auto(self.job, self.steps)):
-                steps = choice.extra_steps(self._published_steps(choice.strategy))
-                yield Way(self.job, among_machines(self.job, choice.strategy), choice.strategy, steps, choice)
+        if not self.strategies and (way := self._way_of_auto()):
+            yield way
+
+    def _way_of_auto(self) -> Way | None:
+        """The first choice of ``auto`` for which a machine has room."""
+        try:
+            choices = choices_of_auto(self.job, self.steps)
+        except UserError:
+            return None
+        for choice in choices:
+            steps = choice.extra_steps(self._published_steps(choice.strategy))
+            with suppress(UserError):
+                return Way(self.job, among_machines(self.job, choice.strategy), choice.strategy, steps, choice)
+        return None
 
     def _published_steps(self, strategy: Strategy) -> ExtraSteps:
         job = self.job

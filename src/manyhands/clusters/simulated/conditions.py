@@ -42,6 +42,7 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         compression_seconds=max(slowdowns) * (mean_ns + (workers - 1) * add_ns) / 1e9,
         steps=experiment.plan.steps,
         optimizer_is_adaptive=not _is_sgd(experiment.optimizer),
+        optimizer_is_plain=_is_sgd(experiment.optimizer) and not _has_momentum(experiment.optimizer),
         free_memory=USABLE * profile.gpu.memory - _needed_bytes(experiment) if profile.gpu else None,
     )
 
@@ -50,6 +51,13 @@ def _is_sgd(optimizer: Optimizer) -> bool:
     if isinstance(optimizer, TorchOptimizer):
         return all(isinstance(part, torch.optim.SGD) for part in optimizer.flat.optimizers)
     return isinstance(optimizer, SGD)
+
+
+def _has_momentum(optimizer: Optimizer) -> bool:
+    """Whether it is SGD with momentum."""
+    if isinstance(optimizer, TorchOptimizer):
+        return any(group.get("momentum") for group in optimizer.flat.scheduled.at(0))
+    return isinstance(optimizer, SGD) and optimizer.momentum > 0
 
 
 def _overlap_share(profile: DeviceProfile, cost: Cost) -> float:
