@@ -1,16 +1,20 @@
 """What more hosts are worth with "auto": one host's time for the same final loss, divided by the time of all hosts.
 
-usage: python benchmarks/worth.py losses FOLDER    one host's losses by length and rate; the machine may be busy
-       python benchmarks/worth.py times FOLDER     the trainings on emulated hosts; needs root and an idle machine
-       python benchmarks/worth.py table FOLDER     what has been measured so far, and the chart FOLDER/worth.png
+usage: python benchmarks/worth.py losses FOLDER        one host's losses by length and rate; the machine may be busy
+       python benchmarks/worth.py efficiency FOLDER    the losses of all hosts, without a link; the machine may be busy
+       python benchmarks/worth.py times FOLDER         the trainings on emulated hosts; needs root and an idle machine
+       python benchmarks/worth.py table FOLDER         what has been measured so far, and the chart FOLDER/worth.png
 
 FOLDER keeps each finished run, and a repeated command does only what is missing. A link is named after the number of
-steps that a float32 exchange takes on it. The jobs minilm and lora need a folder --data with banking77/{train,test}.csv
-and gsm8k/{train,test}.jsonl. torchft takes part if it is installed.
+steps that a float32 exchange takes on it. The way "diloco" is the choice of "auto" without streaming-sgd. The jobs with
+pretrained models need a folder --data with banking77/{train,test}.csv and gsm8k/{train,test}.jsonl. torchft takes part
+if it is installed.
 """
 
 import argparse
 import os
+import time
+from functools import cached_property
 from importlib.util import find_spec
 from itertools import product
 from math import inf, isfinite
@@ -19,11 +23,13 @@ from statistics import fmean, geometric_mean
 from typing import NamedTuple
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands import Processes
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.clusters.simulated.gpus import PAYLOAD
+from manyhands.strategies.auto import CHOICES, TrainingConditions, choose
 from manyhands.trainer.cluster import RATES
 from manyhands.utils.config.units import format_rate
 from worth_jobs import JOBS, Job, Training
@@ -34,19 +40,23 @@ class Case(NamedTuple):
     hosts: int
     link: float
     way: str
-    jobs: tuple[str, ...] = tuple(JOBS)
+    jobs: tuple[str, ...] = ("gpt", "cnn", "minilm", "lora")
 
 
+FREE = 0.05
 CASES = (
-    Case(2, 0.05, "auto"),
-    Case(2, 0.05, "ddp"),
-    Case(2, 10, "auto"),
+    Case(2, FREE, "auto"),
+    Case(2, FREE, "ddp"),
+    Case(4, FREE, "ddp"),
+    *(Case(hosts, link, way) for hosts in (2, 4) for link in (10, 50) for way in ("auto", "diloco")),
+    *(Case(2, link, way, ("accumulating",)) for link, way in ((FREE, "ddp"), (10, "auto"), (10, "diloco"))),
     *(Case(2, 10, way, ("gpt", "cnn")) for way in ("powersgd", "accelerate", "torchft", "ddp")),
-    Case(2, 50, "auto"),
-    Case(4, 10, "auto"),
 )
+ALLOWED = {"auto": CHOICES, "diloco": frozenset({"diloco"})}
+"""the ways for which the rule of "auto" chooses, and among what"""
 LABELS = {
     "auto": 'manyhands, "auto"',
+    "diloco": "manyhands, DiLoCo",
     "powersgd": "DDP with PowerSGD",
     "accelerate": "Accelerate's LocalSGD",
     "torchft": "torchft's DiLoCo",
@@ -54,6 +64,8 @@ LABELS = {
 }
 LENGTHS = (1, 0.5, 0.25)
 """of one host's trainings, as shares of the job's steps"""
+PACE_SHARE = 1 / 12
+"""of the job's steps, for which one host is timed before and after each run"""
 FASTEST = format_rate(RATES[1])
 
 
@@ -62,7 +74,7 @@ class Benchmark:
 
     def __init__(self, name: str, folder: Path) -> None:
         self.name, self.job = name, JOBS[name](folder / name)
-        self.losses, self.paces, self.runs = (Results(folder / f"{kind}.jsonl") for kind in ("losses", "paces", "runs"))
+        self.losses, self.runs = Results(folder / "losses.jsonl"), Results(folder / "runs.jsonl")
 
     def loss_alone(self, steps: int, lr: float, seed: int) -> float:
         key = {"job": self.name, "steps": steps, "lr": lr, "seed": seed}
@@ -74,6 +86,8 @@ class Benchmark:
     def best_rate(self, steps: int) -> float:
         """A rate that gives one host a lower loss than its half and its double, with the first seed."""
         lr = self.job.first_rate
+        if self.job.is_expensive:
+            steps = self.job.steps // 2
         for factor in (2, 0.5):
             while self.loss_alone(steps, lr * factor, seed=0) < self.loss_alone(steps, lr, seed=0):
                 lr *= factor
@@ -84,33 +98,71 @@ class Benchmark:
         lengths = [round(share * self.job.steps) for share in LENGTHS]
         return {steps: self.loss_alone(steps, self.best_rate(steps), seed) for steps in lengths}
 
-    def pace(self, pool: ProcessPool, seed: int, shares: int) -> dict:
-        """One host's step with a share of the batch. Virtual cores slow each other, so all hosts train at once."""
-        key = {"job": self.name, "hosts": pool.nodes, "seed": seed, "shares": shares}
-        if not self.paces.where(**key):
-            training = Training("alone", self.job.steps // 4 // shares, self.job.first_rate, seed, shares)
-            hosts = pool.call(train_on_host, type(self.job), self.job.folder, training, False)
-            step_seconds = fmean(host["seconds"] for host in hosts) / training.steps
-            self.paces.add(**key, step_seconds=step_seconds, weights=hosts[0]["weights"])
-        return self.paces.where(**key)[0]
+    @cached_property
+    def weights(self) -> int:
+        return sum(weight.numel() for weight in self.job.model().parameters() if weight.requires_grad)
 
-    def measured(self, case: Case) -> dict[int, dict]:
-        """The finished runs, by seed."""
+    def bandwidth(self, case: Case, step_seconds: float) -> float:
+        """The bytes per second of the case's link, if a host's step with its share of the batch takes so long."""
+        return 2 * (case.hosts - 1) / case.hosts * 4 * self.weights / (case.link * step_seconds)
+
+    def stated_way(self, case: Case, step_seconds: float) -> str:
+        """The case's way, or the strategy that the rule chooses for it with such a step."""
+        if case.way not in ALLOWED:
+            return case.way
+        conditions = TrainingConditions(
+            workers=case.hosts,
+            step_seconds=step_seconds,
+            bandwidth=self.bandwidth(case, step_seconds),
+            weights=self.weights,
+            gradient_bytes=4 * self.weights,
+            steps=self.job.steps,
+            optimizer_is_adaptive=self.job.is_adaptive,
+            allowed=ALLOWED[case.way],
+        )
+        return choose(conditions).strategy
+
+    def measured(self, case: Case, is_timed: bool) -> dict[int, dict]:
+        """The finished runs, by seed. A timed run also stands for one that is not."""
         runs = self.runs.where(job=self.name, hosts=case.hosts, link=case.link, way=case.way)
-        return {run["seed"]: run for run in runs}
+        return {run["seed"]: run for run in runs if "seconds_alone" in run or not is_timed}
 
-    def measure(self, pool: ProcessPool, case: Case, seed: int, warms_up: bool) -> None:
+    def pace(self, pool: ProcessPool, shares: int) -> float:
+        """One host's step with a share of the batch. Virtual cores slow each other, so all hosts train at once."""
+        training = Training("alone", round(PACE_SHARE * self.job.steps), self.job.first_rate, seed=0, shares=shares)
+        hosts = pool.call(train_on_host, type(self.job), self.job.folder, training, False)
+        return fmean(host["step_seconds"] for host in hosts)
+
+    def measure_loss(self, pool: ProcessPool, case: Case, seed: int) -> None:
+        way = self.stated_way(case, self.job.step_seconds / case.hosts)
+        run = pool.call(train_on_host, type(self.job), self.job.folder, self._training(way, case, seed), True)[0]
+        self._add(case, seed, {"loss": run["loss"], "strategy": run["strategy"]})
+
+    def measure_time(self, pool: ProcessPool, case: Case, seed: int, warms_up: bool) -> None:
+        """The speed of a machine drifts, so one host is timed directly before and after the run."""
         job, hosts = self.job, case.hosts
-        training = Training(case.way, job.steps, self.best_rate(job.steps), seed, shares=hosts)
         if warms_up:  # imports and first calls are no part of the time
-            pool.call(train_on_host, type(job), job.folder, training._replace(steps=8), False, options=cluster(hosts))
-        whole, share = self.pace(pool, seed, shares=1), self.pace(pool, seed, shares=hosts)
-        sent = 2 * (hosts - 1) / hosts * 4 * share["weights"] / PAYLOAD
-        network = format_rate(min(sent / (case.link * share["step_seconds"]), RATES[1]))
+            short = self._training("auto" if case.way in ALLOWED else case.way, case, seed)._replace(steps=2)
+            pool.call(train_on_host, type(job), job.folder, short, False, options=cluster(hosts))
+        share, before = self.pace(pool, shares=hosts), self.pace(pool, shares=1)
+        network = format_rate(min(self.bandwidth(case, share) / PAYLOAD, RATES[1]))
+        training = self._training("auto" if case.way == "auto" else self.stated_way(case, share), case, seed)
         results = pool.call(train_on_host, type(job), job.folder, training, True, options=cluster(hosts, network))
-        run = results[0] | {"seconds": max(result["seconds"] for result in results), "network": network}
-        run["seconds_alone"] = job.steps * whole["step_seconds"]
-        self.runs.add(job=self.name, hosts=hosts, link=case.link, way=case.way, seed=seed, **run)
+        after = self.pace(pool, shares=1)
+        times = {
+            "network": network,
+            "seconds": max(result["seconds"] for result in results),
+            "seconds_computing": job.steps * share,
+            "seconds_alone": job.steps * (before + after) / 2,
+            "drift": after / before,
+        }
+        self._add(case, seed, results[0] | times)
+
+    def _training(self, way: str, case: Case, seed: int) -> Training:
+        return Training(way, self.job.steps, self.best_rate(self.job.steps), seed, shares=case.hosts)
+
+    def _add(self, case: Case, seed: int, run: dict) -> None:
+        self.runs.add(job=self.name, hosts=case.hosts, link=case.link, way=case.way, seed=seed, **run)
         print(self.describe(self.runs.rows[-1]), flush=True)
 
     def efficiency(self, run: dict) -> float:
@@ -122,35 +174,41 @@ class Benchmark:
 
     def factors(self, run: dict) -> tuple[float, float, float]:
         """Their product is the worth: the efficiency, the gain of a step from a divided batch, and the busy share."""
-        hosts = run["hosts"]
-        (pace,) = self.paces.where(job=self.name, hosts=hosts, seed=run["seed"], shares=hosts)
-        computing = self.job.steps * pace["step_seconds"]
+        computing = run["seconds_computing"]
         return self.efficiency(run), run["seconds_alone"] / computing, computing / run["seconds"]
 
     def describe(self, run: dict) -> str:
-        return (
-            f"{self.name} ({run['weights']:,} weights), seed {run['seed']}, {run['hosts']} hosts at {run['network']}, "
-            f"{run['strategy'] or run['way']}: {run['seconds']:.1f} s instead of {run['seconds_alone']:.1f} s, loss "
-            f"{run['loss']:.3f} as in {self.efficiency(run):.0%} of the steps, worth {self.worth(run):.2f}"
+        learned = (
+            f"{self.name}, seed {run['seed']}, {run['hosts']} hosts, link {run['link']:g}, "
+            f"{run['strategy'] or run['way']}: loss {run['loss']:.3f} as in {self.efficiency(run):.0%} of the steps"
         )
+        if "seconds_alone" not in run:
+            return learned
+        times = f"{run['seconds']:.1f} s at {run['network']} instead of {run['seconds_alone']:.1f} s"
+        return f"{learned}; {times}, worth {self.worth(run):.2f}"
 
-    def cell(self, case: Case) -> str:
-        """The mean worth and its range. It is only a bound if a run ends worse than one host's shortest training."""
-        runs = self.measured(case)
+    def figures(self, case: Case, is_timed: bool) -> list[float]:
+        """The worth of each seed, or else its efficiency."""
+        return list(map(self.worth if is_timed else self.efficiency, self.measured(case, is_timed).values()))
+
+    def cell(self, case: Case, is_timed: bool) -> str:
+        """The mean figure and its range. It is only a bound if a run ends worse than one host's shortest training."""
+        runs, figures = self.measured(case, is_timed), self.figures(case, is_timed)
         if not runs:
             return ""
-        worths = [self.worth(run) for run in runs.values()]
         is_exact = all(run["loss"] <= max(self.losses_by_steps(seed).values()) for seed, run in runs.items())
-        mean = f"{'' if is_exact else '< '}{geometric_mean(worths):.2f}"
-        return f"{mean} ({min(worths):.2f}–{max(worths):.2f})" if len(runs) > 1 else mean
+        mean = f"{'' if is_exact else '< '}{geometric_mean(figures):.2f}"
+        return f"{mean} ({min(figures):.2f}–{max(figures):.2f})" if len(runs) > 1 else mean
 
 
 def train_on_host(place: ProcessRank, kind: type[Job], folder: Path, training: Training, tests: bool) -> dict:
-    job = kind(folder)
-    model, seconds, strategy = job.train(training, place.rank)
-    weights = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
+    """The ``step_seconds`` leave out the first step."""
+    job, ends = kind(folder), []
+    with register_optimizer_step_post_hook(lambda *_: ends.append(time.perf_counter())):
+        model, seconds, strategy = job.train(training, place.rank)
     loss = job.test_loss(model) if tests and place.rank == 0 else None
-    return {"seconds": seconds, "loss": loss, "strategy": strategy, "weights": weights}
+    step_seconds = (ends[-1] - ends[0]) / (training.steps - 1)
+    return {"seconds": seconds, "step_seconds": step_seconds, "loss": loss, "strategy": strategy}
 
 
 def cluster(hosts: int, network: str = FASTEST) -> Processes:
@@ -158,47 +216,51 @@ def cluster(hosts: int, network: str = FASTEST) -> Processes:
     return Processes(threads=1, hosts=hosts, network=network)
 
 
-def measure_missing(benchmark: Benchmark, cases: list[Case], seeds: list[int]) -> None:
-    missing = [(seed, case) for seed, case in product(seeds, cases) if seed not in benchmark.measured(case)]
+def measure_missing(benchmark: Benchmark, cases: list[Case], seeds: list[int], is_timed: bool) -> None:
+    missing = [(seed, case) for seed, case in product(seeds, cases) if seed not in benchmark.measured(case, is_timed)]
     for hosts in sorted({case.hosts for _, case in missing}):
         warm_ways = set()
-        with ProcessPool(hosts, cluster(hosts)) as pool:
-            for seed, case in missing:
-                if case.hosts == hosts:
-                    benchmark.measure(pool, case, seed, warms_up=case.way not in warm_ways)
+        with ProcessPool(hosts, cluster(hosts) if is_timed else Processes(threads=1)) as pool:
+            for seed, case in [(seed, case) for seed, case in missing if case.hosts == hosts]:
+                if is_timed:
+                    benchmark.measure_time(pool, case, seed, warms_up=case.way not in warm_ways)
                     warm_ways.add(case.way)
+                else:
+                    benchmark.measure_loss(pool, case, seed)
 
 
-def mean_worth(benchmarks: list[Benchmark], case: Case) -> float | None:
+def mean_figure(benchmarks: list[Benchmark], case: Case, is_timed: bool) -> float | None:
     """The geometric mean over the jobs that have a run, and over their seeds."""
-    worths = [list(map(benchmark.worth, benchmark.measured(case).values())) for benchmark in benchmarks]
-    means = [geometric_mean(seeds) for seeds in worths if seeds]
+    figures = [benchmark.figures(case, is_timed) for benchmark in benchmarks]
+    means = [geometric_mean(seeds) for seeds in figures if seeds]
     return geometric_mean(means) if means else None
 
 
-def is_upper_bound(benchmarks: list[Benchmark], case: Case) -> bool:
-    """Whether the true mean worth is lower than `mean_worth`; see `Benchmark.cell`."""
-    return any(benchmark.cell(case).startswith("<") for benchmark in benchmarks)
+def is_upper_bound(benchmarks: list[Benchmark], case: Case, is_timed: bool) -> bool:
+    """Whether the true mean is lower than `mean_figure`; see `Benchmark.cell`."""
+    return any(benchmark.cell(case, is_timed).startswith("<") for benchmark in benchmarks)
 
 
 def draw_chart(benchmarks: list[Benchmark], cases: list[Case], file: Path) -> None:
     """The ways with two hosts, with the link and the jobs on which all of them run."""
-    compared = [case for case in cases if case[:2] == (2, 10)]
+    compared = [case for case in cases if case[:2] == (2, 10) and "gpt" in case.jobs]
     shared = [one for one in benchmarks if all(one.name in case.jobs for case in compared)]
-    worths = {LABELS[case.way]: mean_worth(shared, case) for case in compared}
-    upper_bounds = {LABELS[case.way] for case in compared if is_upper_bound(shared, case)}
+    worths = {LABELS[case.way]: mean_figure(shared, case, is_timed=True) for case in compared}
+    upper_bounds = {LABELS[case.way] for case in compared if is_upper_bound(shared, case, is_timed=True)}
     if measured := {label: worth for label, worth in worths.items() if worth}:
         draw_bars(measured, upper_bounds, file)
 
 
-def print_table(benchmarks: list[Benchmark], cases: list[Case]) -> None:
+def print_table(benchmarks: list[Benchmark], cases: list[Case], is_timed: bool) -> None:
     names = [benchmark.name for benchmark in benchmarks]
     rows = [["hosts", "steps per float32 exchange", "way", *names, "geometric mean"], ["---"] * (len(names) + 4)]
     for case in cases:
-        if mean := mean_worth(benchmarks, case):
-            cells = [benchmark.cell(case) for benchmark in benchmarks]
-            bound = "< " if is_upper_bound(benchmarks, case) else ""
+        own = [benchmark for benchmark in benchmarks if benchmark.name in case.jobs]
+        if mean := mean_figure(own, case, is_timed):
+            cells = [benchmark.cell(case, is_timed) if benchmark in own else "" for benchmark in benchmarks]
+            bound = "< " if is_upper_bound(own, case, is_timed) else ""
             rows.append([str(case.hosts), f"{case.link:g}", case.way, *cells, f"{bound}{mean:.2f}"])
+    print("\nWorth\n" if is_timed else "\nEfficiency\n")
     print_rows(rows)
 
 
@@ -206,11 +268,10 @@ def print_factors(benchmarks: list[Benchmark], cases: list[Case]) -> None:
     """What limits "auto": see `Benchmark.factors`."""
     names = [benchmark.name for benchmark in benchmarks]
     rows = [["hosts", "steps per float32 exchange", *names], ["---"] * (len(names) + 2)]
-    for case in cases:
-        if case.way == "auto":
-            factors = [zip(*map(one.factors, one.measured(case).values()), strict=True) for one in benchmarks]
-            cells = [" × ".join(f"{geometric_mean(seeds):.2f}" for seeds in job) for job in factors]
-            rows.append([str(case.hosts), f"{case.link:g}", *cells])
+    for case in dict.fromkeys(Case(*case[:3]) for case in cases if case.way == "auto"):
+        runs = [map(one.factors, one.measured(case, is_timed=True).values()) for one in benchmarks]
+        cells = [" × ".join(f"{geometric_mean(seeds):.2f}" for seeds in zip(*job, strict=True)) for job in runs]
+        rows.append([str(case.hosts), f"{case.link:g}", *cells])
     print("\nThe worth of auto is: efficiency × speed of a step with a share of the batch × share of computing\n")
     print_rows(rows)
 
@@ -221,7 +282,7 @@ def print_rows(rows: list[list[str]]) -> None:
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=["losses", "times", "table"])
+    parser.add_argument("part", choices=["losses", "efficiency", "times", "table"])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--data", type=Path, default=Path("data"))
     axes = {
@@ -247,9 +308,14 @@ def main() -> None:
             seeds = [seed for seed in benchmark.job.seeds if seed in options.seeds]
             for seed in seeds:
                 print(f"{benchmark.name}, seed {seed}, one host's loss by steps: {benchmark.losses_by_steps(seed)}")
+            own = [case for case in possible if benchmark.name in case.jobs]
             if options.part == "times":
-                measure_missing(benchmark, [case for case in possible if benchmark.name in case.jobs], seeds)
-    print_table(benchmarks, cases)
+                measure_missing(benchmark, own, seeds, is_timed=True)
+            elif options.part == "efficiency":  # DDP learns the same on any link
+                compared = [case for case in own if case.way in (("ddp",) if case.link == FREE else ALLOWED)]
+                measure_missing(benchmark, compared, seeds, is_timed=False)
+    for is_timed in (False, True):
+        print_table(benchmarks, cases, is_timed)
     if options.part == "table":
         print_factors(benchmarks, cases)
         draw_chart(benchmarks, cases, options.folder / "worth.png")

@@ -1,4 +1,4 @@
-"""The four trainings of `worth.py`. The hosts divide each batch, and keep the steps and the learning rate."""
+"""The trainings of `worth.py`. The hosts divide each batch, and keep the steps and the learning rate."""
 
 import csv
 import json
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import manyhands
 from manyhands.trainer.specification import read_strategy
-from worth_ways import WAYS, launcher_variables
+from worth_ways import WAYS, launcher_variables, way_of
 
 WARM_UP = 0.05
 Samples = tuple[Tensor, Tensor]
@@ -25,6 +25,7 @@ Samples = tuple[Tensor, Tensor]
 
 class Training(NamedTuple):
     way: str
+    """one of `WAYS`, or a strategy of manyhands"""
     steps: int
     lr: float
     seed: int
@@ -46,7 +47,13 @@ class Job:
     batch: int
     first_rate: float
     """where the search for one host's best rate begins"""
+    step_seconds: float
+    """about one host's step. It stands for the measured one if a run is not timed"""
     seeds: tuple[int, ...] = (0, 1, 2)
+    is_adaptive = True
+    """whether its optimizer is"""
+    is_expensive = False
+    """whether only one length gets a search for its rate, which all lengths then use"""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -82,7 +89,7 @@ class Job:
         )
         batches = [rows.chunk(training.shares)[rank % training.shares] for rows in self._batches(training)]
         torch.manual_seed(100 * training.seed + rank)
-        with WAYS[training.way](model, optimizer, steps) as wrapped:
+        with way_of(training.way)(model, optimizer, steps) as wrapped:
             for rows in batches:
                 optimizer.zero_grad()
                 self.loss(wrapped.model, inputs[rows], targets[rows]).backward()
@@ -112,7 +119,7 @@ def samples_of(name: str, spacing: int) -> tuple[Samples, Samples]:
 class Gpt(Job):
     """A small GPT from scratch, on Shakespeare."""
 
-    steps, batch, first_rate = 500, 48, 0.004
+    steps, batch, first_rate, step_seconds = 500, 48, 0.004, 0.025
     task = "shakespeare/gpt:layers=2,width=64,heads=2,context=32"
 
     def read(self, data: Path) -> tuple[Samples, Samples]:
@@ -128,7 +135,8 @@ class Gpt(Job):
 class Cnn(Job):
     """A CNN with batch norm on CIFAR-10, with SGD."""
 
-    steps, batch, first_rate = 500, 96, 0.1
+    steps, batch, first_rate, step_seconds = 500, 96, 0.1, 0.025
+    is_adaptive = False
 
     def read(self, data: Path) -> tuple[Samples, Samples]:
         return samples_of("cifar10/logistic", spacing=1)
@@ -151,7 +159,10 @@ class Cnn(Job):
 class MiniLm(Job):
     """All weights of MiniLM on Banking77, with Trainer and its linear schedule."""
 
-    steps, batch, first_rate = 200, 32, 4e-4
+    steps, batch, first_rate, step_seconds = 200, 32, 4e-4, 0.4
+    seeds, is_expensive = (0,), True
+    passes = 1
+    """into how many one host divides its batch"""
     name, tokens = "sentence-transformers/all-MiniLM-L6-v2", 16
 
     def read(self, data: Path) -> tuple[Samples, Samples]:
@@ -185,11 +196,13 @@ class MiniLm(Job):
         torch.manual_seed(training.seed)
         model, is_alone = self.model(), training.way == "alone"
         rows = [{"input_ids": x, "attention_mask": x > 0, "labels": y} for x, y in zip(*self.samples[0], strict=True)]
+        passes, is_ours = max(1, self.passes // training.shares), training.way not in WAYS
         with TemporaryDirectory() as out, launcher_variables(is_alone):
             arguments = transformers.TrainingArguments(
                 out,
                 max_steps=training.steps,
-                per_device_train_batch_size=self.batch // training.shares,
+                per_device_train_batch_size=self.batch // training.shares // passes,
+                gradient_accumulation_steps=passes,
                 learning_rate=training.lr,
                 warmup_steps=round(WARM_UP * training.steps),
                 seed=training.seed,
@@ -202,21 +215,29 @@ class MiniLm(Job):
                 disable_tqdm=True,
             )
             options = {"model": model, "args": arguments, "train_dataset": rows}
-            trainer = Trainer(**options, strategy="auto") if training.way == "auto" else transformers.Trainer(**options)
+            trainer = Trainer(**options, strategy=training.way) if is_ours else transformers.Trainer(**options)
             trainer.remove_callback(transformers.PrinterCallback)
             start = time.perf_counter()
             trainer.train()
             seconds = time.perf_counter() - start
-            if training.way != "auto" or rank > 0:
+            if not is_ours or rank > 0:
                 return Trained(model, seconds, strategy="")
             recorded = manyhands.RunView.read(Path(out, "manyhands-run")).specification["strategy"]
         return Trained(model, seconds, str(read_strategy(recorded)))
 
 
+class Accumulating(MiniLm):
+    """MiniLM with a large batch in six passes, so that half the batch takes half the time, as on GPUs."""
+
+    steps, batch, first_rate, step_seconds = 60, 192, 8e-4, 2.0
+    passes = 6
+
+
 class Lora(Job):
     """distilgpt2 with LoRA, on the problems and solutions of GSM8K."""
 
-    steps, batch, first_rate, seeds = 150, 4, 0.004, (0,)
+    steps, batch, first_rate, step_seconds = 150, 4, 0.004, 0.5
+    seeds, is_expensive = (0,), True
     name, tokens, tested = "distilbert/distilgpt2", 48, 96
 
     def read(self, data: Path) -> tuple[Samples, Samples]:
@@ -244,4 +265,4 @@ class Lora(Job):
         return F.cross_entropy(model(input_ids=inputs).logits.flatten(0, 1), targets.flatten())
 
 
-JOBS: dict[str, type[Job]] = {"gpt": Gpt, "cnn": Cnn, "minilm": MiniLm, "lora": Lora}
+JOBS: dict[str, type[Job]] = {"gpt": Gpt, "cnn": Cnn, "minilm": MiniLm, "lora": Lora, "accumulating": Accumulating}

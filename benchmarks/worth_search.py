@@ -1,6 +1,6 @@
-"""The search behind the rule of "auto": DiLoCo's period and outer step in tiny trainings.
+"""The search behind the rule of "auto": the settings of streaming SGD and of DiLoCo in tiny trainings.
 
-usage: python benchmarks/worth_search.py FOLDER
+usage: python benchmarks/worth_search.py FOLDER [STAGE ...]    default: all stages
 
 It needs MNIST, Fashion-MNIST and Shakespeare, and continues from the runs in FOLDER. All workers use one worker's best
 learning rate, and divide its batch. A run's efficiency is the share of its steps in which one worker reaches the same
@@ -10,6 +10,7 @@ test loss, with a shorter schedule and the best rate for that. It is at most 1, 
 import sys
 from collections import defaultdict
 from collections.abc import Callable
+from functools import cache
 from itertools import product
 from math import inf, isfinite
 from pathlib import Path
@@ -17,9 +18,9 @@ from statistics import fmean, geometric_mean
 
 import torch
 
-from manyhands.strategies.auto import efficiency, outer_step
+from manyhands.strategies.auto import efficiency, outer_step, streaming_efficiency, streaming_rate
 from worth_results import Results, steps_for_loss
-from worth_tiny_jobs import JOBS, Setting, train
+from worth_tiny_jobs import JOBS, UNUSUAL_JOBS, Setting, train
 
 LENGTHS = (30, 100, 300, 1000, 3000, 10_000)
 WORKERS, PERIODS = (2, 4, 8), (4, 16, 64)
@@ -29,21 +30,31 @@ NARROW = ((1, 0), (0.8, 0.3), (0.8, 0.45), (0.8, 0.6))
 """outer rates and momenta"""
 WIDE_SEED, NARROW_SEED, CHECK_SEED = range(3)
 LONGEST_ALONE = {WIDE_SEED: 3000, NARROW_SEED: 10_000, CHECK_SEED: 1000}
+LOWEST_RATES = {"SGD": 0.0125, "plain SGD": 0.1, "RMSprop": 0.002}
+"""of the five that one worker tries; 0.004 for other optimizers"""
+SHORT = 300
+"""the steps of most trainings with streaming SGD"""
+AGES = ((1, 1), (1, 2), (1, 4), (2, 1), (3, 1), (5, 1), (16, 1), (64, 1))
+"""its periods and overlaps"""
 
 
 class JobSearch:
-    """The runs of one job. It begins with those of one worker."""
+    """The runs of one job."""
 
     def __init__(self, name: str, results: Results) -> None:
-        self.name, self.job, self.results = name, JOBS[name], results
-        rates = [(0.004 if self.job.is_adaptive else 0.0125) * 2**power for power in range(5)]
-        self.best_rate, self.alone = {}, defaultdict(dict)
-        for steps in LENGTHS:
-            seeds = [seed for seed, longest in LONGEST_ALONE.items() if steps <= longest]
-            tried = [self.losses(list(map(Setting, rates)), 1, steps, seed) for seed in seeds if seed != CHECK_SEED]
-            _, self.best_rate[steps] = min(zip(map(fmean, zip(*tried, strict=True)), rates, strict=True))
-            for seed in seeds:
-                (self.alone[seed][steps],) = self.losses([Setting(self.best_rate[steps])], 1, steps, seed)
+        self.name, self.job, self.results = name, (JOBS | UNUSUAL_JOBS)[name], results
+        self.best_rate = cache(self._best_rate)
+
+    def _best_rate(self, steps: int) -> float:
+        rates = [LOWEST_RATES.get(self.job.method, 0.004) * 2**power for power in range(5)]
+        seeds = [seed for seed in (WIDE_SEED, NARROW_SEED) if steps <= LONGEST_ALONE[seed]]
+        tried = [self.losses(list(map(Setting, rates)), 1, steps, seed) for seed in seeds]
+        return min(zip(map(fmean, zip(*tried, strict=True)), rates, strict=True))[1]
+
+    def alone(self, longest: int, seed: int) -> dict[int, float]:
+        """One worker's losses by the length of its training."""
+        lengths = [steps for steps in LENGTHS if steps <= longest]
+        return {steps: self.losses([Setting(self.best_rate(steps))], 1, steps, seed)[0] for steps in lengths}
 
     def losses(self, settings: list[Setting], workers: int, steps: int, seed: int) -> list[float]:
         key = {"job": self.name, "workers": workers, "steps": steps, "seed": seed}
@@ -55,8 +66,57 @@ class JobSearch:
 
     def efficiencies(self, options: list[tuple], workers: int, steps: int, seed: int) -> list[float]:
         """``options``: those of each `Setting`, without the learning rate."""
-        losses = self.losses([Setting(self.best_rate[steps], *rest) for rest in options], workers, steps, seed)
-        return [min(1, steps_for_loss(loss, self.alone[seed]) / steps) for loss in losses]
+        losses = self.losses([Setting(self.best_rate(steps), *rest) for rest in options], workers, steps, seed)
+        alone = self.alone(steps, seed)
+        return [steps_for_loss(loss, alone) / steps for loss in losses]
+
+    def streaming(self, workers: int, period: int, overlap: int, rate: float | None = None) -> tuple:
+        """The options of streaming SGD, by default with the rule's outer rate."""
+        return period, rate or streaming_rate(workers, period, self.job.is_adaptive), 0.0, True, overlap
+
+    def diloco(self, workers: int, period: int, steps: int) -> tuple:
+        """The options of DiLoCo with the rule's outer step."""
+        return period, *outer_step(workers, period, steps, self.job.is_adaptive)
+
+
+def rates(search: JobSearch, note: Callable[..., None]) -> None:
+    """The outer rate of streaming SGD, as a power of the workers."""
+    cells = list(product((1, 4), (0, 0.125, 0.25)))
+    for workers, seed in product(WORKERS, (WIDE_SEED, NARROW_SEED)):
+        options = [search.streaming(workers, period, 1, round(workers**power, 2)) for period, power in cells]
+        for (period, power), share in zip(cells, search.efficiencies(options, workers, SHORT, seed), strict=True):
+            note(f"{workers} workers, period {period}", f"power {power}", share)
+
+
+def ages(search: JobSearch, note: Callable[..., None]) -> None:
+    """Streaming SGD by its period and overlap, against DiLoCo, with a seed that had no part in the choice of rates."""
+    columns = [*(f"{period}, {overlap}" for period, overlap in AGES), "DiLoCo 16", "DiLoCo 64"]
+    for workers in WORKERS:
+        options = [search.streaming(workers, *age) for age in AGES]
+        options += [search.diloco(workers, period, SHORT) for period in (16, 64)]
+        for column, share in zip(columns, search.efficiencies(options, workers, SHORT, CHECK_SEED), strict=True):
+            note(f"{workers} workers", column, share)
+        for column, age in zip(columns, AGES, strict=False):
+            note(f"{workers} workers, expected", column, streaming_efficiency(workers, *age))
+
+
+def compare(search: JobSearch, note: Callable[..., None], row: str, workers: int, steps: int) -> None:
+    """Streaming SGD and DiLoCo with about the periods that they get on a slow and on a very slow link."""
+    options = {f"streaming {period}": search.streaming(workers, period, 1) for period in (1, 4)}
+    options |= {f"DiLoCo {period}": search.diloco(workers, period, steps) for period in (16, 64)}
+    shares = search.efficiencies(list(options.values()), workers, steps, NARROW_SEED)
+    for column, share in zip(options, shares, strict=True):
+        note(row, column, share)
+
+
+def unusual(search: JobSearch, note: Callable[..., None]) -> None:
+    for workers in WORKERS:
+        compare(search, note, f"{search.name}, {workers} workers", workers, SHORT)
+
+
+def lengths(search: JobSearch, note: Callable[..., None]) -> None:
+    for steps in (100, 1000, 10_000):
+        compare(search, note, f"{search.name}, {steps:6,} steps", 4, steps)
 
 
 def wide(search: JobSearch, note: Callable[..., None]) -> None:
@@ -81,7 +141,7 @@ def check(search: JobSearch, note: Callable[..., None]) -> None:
     """The rule itself, with a seed that had no part in the search."""
     steps, is_adaptive = LONGEST_ALONE[CHECK_SEED], search.job.is_adaptive
     for workers in WORKERS:
-        options = [(period, *outer_step(workers, period, steps, is_adaptive)) for period in PERIODS]
+        options = [search.diloco(workers, period, steps) for period in PERIODS]
         for period, share in zip(PERIODS, search.efficiencies(options, workers, steps, CHECK_SEED), strict=True):
             note(f"{workers} workers", f"period {period}", share)
             note(f"{workers} workers", f"expected at {period}", efficiency(workers, period, is_adaptive=is_adaptive))
@@ -102,20 +162,34 @@ class Table:
             print(f"| {row} |", *(f"{geometric_mean(shares):.2f} |" if shares else "|" for shares in cells))
 
 
-def main(folder: Path) -> None:
+BY_OPTIMIZER = {method: [name for name, job in JOBS.items() if job.method == method] for method in ("AdamW", "SGD")}
+STAGES = {
+    rates: BY_OPTIMIZER,
+    ages: BY_OPTIMIZER,
+    unusual: {"jobs": list(UNUSUAL_JOBS)},
+    lengths: {"4 workers": ["text, AdamW", "perceptron, SGD, constant"]},
+    wide: BY_OPTIMIZER,
+    narrow: BY_OPTIMIZER,
+    check: BY_OPTIMIZER,
+}
+"""the jobs of each of their tables. The last three are about DiLoCo alone"""
+
+
+def main(folder: Path, names: list[str]) -> None:
     results = Results(folder / "search.jsonl")
-    searches = [JobSearch(name, results) for name in JOBS]
-    for stage, optimizer in product((wide, narrow, check), ("AdamW", "SGD")):
-        table = Table()
-        for search in searches:
-            if optimizer in search.name:
-                stage(search, table.note)
-        table.show(f"{stage.__name__}, {optimizer}")
+    for stage, tables in STAGES.items():
+        if names and stage.__name__ not in names:
+            continue
+        for title, jobs in tables.items():
+            table = Table()
+            for name in jobs:
+                stage(JobSearch(name, results), table.note)
+            table.show(f"{stage.__name__}, {title}")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
+    if len(sys.argv) < 2 or set(sys.argv[2:]) - {stage.__name__ for stage in STAGES}:
+        sys.exit(f"{__doc__}\nThe stages are {', '.join(stage.__name__ for stage in STAGES)}.")
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # Adam's moments of unused weights would otherwise slow every step
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), sys.argv[2:])

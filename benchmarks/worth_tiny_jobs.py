@@ -1,10 +1,11 @@
 """Tiny trainings for `worth_search.py`. All workers of all settings take their step at once, as rows of one matrix."""
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from math import cos, pi, prod
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -13,6 +14,7 @@ from torch import Tensor
 import manyhands
 from manyhands.updates.compression import Coder
 from manyhands.updates.quantisation import E3M0
+from manyhands.updates.signs import BLOCK, code_bytes, encode_progress, merge_progress
 
 BATCH = 64
 """of all workers together"""
@@ -72,14 +74,47 @@ def pretrained() -> list[Tensor]:
     return [matrix[0] for matrix in job.matrices(train(job, [Setting(lr=0.01)], workers=1, steps=1000, seed=99))]
 
 
+class Muon(torch.optim.Optimizer):
+    """Muon for all matrices of all copies, with steps about as long as those of AdamW."""
+
+    def __init__(self, groups: list[dict], matrices: Callable[[Tensor], list[Tensor]]) -> None:
+        super().__init__(groups, {"lr": 0.0})
+        self.matrices = matrices
+
+    @torch.no_grad()
+    def step(self) -> None:
+        for group in self.param_groups:
+            (weights,) = group["params"]
+            velocity = self.state[weights].setdefault("velocity", torch.zeros_like(weights))
+            direction = weights.grad + 0.95 * velocity.mul_(0.95).add_(weights.grad)
+            pairs = zip(self.matrices(weights.flatten(0, 1)), self.matrices(direction.flatten(0, 1)), strict=True)
+            for matrix, update in pairs:
+                matrix -= 0.2 * max(matrix.shape[1:]) ** 0.5 * group["lr"] * orthogonalised(update)
+
+
+def orthogonalised(matrices: Tensor) -> Tensor:
+    """Muon's five iterations of Newton and Schulz, for matrices that are at least as high as wide."""
+    matrices = matrices / (matrices.norm(dim=(1, 2), keepdim=True) + 1e-7)
+    for _ in range(5):
+        gram = matrices.mT @ matrices
+        matrices = matrices.baddbmm(matrices, gram.baddbmm(gram, gram, beta=-4.775, alpha=2.0315), beta=3.4445)
+    return matrices
+
+
 @dataclass(frozen=True)
 class TinyJob:
     model: Callable[..., Tensor]
     shapes: tuple[tuple[int, int], ...]
     dataset: str
-    is_adaptive: bool
-    """AdamW, or else SGD with momentum"""
+    method: Literal["AdamW", "Muon", "RMSprop", "SGD", "plain SGD"]
+    """SGD has a momentum of 0.9, and plain SGD has none"""
     decay: str
+    is_skewed: bool = False
+    """whether each worker gets other classes"""
+
+    @property
+    def is_adaptive(self) -> bool:
+        return not self.method.endswith("SGD")
 
     def initial_weights(self, seed: int) -> Tensor:
         generator = torch.Generator().manual_seed(seed)
@@ -101,25 +136,37 @@ class TinyJob:
         return self.loss(weights[None], inputs[None], targets[None]).item()
 
     def optimizer(self, groups: list[dict]) -> torch.optim.Optimizer:
-        if self.is_adaptive:
+        if self.method == "AdamW":
             return torch.optim.AdamW(groups, fused=True)
-        return torch.optim.SGD(groups, momentum=0.9, weight_decay=1e-4, fused=True)
+        if self.method == "Muon":
+            return Muon(groups, self.matrices)
+        if self.method == "RMSprop":
+            return torch.optim.RMSprop(groups)
+        return torch.optim.SGD(groups, momentum=0.9 if self.method == "SGD" else 0, weight_decay=1e-4, fused=True)
 
     def rate_factor(self, step: int, steps: int) -> float:
         return min((step + 1) / (WARM_UP * steps), DECAYS[self.decay](step / steps))
 
 
 LAYERS = (64, 32), (32, 32), (32, 10)
-BLOCK = (65, 8), (32, 32), (32, 32), (32, 32), (32, 65)
+GATED = (65, 8), (32, 32), (32, 32), (32, 32), (32, 65)
 ADAPTERS = (64, 8), (8, 32), (32, 8), (8, 32), (32, 10)
 JOBS = {
-    "perceptron, AdamW": TinyJob(perceptron, LAYERS, "fashion-mnist", True, "cosine"),
-    "text, AdamW": TinyJob(gated, BLOCK, "shakespeare", True, "cosine"),
-    "LoRA, AdamW": TinyJob(adapted, ADAPTERS, "fashion-mnist", True, "linear"),
-    "fine-tuning, AdamW, constant": TinyJob(fine_tuned, LAYERS, "fashion-mnist", True, "constant"),
-    "batch norm, SGD": TinyJob(batch_normed, LAYERS, "mnist", False, "cosine"),
-    "perceptron, SGD": TinyJob(perceptron, LAYERS, "fashion-mnist", False, "linear"),
-    "perceptron, SGD, constant": TinyJob(perceptron, LAYERS, "mnist", False, "constant"),
+    "perceptron, AdamW": TinyJob(perceptron, LAYERS, "fashion-mnist", "AdamW", "cosine"),
+    "text, AdamW": TinyJob(gated, GATED, "shakespeare", "AdamW", "cosine"),
+    "LoRA, AdamW": TinyJob(adapted, ADAPTERS, "fashion-mnist", "AdamW", "linear"),
+    "fine-tuning, AdamW, constant": TinyJob(fine_tuned, LAYERS, "fashion-mnist", "AdamW", "constant"),
+    "batch norm, SGD": TinyJob(batch_normed, LAYERS, "mnist", "SGD", "cosine"),
+    "perceptron, SGD": TinyJob(perceptron, LAYERS, "fashion-mnist", "SGD", "linear"),
+    "perceptron, SGD, constant": TinyJob(perceptron, LAYERS, "mnist", "SGD", "constant"),
+}
+UNUSUAL_JOBS = {
+    "perceptron, Muon": replace(JOBS["perceptron, AdamW"], method="Muon"),
+    "text, RMSprop": replace(JOBS["text, AdamW"], method="RMSprop"),
+    "perceptron, plain SGD": replace(JOBS["perceptron, SGD"], method="plain SGD"),
+    "text, plain SGD": replace(JOBS["text, AdamW"], method="plain SGD"),
+    "other classes, AdamW": replace(JOBS["perceptron, AdamW"], is_skewed=True),
+    "other classes, SGD": replace(JOBS["perceptron, SGD"], is_skewed=True),
 }
 
 
@@ -129,6 +176,8 @@ class Setting(NamedTuple):
     outer_lr: float = 1.0
     outer_momentum: float = 0.0
     is_compressed: bool = True
+    overlap: int = 0
+    """above 0 for streaming SGD, and 0 for DiLoCo"""
 
 
 class OuterSteps:
@@ -154,11 +203,50 @@ class OuterSteps:
         self.weights.copy_(self.anchor[:, None])
 
 
+class Stream:
+    """The exchanges of streaming SGD for one setting, with the strategy's own code. ``weights``: [workers, P]."""
+
+    def __init__(self, setting: Setting, weights: Tensor) -> None:
+        self.setting, self.weights, self.shared = setting, weights, weights.clone()
+        self.under_way = deque[tuple[slice, Tensor]]()
+
+    def after_step(self, step: int) -> None:
+        period, size = self.setting.period, self.weights.shape[1]
+        if len(self.under_way) == self.setting.overlap:
+            self._merge()
+        blocks, turn = -(-size // BLOCK), step % period
+        self._send(slice(*(min(end * blocks // period * BLOCK, size) for end in (turn, turn + 1))))
+
+    def finish(self) -> None:
+        while self.under_way:
+            self._merge()
+        self._send(slice(0, self.weights.shape[1]))
+        self._merge()
+        self.weights.copy_(self.shared)
+
+    def _send(self, part: slice) -> None:
+        codes = torch.empty(len(self.weights), code_bytes(part.stop - part.start), dtype=torch.uint8)
+        for worker, code in enumerate(codes if codes.numel() else ()):
+            unmerged = [sent[worker] for place, sent in self.under_way if place == part]
+            own, shared = self.weights[worker, part], self.shared[worker, part]
+            encode_progress(own, shared, unmerged, code, self.setting.outer_lr)
+        self.under_way.append((part, codes))
+
+    def _merge(self) -> None:
+        part, codes = self.under_way.popleft()
+        rows, shares = list(codes), [1 / len(codes)] * len(codes)
+        for worker, sent in enumerate(rows if codes.numel() else ()):
+            merge_progress(self.weights[worker, part], self.shared[worker, part], sent, rows, shares)
+
+
 def batches(job: TinyJob, workers: int, steps: int, seed: int) -> Tensor:
     """The indices of the samples, [steps, workers, batch]. The total batches do not depend on the workers."""
-    count, generator = len(samples(job.dataset, "train")[0]), torch.Generator().manual_seed(seed)
-    epochs = [torch.randperm(count, generator=generator) for _ in range(steps * BATCH // count + 1)]
-    return torch.cat(epochs)[: steps * BATCH].view(steps, workers, -1)
+    targets, generator = samples(job.dataset, "train")[1], torch.Generator().manual_seed(seed)
+    epochs = [torch.randperm(len(targets), generator=generator) for _ in range(steps * BATCH // len(targets) + 1)]
+    rows = torch.cat(epochs)[: steps * BATCH].view(steps, -1)
+    if job.is_skewed:
+        rows = rows.gather(1, targets[rows].argsort(stable=True))
+    return rows.view(steps, workers, -1)
 
 
 def neighbours(keys: Sequence[object]) -> list[slice]:
@@ -173,8 +261,10 @@ def train(job: TinyJob, settings: Sequence[Setting], workers: int, steps: int, s
     weights = job.initial_weights(seed).repeat(len(settings), workers, 1)
     same_rate = neighbours([setting.lr for setting in settings])
     optimizer = job.optimizer([{"params": [weights[rows]]} for rows in same_rate])
-    same_exchange = neighbours([(setting.period, setting.is_compressed) for setting in settings])
-    outer_steps = [OuterSteps(settings[rows], weights[rows]) for rows in same_exchange if workers > 1]
+    same_exchange = neighbours([(setting.period, setting.is_compressed, setting.overlap) for setting in settings])
+    of_diloco = [rows for rows in same_exchange if workers > 1 and not settings[rows.start].overlap]
+    outer_steps = [OuterSteps(settings[rows], weights[rows]) for rows in of_diloco]
+    streams = [Stream(setting, rows) for setting, rows in zip(settings, weights, strict=True) if setting.overlap]
     for step, batch in enumerate(batches(job, workers, steps, seed)):
         copies = weights.flatten(0, 1).detach().requires_grad_()
         job.loss(copies, inputs[batch].repeat(len(settings), 1, 1), targets[batch].repeat(len(settings), 1)).backward()
@@ -185,4 +275,8 @@ def train(job: TinyJob, settings: Sequence[Setting], workers: int, steps: int, s
         for outer in outer_steps:
             if (step + 1) % outer.period == 0 or step + 1 == steps:
                 outer.exchange()
+        for stream in streams:
+            stream.after_step(step)
+    for stream in streams:
+        stream.finish()
     return weights[:, 0]

@@ -2,9 +2,10 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from unittest.mock import patch
 
 import torch.distributed as dist
@@ -48,9 +49,9 @@ def alone(model: Module, optimizer: Optimizer, steps: int) -> AbstractContextMan
 
 
 @contextmanager
-def auto(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
+def ours(strategy: str, model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
     with timed(model) as wrapped:
-        run = manyhands.distribute(model, optimizer, "auto", steps=steps)
+        run = manyhands.distribute(model, optimizer, strategy, steps=steps)
         wrapped.model = run.model
         yield wrapped
         run.finish()
@@ -92,4 +93,9 @@ def torchft(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped
         yield wrapped
 
 
-WAYS = {way.__name__: way for way in (alone, auto, ddp, powersgd, accelerate, torchft)}
+WAYS = {way.__name__: way for way in (alone, ddp, powersgd, accelerate, torchft)}
+
+
+def way_of(name: str) -> Callable[[Module, Optimizer, int], AbstractContextManager[Wrapped]]:
+    """One of the `WAYS`, or else `manyhands.distribute` with this strategy."""
+    return WAYS.get(name) or partial(ours, name)

@@ -1,4 +1,4 @@
-"""The benchmarks behind auto: the search trains as our DiLoCo does, and a loss becomes the right length."""
+"""The benchmarks behind auto: the search trains as our strategies do, and a loss becomes the right length."""
 
 import runpy
 from math import nan
@@ -25,16 +25,15 @@ def test_a_loss_becomes_the_length_that_ends_with_it():
     assert lengths == pytest.approx([100, 100, 100, 200, 400, 400])
 
 
-def test_the_search_trains_as_diloco_does():
-    """Rounding may give a few weights another code of four bits."""
+def test_the_search_trains_as_the_strategies_do():
+    """Rounding may give a few weights another code."""
 
-    def both_ways(place, is_adaptive, compression):
+    def both_ways(place, method, strategy, setting):
         """The final weights with `distribute`, and as one of several settings of the search."""
         tiny = SimpleNamespace(**runpy.run_path(f"{BENCHMARKS}/worth_tiny_jobs.py"))
-        job = tiny.TinyJob(tiny.batch_normed, tiny.LAYERS, "mnist-mini", is_adaptive, "cosine")
+        job = tiny.TinyJob(tiny.batch_normed, tiny.LAYERS, "mnist-mini", method, "cosine")
         model = nn.ParameterList([job.initial_weights(seed=0)[None]])
         optimizer = job.optimizer([{"params": list(model)}])
-        strategy = f"diloco:period=4,outer_lr=0.8,outer_momentum=0.4,compression={compression}"
         run = distribute(model, optimizer, strategy, steps=STEPS)
         inputs, targets = tiny.samples(job.dataset, "train")
         for step, rows in enumerate(tiny.batches(job, 2, STEPS, seed=0)[:, place.rank, None]):
@@ -43,10 +42,14 @@ def test_the_search_trains_as_diloco_does():
             job.loss(model[0], inputs[rows], targets[rows]).backward()
             optimizer.step()
         run.finish()
-        settings = [tiny.Setting(2 * LR, 2), tiny.Setting(LR, 4), tiny.Setting(LR, 4, 0.8, 0.4, compression == "e3m0")]
+        settings = [tiny.Setting(2 * LR, 2), tiny.Setting(LR, 4), tiny.Setting(LR, *setting)]
         return model[0].detach()[0], tiny.train(job, settings, 2, STEPS, seed=0)[2]
 
     with ProcessPool(2, Processes(threads=1)) as pool:
-        for is_adaptive, compression in ((True, "e3m0"), (False, "none")):
-            real, batched = pool.call(both_ways, is_adaptive, compression)[0]
+        for case in (
+            ("AdamW", "diloco:period=4,outer_lr=0.8,outer_momentum=0.4,compression=e3m0", (4, 0.8, 0.4, True)),
+            ("SGD", "diloco:period=4,outer_lr=0.8,outer_momentum=0.4", (4, 0.8, 0.4, False)),
+            ("AdamW", "streaming-sgd:period=2,overlap=3,outer_lr=1.2", (2, 1.2, 0, True, 3)),
+        ):
+            real, batched = pool.call(both_ways, *case)[0]
             assert torch.dist(real, batched, 1) / len(real) < 2e-5
