@@ -128,9 +128,9 @@ def test_callbacks_see_the_mean(hook, first):
 
 
 def test_accelerate_warns_of_own_weights_with_advice_that_works(first, folder):
-    evaluation, export = warnings_of(RunView.read(folder / "careless" / "manyhands-run"))
-    assert "each rank evaluates its own weights" in evaluation
-    assert "get_state_dict() gives one worker's weights" in export
+    (warning,) = warnings_of(RunView.read(folder / "careless" / "manyhands-run"))
+    assert "evaluates one worker's weights" in warning
+    assert "`with accelerator.run.averaged():`" in warning
     for name in ("careful", "equal"):
         assert not warnings_of(RunView.read(folder / name / "manyhands-run"))
     for rank in first:

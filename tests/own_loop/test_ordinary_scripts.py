@@ -12,9 +12,10 @@ import torch
 from torch import nn
 from torch.testing import assert_close
 
-from hosts import OWN_LOOP, LivingHosts, own_rank
-from manyhands import Strategy, UserError, distribute
+from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
+from manyhands import Strategy, distribute
 from manyhands.own_loop import watcher
+from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow
 
@@ -153,6 +154,7 @@ HABITS = {
     "averages": in_averaged,
     "saves with the run": saves_and_loads,
     "saves in one file": lambda run, model: (model.state_dict(), run.state_dict(), model.state_dict()),
+    "evaluates a copy": lambda run, model: evaluate(copy.deepcopy(model)),
     "loads": loads_and_evaluates,
     "makes targets": lambda run, model: torch.no_grad()(model)(inputs(0)),
 }
@@ -172,11 +174,11 @@ def train_with(habit, strategy, interval):
     ("habit", "strategy", "interval", "action"),
     [
         ("evaluates", "local-sgd:period=3", 2, "evaluates"),
-        ("evaluates through the run", "gossip", 2, "evaluates"),
-        ("saves", "local-sgd:period=3", 2, "saves or copies"),
-        ("saves a part", "eager-diloco:period=3", 3, "saves or copies"),
-        ("pickles", "local-sgd:period=3", 2, "saves or copies"),
-        ("saves after the block", "local-sgd:period=3", 4, "saves or copies"),
+        ("evaluates through the run", "streaming-sgd", 2, "evaluates"),
+        ("saves", "local-sgd:period=3", 2, "saves"),
+        ("saves a part", "eager-diloco:period=3", 3, "saves"),
+        ("pickles", "local-sgd:period=3", 2, "saves"),
+        ("saves after the block", "local-sgd:period=3", 4, "saves"),
         ("evaluates", "local-sgd:period=3", 3, None),
         ("saves", "all-reduce", 2, None),
         *((habit, "local-sgd:period=3", 4, None) for habit in list(HABITS)[6:]),
@@ -204,37 +206,40 @@ def test_a_model_that_is_pickled_during_the_run_loads_without_manyhands(hosts, t
     (pickled, x, expected, (warning,)), _ = hosts.call(tmp_path, pickle_at_the_end)
     assert b"manyhands" not in pickled
     assert pickle.loads(pickled).eval()(x).equal(expected)
-    assert "saves or copies" in warning
+    assert "saves" in warning
 
 
 # ---- a script's own snapshots
 
 
-def resume_from(snapshots, *, gives_remaining_steps=False):
-    """Each rank has a snapshot after so many of ten steps. Returns all that the run says in three further steps."""
+def resume_from(snapshots, *, gives_remaining_steps=False, goes_to_end=False):
+    """Each rank has a snapshot after so many of ten steps. Returns all that the run says."""
     (model, optimizer), warnings, done = build(), catch_warnings(), snapshots[own_rank()]
     for step in range(done):
         model(inputs(step)).sum().backward()
         optimizer.step()
     try:
-        with distribute(model, optimizer, "local-sgd:period=2", steps=10 - done * gives_remaining_steps) as run:
-            for step in range(3):
+        with distribute(model, optimizer, "local-sgd:period=8", steps=10 - done * gives_remaining_steps) as run:
+            for step in range(10 - done if goes_to_end else 3):
                 take_step(run, optimizer, step)
-    except UserError as error:
+    except (UserError, RunError) as error:
         warnings.append(str(error))
     return warnings
 
 
-def resume_in_three_ways():
-    return resume_from((7, 7)), resume_from((7, 3)), resume_from((7, 3), gives_remaining_steps=True)
+def resume_in_several_ways():
+    told = resume_from((7, 7)), resume_from((7, 3)), resume_from((7, 3), gives_remaining_steps=True)
+    return *told, resume_from((3, 7), goes_to_end=True)
 
 
-def test_whatever_goes_wrong_with_a_scripts_own_snapshots_names_the_remedy(hosts, tmp_path):
-    ((at_end,), (at_start, _), (refusal,)), _ = hosts.call(tmp_path, resume_in_three_ways)
+def test_whatever_goes_wrong_with_a_scripts_own_snapshots_names_the_remedy(tmp_path):
+    first, second = on_hosts(tmp_path, resume_in_several_ways)
+    ((at_end,), (at_start, _), (refusal,), _), (*_, (error,)) = first.result, second.result
     assert "finished after 3 of its 10 steps" in at_end
     assert "the optimizer of rank 1 has taken 3 steps, and that of rank 0 7" in at_start
     assert "rank 0 has steps=3, but rank 1 has steps=7" in refusal
-    for message in (at_end, at_start, refusal):
+    assert "must take the same number of steps" in error
+    for message in (at_end, at_start, refusal, error):
         assert message.endswith("save with run.save() and resume with run.load()")
 
 

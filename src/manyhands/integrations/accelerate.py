@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 import accelerate
-import torch
 from torch import Tensor, nn
 
 from manyhands.clusters.processes.notices import notify
@@ -39,10 +38,6 @@ PREFIX = "checkpoint_"
 LAST_FILE = "optimizer.bin"
 WITHOUT_SHARDING = ("NO", "MULTI_")
 """how the names of Accelerate's distributed types begin if each process has the whole model"""
-OWN_EVALUATION = (
-    "each rank evaluates its own weights, not the workers' mean: evaluate in `with accelerator.run.averaged():`, "
-    "which all ranks must enter"
-)
 ALL_MUST_LOAD = "all ranks must load it, so look for the checkpoint with accelerator.last_checkpoint()"
 HINTS = Hints(
     give_length="give Accelerator `steps`",
@@ -54,6 +49,7 @@ HINTS = Hints(
     avoid_overflow="leave the loss scaling to `mixed_precision='fp16'`, or try a smaller learning rate",
     keep_changed_weights="load them after this block",
     choose_optimizer="give accelerator.prepare() another optimizer",
+    use_mean="evaluate and export the model in `with accelerator.run.averaged():`, which all ranks must enter",
     give_shares=GIVE_LOADERS,
     calls={
         "run.averaged()": "accelerator.run.averaged()",
@@ -102,11 +98,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """the folder in which the script has looked for its last checkpoint"""
         self._run: LibraryRun | None = None
         self._modules: list[nn.Module] = []
-        self._watches: dict[nn.Module, _EvaluationWatch] = {}
         self._optimizer: Any = None
         self._retired = ExitStack()
         """a hook that stops the optimizer of a run that has given way"""
-        self._accumulates = self._may_have_saved_own_weights = False
+        self._accumulates = False
         super().__init__(*arguments, **named)
         kind = self.distributed_type.value
         refuse({kind: not kind.startswith(WITHOUT_SHARDING), "`parallelism_config`": self.parallelism_config})
@@ -173,17 +168,9 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             )
             settings = describe_optimizer(self._optimizer.optimizer)
             introduce(self._store, self._options, nn.ModuleList(models), settings, self._store.origin.length)
-            self._watches = {model: _EvaluationWatch(self._run) for model in models}
-            for model, watch in self._watches.items():
-                self._run.worker.hooks.enter_context(model.register_forward_pre_hook(watch))
 
     def end_training(self) -> None:
         if run := self._unfinished:
-            if self._may_have_saved_own_weights:
-                run.warn(
-                    "accelerator.unwrap_model() has given one worker's weights after the last step, not the workers' "
-                    "mean: call accelerator.run.finish() before you save the model"
-                )
             run.run.finish()
         super().end_training()
 
@@ -209,11 +196,8 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if self._begun.is_finished:
             raise UserError("accelerator.backward() must come before accelerator.run.finish()")
         self._save_if_terminating(self._begun)
-        self._may_have_saved_own_weights = False
         if self.gradient_state.in_dataloader:
             self._begun.note_equal_batches("a loader from accelerator.prepare()")
-        for model, watch in self._watches.items():
-            watch.trains_in_eval_mode = not model.training
         with self._begun.backward_pass(is_last=self._is_last_pass()) as note_loss:
             note_loss(loss / self.gradient_accumulation_steps)
             super().backward(loss, **options)
@@ -232,23 +216,10 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def _averaged(self) -> AbstractContextManager[None]:
         return self._run.averaged() if self._run else nullcontext()
 
-    def unwrap_model(self, *arguments: Any, **named: Any) -> Any:
-        self._may_have_saved_own_weights = bool((run := self._unfinished) and run.has_own_weights)
-        return super().unwrap_model(*arguments, **named)
-
-    def get_state_dict(self, *arguments: Any, **named: Any) -> Any:
-        """It cannot average, because scripts often call it only at rank 0."""
-        if (run := self._unfinished) and run.has_own_weights and not run.is_terminating:
-            run.warn(
-                "accelerator.get_state_dict() gives one worker's weights, not the workers' mean: call it in "
-                "`with accelerator.run.averaged():`, which all ranks must enter, and save or deep-copy its result there"
-            )
-        return super().get_state_dict(*arguments, **named)
-
     def gather_for_metrics(self, *arguments: Any, **named: Any) -> Any:
         run = self._unfinished
-        if run and run.has_own_weights and not any(model.training for model in self._modules):
-            run.warn(OWN_EVALUATION)
+        if run and not any(model.training for model in self._modules):
+            run.worker.own_weights_watcher.note_evaluation()
         return super().gather_for_metrics(*arguments, **named)
 
     def save_model(self, *arguments: Any, **named: Any) -> None:
@@ -347,23 +318,3 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         self.step = run.load(self._store.at(path).ranks)  # Accelerate does not restore it at a new rank
         if (number := path.name.removeprefix(PREFIX)).isdecimal():
             project.iteration = max(project.iteration, int(number) + 1)
-
-
-class _EvaluationWatch:
-    """A forward hook that warns if a worker evaluates its own weights."""
-
-    def __init__(self, run: LibraryRun) -> None:
-        self._run: LibraryRun | None = run
-        self.trains_in_eval_mode = False
-        """whether the model was in eval mode in the last backward pass"""
-
-    def __call__(self, model: nn.Module, inputs: object) -> None:
-        if model.training or torch.compiler.is_compiling() or not self._run:
-            return
-        is_training_pass = self.trains_in_eval_mode and torch.is_grad_enabled()
-        if self._run.has_own_weights and not is_training_pass:
-            self._run.warn(OWN_EVALUATION)
-
-    def __getstate__(self) -> dict[str, Any]:
-        """A copy of the model, such as one for a moving average, is no part of the run."""
-        return vars(self) | {"_run": None}

@@ -217,11 +217,6 @@ class LibraryRun:
         """After SIGTERM, there may be no time to exchange weights. The workers' own states are enough to resume."""
         return nullcontext() if self.is_terminating else self.averaged()
 
-    @property
-    def has_own_weights(self) -> bool:
-        """Whether the model may differ from those of the other workers now."""
-        return self.worker.may_differ and not self.worker.is_averaged
-
     def warn(self, warning: str) -> None:
         self.worker.warn.for_all(warning)
 

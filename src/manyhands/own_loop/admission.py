@@ -14,7 +14,7 @@ def require_alike(job: ScriptJob, settings: Sequence[Json]) -> None:
     _keep_out_unlike_hosts(job, settings)
     advice = "all ranks need the same"
     if len({(other.get("steps"), other.get("epochs")) for other in settings}) > 1:
-        advice += f"; if they have resumed from files of different steps, {job.hints.resume}"
+        advice += job.hints.after_unequal_steps
     check_alike(settings, [f"rank {rank}" for rank in range(len(settings))], advice)
 
 

@@ -46,6 +46,11 @@ class Hints:
         """How all ranks come to continue from the same step."""
         return f"save with {self.call('run.save()')} and resume with {self.call('run.load()')}"
 
+    @property
+    def after_unequal_steps(self) -> str:
+        """The end of a message, for a script that may have written a snapshot of its own at each rank."""
+        return f"; if they have resumed from files of different steps, {self.resume}" if self.use_mean else ""
+
 
 def in_script(error: UserError | RunError) -> str:
     """Return the message of an error, with the names that its options have in a script."""

@@ -42,12 +42,13 @@ TERMINATED = Ending("stopped by SIGTERM", interrupted=True)
 class MismatchedCalls(UserError):
     """The ranks are not in the same call after the same step."""
 
-    def __init__(self, problem: str) -> None:
+    def __init__(self, problem: str, further_advice: str = "") -> None:
         super().__init__(problem)
-        self.problem = problem
+        self.problem, self._further_advice = problem, further_advice
 
     def describe(self, spell: Callable[[OptionName], str]) -> str:
-        return f"{self.problem}: all ranks must take the same number of steps, and make this call after the same one"
+        advice = "all ranks must take the same number of steps, and make this call after the same one"
+        return f"{self.problem}: {advice}{self._further_advice}"
 
 
 class RankPosition(NamedTuple):
@@ -253,7 +254,8 @@ class ScriptJob:
         for rank in range(self.place.world):
             if (calls[rank], steps[rank]) != (calls[0], steps[0]):
                 first, other = (f"rank {one} is in {calls[one]} after {steps[one]:,} steps" for one in (0, rank))
-                raise MismatchedCalls(f"{first}, but {other}")
+                advice = self.hints.after_unequal_steps if steps[rank] != steps[0] else ""
+                raise MismatchedCalls(f"{first}, but {other}", advice)
         self._gathered = dict(enumerate(progress))
         return list(values)
 
@@ -269,7 +271,9 @@ class ScriptJob:
                     self._raise_loss(here)
                 for rank, (gatherings, steps, _) in self._other_positions().items():
                     if gatherings < self._position.gatherings and steps > self._position.steps:
-                        raise MismatchedCalls(f"{here}, but rank {rank} goes on training")
+                        raise MismatchedCalls(
+                            f"{here}, but rank {rank} goes on training", self.hints.after_unequal_steps
+                        )
                 waited = time.monotonic() - start
                 if waited > NOTICE and not may_take_long and call not in self._noticed:
                     self._noticed.add(call)

@@ -25,7 +25,7 @@ class OwnWeightsWatcher(StepWatcher):
         self._has_hooks = False
         self._watches_evaluations = True
         self._evaluation_hooks, self._state_hooks = hooks.enter_context(ExitStack()), hooks.enter_context(ExitStack())
-        self._has_evaluated = self._has_copied = False
+        self._has_evaluated = self._has_saved = False
         self._checkpointed_at: int | None = None
         """the step of the last call of `note_checkpoint`"""
 
@@ -49,16 +49,16 @@ class OwnWeightsWatcher(StepWatcher):
         # A script may unwrap the model before it saves. The state of any wrapper includes that of this layer.
         layer = next(layer for layer in model.modules() if trained & set(layer.parameters(recurse=False)))
         if not isinstance(layer, torch.jit.ScriptModule):
-            self._state_hooks.enter_context(layer.register_state_dict_pre_hook(StateHook(self._note_copy)))  # type: ignore[no-untyped-call]
+            self._state_hooks.enter_context(layer.register_state_dict_pre_hook(StateHook(self._note_save)))  # type: ignore[no-untyped-call]
 
     def note_evaluation(self) -> None:
         """Note that the script evaluates the model's present weights."""
         if not self._has_evaluated and self._has_own_weights():
             self._has_evaluated, self.is_done = True, False
 
-    def _note_copy(self) -> None:
+    def _note_save(self) -> None:
         if self._node.done != self._checkpointed_at and self._has_own_weights():
-            self._has_copied, self.is_done = True, False
+            self._has_saved, self.is_done = True, False
 
     def _has_own_weights(self) -> bool:
         node, strategy = self._node, self._node.strategy
@@ -82,7 +82,7 @@ class OwnWeightsWatcher(StepWatcher):
 
     def note_checkpoint(self) -> None:
         """Note that the script saves or has loaded the states of all workers, perhaps with that of its model."""
-        self._has_copied, self._checkpointed_at = False, self._node.done
+        self._has_saved, self._checkpointed_at = False, self._node.done
 
     def note_averaging(self) -> None:
         """Note that the script knows where to evaluate. It may export there too, and TorchScript refuses our hook."""
@@ -91,12 +91,12 @@ class OwnWeightsWatcher(StepWatcher):
 
     def warn_if_noticed(self) -> None:
         """Warn of what the script has done since its last step, and then stop watching."""
-        if not (self._is_watching and (self._has_evaluated or self._has_copied)):
+        if not (self._is_watching and (self._has_evaluated or self._has_saved)):
             return
         self._is_watching = False
         self._evaluation_hooks.close()
         self._state_hooks.close()
-        action, hints = "evaluates" if self._has_evaluated else "saves or copies", self._node.hints
+        action, hints = "evaluates" if self._has_evaluated else "saves", self._node.hints
         self._warn.for_all(
             f"the script {action} one worker's weights, not the workers' mean: {hints.use_mean}; to continue a "
             f"training later, {hints.resume}"

@@ -272,11 +272,14 @@ class _LayerHook:
 
 
 class StateHook(_LayerHook):
-    """Reports calls of ``state_dict``, and also copies and pickles of the layer."""
+    """Reports calls of ``state_dict``, and pickles of the layer. A copy, as for a moving average, does not count."""
 
     def __reduce__(self) -> tuple[object, ...]:
         self._watcher()
         return super().__reduce__()
+
+    def __deepcopy__(self, memo: object) -> Callable[..., object]:
+        return "".format
 
 
 class EvaluationHook:
