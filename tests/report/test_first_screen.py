@@ -139,6 +139,7 @@ def test_a_script_shows_the_pace_of_its_hosts(fake, tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands.runs.reading.RunView.pace", pace)
     (answers,) = Contents.read([fake.write_run(tmp_path / "run", workers=2)]).answers
     assert cells(answers, "Speedup") + cells(answers, "Communication") == ["≈ 0.67×", "67 %"]
+    assert "with about 0.67 times the throughput of the fastest of them alone" in answers.sentence
     assert "Host 0 takes 3.0 times as long" in answers.notes[-1]
 
 

@@ -102,7 +102,7 @@ def _gain(row: Row, alone: Series | None) -> str:
         if (pace := row.series.runs[0].pace) is None:
             return ""
         bound = "at most" if pace.hides_waits else "about"
-        return f", {bound} {_ratio(pace.speedup)} times as fast as the fastest of them alone"
+        return f", with {bound} {_ratio(pace.speedup)} times the throughput of the fastest of them alone"
     speedup = row.epoch_speedup
     gain = f"{_ratio(speedup)} times as fast as one"
     if speedup.half and abs(speedup.mean - 1) < speedup.half:

@@ -7,6 +7,7 @@ from manyhands.report import numbers
 from manyhands.report.series import find_baseline
 from manyhands.report.tables import Table
 from manyhands.runs import reading
+from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Interval
 from manyhands.runs.targets import crossing
@@ -98,12 +99,11 @@ def _sentences(run: RunView, baseline: RunView, comparison: EqualLoss | None) ->
         )
 
 
-def _cores(run: RunView) -> int | None:
-    """Those that rank 0 was allowed to use; None if it has trained on a GPU."""
+def _cores(run: RunView) -> int:
+    """Those that rank 0 was allowed to use; 0 if that is not known, or if it has trained on a GPU."""
     if (run.record.get("device") or {}).get("chosen", "cpu") != "cpu":
-        return None
-    cores: int | None = (run.record.get("hardware") or {}).get("cores")
-    return cores
+        return 0
+    return int(finite(run.record.get("hardware", {}).get("cores")) or 0)
 
 
 def _last_evaluation(run: RunView) -> Json | None:
