@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from manyhands.updates import signs
-from manyhands.updates.signs import code_bytes, decode, encode, encode_progress, merge_progress
+from manyhands.updates.signs import ArrivedCodes, LeavingCode, code_bytes, decode, encode, exchange_progress
 
 
 def progress(size, seed=0):
@@ -48,18 +48,20 @@ def test_a_block_that_is_not_finite_sends_nothing(value):
 @pytest.mark.parametrize("size", [1, 129, 256, 1500, 70_001])
 @pytest.mark.parametrize("rate", [1, 1.3])
 def test_the_compiled_code_has_the_bits_of_pytorch(size, rate, monkeypatch):
-    if not signs.compiled().merge_progress(torch.ones(1), torch.ones(1), encode(torch.ones(1)), [], []):
+    if not signs.compiled().has_kernels():
         pytest.skip("needs the kernels")
 
-    def exchange():
+    def exchange(*ends):
         shared = torch.randn(size, generator=torch.Generator().manual_seed(9))
-        own, code = shared + progress(size), torch.empty(code_bytes(size), dtype=torch.uint8)
+        own, codes = shared + progress(size), torch.empty(2, code_bytes(size), dtype=torch.uint8)
         own[1300:1301] = inf
         earlier, others = encode(progress(size) / 2), [encode(progress(size, seed)) for seed in (1, 2)]
-        encode_progress(own, shared, [earlier, earlier], code, rate)
-        merge_progress(own, shared, code, [others[0], code, others[1]], [0.3, 1 / 3, 0.77])
-        return code, own, shared
+        arrived = ArrivedCodes(codes[0], [others[0], codes[0], others[1]], [0.3, 1 / 3, 0.77])
+        exchange_progress(own.tensor_split(ends), shared, None, LeavingCode(codes[0], [earlier, earlier], rate))
+        exchange_progress(own.tensor_split(ends), shared, arrived, LeavingCode(codes[1], [earlier], rate))
+        exchange_progress(own.tensor_split(ends), shared, arrived, None)
+        return codes, own, shared
 
-    compiled = exchange()
+    compiled = exchange(0, 3, 3, 512, 700, 701)
     monkeypatch.setattr(signs, "is_plain", lambda tensor: False)
     torch.testing.assert_close(compiled, exchange(), rtol=0, atol=0)

@@ -1,6 +1,5 @@
 """Shared weights that follow the workers' progress, which travels as signs while they go on computing."""
 
-from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
@@ -8,10 +7,10 @@ import torch
 from torch import Tensor
 
 from manyhands.nodes.node import SHARED_WEIGHTS, Node
-from manyhands.nodes.pending_swap import PendingSwap
 from manyhands.nodes.shared_statistics import SharedStatistics
-from manyhands.updates.chunks import chunks, within
-from manyhands.updates.signs import BLOCK, code_bytes, encode_progress, merge_progress
+from manyhands.updates.chunks import chunks, views_of, within
+from manyhands.updates.compiled import compiled
+from manyhands.updates.signs import BLOCK, ArrivedCodes, LeavingCode, code_bytes, exchange_progress
 from manyhands.utils.system.tensors import to_device
 
 
@@ -44,75 +43,96 @@ class ProgressStream:
         blocks = -(-size // BLOCK)
         return slice(*(min(end * blocks // count * BLOCK, size) for end in (number, number + 1)))
 
-    async def send(self, step: int, part: slice, *, with_statistics: bool) -> None:
-        """Start to send this part of the progress to all workers, except for what is under way already."""
-        node, statistics = self._node, self._statistics
+    async def exchange(self, step: int, part: slice, *, merge_until: float, with_statistics: bool) -> None:
+        """Merge what was sent up to a step, and then start to send this part of the progress to all workers.
+
+        What is under way already does not travel again. If the same part arrives and leaves, that takes one pass.
+        """
+        node = self._node
         if len(node.workers) == 1:
-            node.posted.clear()
-            for chunk in chunks(len(self._shared), self._shared):
-                self._shared[chunk] = node.sliced_weights[chunk]
+            self._share_own_weights()
             return
-        size = part.stop - part.start
-        with node.coding(8 * size):
-            values = statistics.values() if with_statistics and node.layout.buffers else ()
-            length = 4 * (1 + len(values)) + statistics.report_bytes + code_bytes(size)
-            message = self._shared.new_empty(length, dtype=torch.uint8)
-            numbers, changes, code = self._read(message, part)
-            numbers[:1].fill_(node.mean_factor / len(node.workers))
-            if isinstance(values, Tensor):
-                numbers[1:] = values
-            if statistics.report_bytes:
-                changes.copy_(statistics.changes())
-            unmerged = [self._read(swap.own, part).code for swap in node.posted if swap.part == part]
-            for place, at in self._chunks(part):
-                own = self._own[place]
-                encode_progress(own, self._shared[place], [one[at] for one in unmerged], code[at], self._rate)
-                if self._rate != 1:
-                    self._own[place] = own
+        arrived = None
+        while node.posted and node.posted[0].step <= merge_until:
+            if arrived:
+                self._update(part, arrived, None)
+            oldest, arrived = node.posted[0].part, await self._receive()
+            if oldest != part:
+                self._update(oldest, arrived, None)
+                arrived = None
+        message, code = self._begin_message(part, with_statistics=with_statistics)
+        unmerged = [self._read(swap.own, part).code for swap in node.posted if swap.part == part]
+        self._update(part, arrived, LeavingCode(code, unmerged, self._rate))
         await node.post(step, part, message)
-
-    async def merge(self, until: float = inf) -> None:
-        """Wait for what was sent up to this step. The mean of all workers takes the place of this worker's progress."""
-        posted = self._node.posted
-        while posted and posted[0].step <= until:
-            swap = posted[0]
-            messages = await swap.result()
-            with self._node.coding(16 * (swap.part.stop - swap.part.start)):
-                self._merge(swap, [self._read(message, swap.part) for message in messages])
-            del posted[0]
-
-    def _merge(self, swap: PendingSwap, messages: list[_Message]) -> None:
-        if self._shared.is_meta:
-            return
-        sent, shares = self._read(swap.own, swap.part), [float(message.numbers[0]) for message in messages]
-        codes = [to_device(message.code, self._shared.device) for message in messages]
-        for place, at in self._chunks(swap.part):
-            own = self._own[place]
-            merge_progress(own, self._shared[place], sent.code[at], [code[at] for code in codes], shares)
-            self._own[place] = own
-        if len(sent.numbers) > 1:
-            self._statistics.merge(sent.numbers[1:], [message.numbers[1:] for message in messages], shares)
-        if self._statistics.report_bytes:
-            self._statistics.note_changes([message.changes for message in messages])
 
     async def flush(self) -> None:
         """Exchange all parts once more, and go on from the shared weights. What their signs lack is dropped."""
         node, size = self._node, self._node.layout.parameters
-        await self.merge()
-        await self.send(0, slice(0, size), with_statistics=True)
-        await self.merge()
+        await self.exchange(0, slice(0, size), merge_until=inf, with_statistics=True)
+        if node.posted:
+            self._update(slice(0, size), await self._receive(), None)
         for chunk in chunks(size, self._shared):
             self._own[chunk] = self._shared[chunk]
         if node.layout.buffers:
             node.sliced_weights[size:] = self._shared[size:]
 
+    def _share_own_weights(self) -> None:
+        """Keep the shared weights of a single worker up to date, because others may join it."""
+        self._node.posted.clear()
+        for chunk in chunks(len(self._shared), self._shared):
+            self._shared[chunk] = self._node.sliced_weights[chunk]
+
+    # ---- messages
+
+    def _begin_message(self, part: slice, *, with_statistics: bool) -> tuple[Tensor, Tensor]:
+        """A message, and the view of its code, which is yet to be written."""
+        node, statistics = self._node, self._statistics
+        values = statistics.values() if with_statistics and node.layout.buffers else None
+        floats = 1 if values is None else 1 + len(values)
+        length = 4 * floats + statistics.report_bytes + code_bytes(part.stop - part.start)
+        message = self._shared.new_empty(length, dtype=torch.uint8)
+        numbers, changes, code = self._read(message, part)
+        numbers.fill_(node.mean_factor / len(node.workers))
+        if values is not None:
+            numbers[1:] = values
+        if statistics.report_bytes:
+            changes.copy_(statistics.changes())
+        return message, code
+
+    async def _receive(self) -> ArrivedCodes | None:
+        """Wait for the oldest messages, merge their statistics, and return their codes. A dry run has none."""
+        node, swap = self._node, self._node.posted[0]
+        messages = [self._read(message, swap.part) for message in await swap.result()]
+        del node.posted[0]
+        node.vector_bytes += 16 * (swap.part.stop - swap.part.start)
+        if self._shared.is_meta:
+            return None
+        sent, shares = self._read(swap.own, swap.part), [float(message.numbers[0]) for message in messages]
+        if sent.numbers.numel() > 1:
+            self._statistics.merge(sent.numbers[1:], [message.numbers[1:] for message in messages], shares)
+        if self._statistics.report_bytes:
+            self._statistics.note_changes([message.changes for message in messages])
+        return ArrivedCodes(sent.code, [to_device(message.code, self._shared.device) for message in messages], shares)
+
     def _read(self, message: Tensor, part: slice) -> _Message:
         lengths = self._statistics.report_bytes, code_bytes(part.stop - part.start)
-        numbers, changes, code = message.split_with_sizes([len(message) - sum(lengths), *lengths])
+        numbers, changes, code = message.split_with_sizes([message.numel() - sum(lengths), *lengths])
         return _Message(numbers.view(torch.float32), changes, code)
 
-    def _chunks(self, part: slice) -> Iterator[tuple[slice, slice]]:
-        """The place of each chunk of a part in the parameters, and in the part's code. A dry run has none."""
-        if part.start < part.stop and not self._shared.is_meta:
-            for chunk in chunks(part.stop - part.start, self._shared, BLOCK):
-                yield within(part, chunk), slice(code_bytes(chunk.start), code_bytes(chunk.stop))
+    # ---- the weights
+
+    def _update(self, part: slice, arrived: ArrivedCodes | None, leaving: LeavingCode | None) -> None:
+        """Call `exchange_progress` where the weights are, or else on a copy of one chunk after the other."""
+        size, shared = part.stop - part.start, self._shared
+        with self._node.coding(8 * size if leaving else 0):
+            if shared.is_meta or not size:
+                return
+            if shared.is_cpu and compiled().has_kernels() and (views := views_of(self._own, part)):
+                exchange_progress(views, shared[part], arrived, leaving)
+                return
+            for chunk in chunks(size, shared, BLOCK):
+                place, at = within(part, chunk), slice(code_bytes(chunk.start), code_bytes(chunk.stop))
+                own = self._own[place]
+                exchange_progress([own], shared[place], arrived and arrived.at(at), leaving and leaving.at(at))
+                if arrived or self._rate != 1:
+                    self._own[place] = own

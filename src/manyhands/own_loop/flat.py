@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from manyhands.own_loop.torch_private import copy_each
-from manyhands.updates.chunks import Sliced, ranges, scratch, within
+from manyhands.updates.chunks import Sliced, ranges, scratch, views_of, within
 
 PIECE = 2**20
 """numbers that are copied at a time"""
@@ -42,6 +42,10 @@ class FlatVector:
         self._has_gaps = any(tensor.dim() > 1 for tensor in self.tensors)
         kinds = groupby(self.tensors, lambda tensor: (tensor.dtype, tensor.device))
         self._kind_ends = list(accumulate(sum(map(Tensor.numel, alike)) for _, alike in kinds))
+        self._is_plain = all(
+            tensor.is_contiguous() and (tensor.dtype, tensor.device) == (torch.float32, self.device)
+            for tensor in self.tensors
+        )
         self._stretches: dict[tuple[int, int], _Stretch | None] = {}
 
     def __len__(self) -> int:
@@ -85,6 +89,11 @@ class FlatVector:
             if self._has_gaps:
                 for tensor, vector in zip(self.tensors[held], vectors, strict=True):
                     tensor.copy_(vector.view_as(tensor))
+
+    def views(self, place: slice) -> list[Tensor] | None:
+        """See `views_of`."""
+        held = self._tensors_at(place)
+        return self._trimmed(self.tensors[held], held, place) if self._is_plain else None
 
     def pieces(self, place: slice) -> Iterator[slice]:
         """Cut a place into short ones, each within tensors of one type."""
@@ -147,6 +156,9 @@ class VectorWindow:
 
     def __setitem__(self, place: slice, numbers: Tensor) -> None:
         self.vector[absolute(place, self.place)] = numbers
+
+    def views(self, place: slice) -> list[Tensor] | None:
+        return views_of(self.vector, absolute(place, self.place))
 
 
 def memory_order(tensor: Tensor) -> list[int]:

@@ -40,6 +40,13 @@ class WeightsPart:
         else:
             self._copy[place] = numbers
 
+    def views(self, place: slice) -> list[Tensor] | None:
+        """See `views_of`."""
+        if self._copy is not None:
+            return [self._copy[place]]
+        self.has_written = True
+        return self._model().views(absolute(place, self.place))
+
     @property
     def in_model(self) -> VectorWindow:
         """The model's own values, which get the changes of the `whole` vector only at the end of `opened`."""

@@ -40,9 +40,12 @@ class StreamingSGD(Strategy):
         stream = self._stream(node)
         async for batch in node.batches():
             await node.learn(batch)
-            await stream.merge(until=batch.step - self.overlap)
-            part = stream.part(batch.step % self.period, self.period)
-            await stream.send(batch.step, part, with_statistics=batch.step % max(self.period, self.overlap) == 0)
+            await stream.exchange(
+                batch.step,
+                stream.part(batch.step % self.period, self.period),
+                merge_until=batch.step - self.overlap,
+                with_statistics=batch.step % max(self.period, self.overlap) == 0,
+            )
             if batch.step + 1 == node.plan.steps:
                 await stream.flush()
 

@@ -33,6 +33,18 @@ class Sliced(Protocol):
     def __setitem__(self, place: slice, numbers: "Tensor", /) -> None: ...
 
 
+def views_of(vector: "Tensor | Sliced", place: slice) -> "list[Tensor] | None":
+    """The numbers at a place as contiguous float32 views, for changing them; None if they are not stored like that.
+
+    A `Sliced` vector offers them with a method ``views``.
+    """
+    import torch
+
+    if isinstance(vector, torch.Tensor):
+        return [vector[place]]
+    return vector.views(place) if hasattr(vector, "views") else None
+
+
 @contextmanager
 def on_device(numbers: "Tensor", like: "Tensor") -> "Iterator[Tensor]":
     """The numbers on the device of ``like``. If they had to move there, they are copied back after the block."""

@@ -10,6 +10,8 @@ from manyhands.updates.compression import Compression, CompressionKernels
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from manyhands.updates.signs import ArrivedCodes, LeavingCode
+
 PROVIDER = "manyhands.plugins.kernels.exchange"
 """the module that has the functions of `ExchangeKernels`"""
 
@@ -23,15 +25,13 @@ class ExchangeKernels(Protocol):
     ) -> bool:
         """Take a step with Nesterov momentum; False if PyTorch must do it."""
 
-    def encode_progress(
-        self, own: "Tensor", shared: "Tensor", unmerged: Sequence["Tensor"], out: "Tensor", factor: float, added: float
+    def exchange_progress(
+        self, own: Sequence["Tensor"], shared: "Tensor", arrived: "ArrivedCodes | None", leaving: "LeavingCode | None"
     ) -> bool:
         """See `manyhands.updates.signs`; False if PyTorch must do it."""
 
-    def merge_progress(
-        self, own: "Tensor", shared: "Tensor", sent: "Tensor", codes: Sequence["Tensor"], shares: Sequence[float]
-    ) -> bool:
-        """See `manyhands.updates.signs`; False if PyTorch must do it."""
+    def has_kernels(self) -> bool:
+        """Whether this machine has the compiled code."""
 
 
 @cache

@@ -10,6 +10,7 @@ Each operation here is rounded in the same way on all devices, so that all worke
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -29,31 +30,61 @@ def code_bytes(size: int) -> int:
     return -(-size // BLOCK) * BLOCK_BYTES
 
 
-def encode_progress(own: Tensor, shared: Tensor, unmerged: Sequence[Tensor], out: Tensor, rate: float = 1.0) -> None:
-    """Write the code of ``own - shared``, float32 [n], less what the ``unmerged`` codes have already, to ``out``.
+class ArrivedCodes(NamedTuple):
+    """The codes of all workers' progress, to be merged."""
 
-    The code is multiplied by the ``rate``, and the ``own`` weights move on by what that adds.
+    sent: Tensor
+    """this worker's"""
+    codes: Sequence[Tensor]
+    shares: Sequence[float]
+    """of each in the mean"""
+
+    def at(self, place: slice) -> "ArrivedCodes":
+        return ArrivedCodes(self.sent[place], [code[place] for code in self.codes], self.shares)
+
+
+class LeavingCode(NamedTuple):
+    """The code of this worker's progress, to be written to ``out``."""
+
+    out: Tensor
+    unmerged: Sequence[Tensor]
+    """earlier codes of the same weights that are still under way"""
+    rate: float
+    """multiplies the code. The worker's own weights move on by what that adds"""
+
+    def at(self, place: slice) -> "LeavingCode":
+        return LeavingCode(self.out[place], [code[place] for code in self.unmerged], self.rate)
+
+    @property
+    def factors(self) -> tuple[float, float]:
+        """The scale as a multiple of the mean magnitude, and the share of the code that the `rate` has added."""
+        return OVERSHOOT * self.rate, 1 - 1 / self.rate
+
+
+def exchange_progress(
+    own: Sequence[Tensor], shared: Tensor, arrived: ArrivedCodes | None, leaving: LeavingCode | None
+) -> None:
+    """Merge what has arrived, and then encode ``own - shared``, float32 [n].
+
+    The mean of the codes is added to the shared weights, and to the own ones in the place of what was sent. Only the
+    compiled code takes the ``own`` weights in more than one piece.
     """
-    factor, added = OVERSHOOT * rate, 1 - 1 / rate
-    if is_plain(own) and compiled().encode_progress(own, shared, unmerged, out, factor, added):
+    if is_plain(shared) and compiled().exchange_progress(own, shared, arrived, leaving):
         return
-    progress = own - shared
-    for code in unmerged:
-        progress -= decode(code, len(own))
-    out.copy_(encode(progress, factor))
-    if added:
-        own += decode(out, len(own), added)
-
-
-def merge_progress(own: Tensor, shared: Tensor, sent: Tensor, codes: Sequence[Tensor], shares: Sequence[float]) -> None:
-    """Add a share of each code to the ``shared`` weights, and to the ``own`` ones in the place of what was ``sent``."""
-    if is_plain(own) and compiled().merge_progress(own, shared, sent, codes, shares):
-        return
-    total = torch.zeros_like(own)
-    for code, share in zip(codes, shares, strict=True):
-        total += decode(code, len(own), share)
-    shared += total
-    own += total.sub_(decode(sent, len(own)))
+    (weights,), size = own, len(shared)
+    if arrived:
+        mean = torch.zeros_like(shared)
+        for code, share in zip(arrived.codes, arrived.shares, strict=True):
+            mean += decode(code, size, share)
+        shared += mean
+        weights += mean.sub_(decode(arrived.sent, size))
+    if leaving:
+        progress, (factor, added) = weights - shared, leaving.factors
+        for code in leaving.unmerged:
+            progress -= decode(code, size)
+        leaving.out.copy_(encode(progress, factor))
+        if added:
+            weights += decode(leaving.out, size, added)
 
 
 def encode(numbers: Tensor, factor: float = OVERSHOOT) -> Tensor:

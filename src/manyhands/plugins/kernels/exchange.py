@@ -10,13 +10,13 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from manyhands.learner.fallback import Unsupported
-from manyhands.plugins.kernels.addresses import TensorForm, address, vector_address
+from manyhands.plugins.kernels.addresses import TensorForm, address, fields, vector_address
 from manyhands.plugins.kernels.native import library
 from manyhands.updates.chunks import Piece, chunks, scratch
 from manyhands.updates.compiled import is_plain
 from manyhands.updates.compression import Compression, CompressionKernels, Feedback, Stream
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
-from manyhands.updates.signs import code_bytes
+from manyhands.updates.signs import ArrivedCodes, LeavingCode, code_bytes
 
 FORMATS: dict[type[Bucketed], int] = {Int8: 0, E3M0: 1}
 """``Format`` in `quantisation.cpp`"""
@@ -35,28 +35,30 @@ def nesterov_step(weights: Tensor, gradient: Tensor, velocity: Tensor, lr: float
     return True
 
 
-def encode_progress(
-    own: Tensor, shared: Tensor, unmerged: Sequence[Tensor], out: Tensor, factor: float, added: float
+def has_kernels() -> bool:
+    return _functions() is not None
+
+
+def exchange_progress(
+    own: Sequence[Tensor], shared: Tensor, arrived: ArrivedCodes | None, leaving: LeavingCode | None
 ) -> bool:
     if not (functions := _functions()):
         return False
-    size, length = own.numel(), code_bytes(own.numel())
-    weights = vector_address(own, size), vector_address(shared, size)
-    codes = _addresses(unmerged, length), len(unmerged), vector_address(out, length, torch.uint8)
-    functions.manyhands_encode_progress(*weights, size, *codes, factor, added)
-    if added:
-        increment_version(own)
-    return True
-
-
-def merge_progress(own: Tensor, shared: Tensor, sent: Tensor, codes: Sequence[Tensor], shares: Sequence[float]) -> bool:
-    if not (functions := _functions()):
-        return False
-    size, length = own.numel(), code_bytes(own.numel())
-    weights = vector_address(own, size), vector_address(shared, size)
-    messages = vector_address(sent, length, torch.uint8), _addresses(codes, length)
-    functions.manyhands_merge_progress(*weights, size, *messages, (ctypes.c_float * len(codes))(*shares), len(codes))
-    increment_version((own, shared))
+    sizes = [vector.numel() for vector in own]
+    size, length = sum(sizes), code_bytes(sum(sizes))
+    exchange = _Exchange(size=size, shared=vector_address(shared, size))
+    exchange.own = (ctypes.c_void_p * len(own))(*map(vector_address, own, sizes))
+    exchange.sizes = (ctypes.c_int64 * len(own))(*sizes)
+    if arrived:
+        exchange.sent = vector_address(arrived.sent, length, torch.uint8)
+        exchange.codes, exchange.workers = _addresses(arrived.codes, length), len(arrived.codes)
+        exchange.shares = (ctypes.c_float * len(arrived.codes))(*arrived.shares)
+    if leaving:
+        exchange.out = vector_address(leaving.out, length, torch.uint8)
+        exchange.unmerged, exchange.unmerged_count = _addresses(leaving.unmerged, length), len(leaving.unmerged)
+        exchange.factor, exchange.added = leaving.factors
+    functions.manyhands_exchange_progress(exchange)
+    increment_version((*own, shared))
     return True
 
 
@@ -144,6 +146,19 @@ class _Encoding(ctypes.Structure):
     ]
 
 
+class _Exchange(ctypes.Structure):
+    """``Exchange`` in `signs.cpp`."""
+
+    _fields_: ClassVar = [
+        *fields(ctypes.c_int64, "size workers unmerged_count"),
+        *fields(ctypes.c_void_p, "shared sent out"),
+        *fields(ctypes.POINTER(ctypes.c_void_p), "own codes unmerged"),
+        ("sizes", ctypes.POINTER(ctypes.c_int64)),
+        ("shares", ctypes.POINTER(ctypes.c_float)),
+        *fields(ctypes.c_float, "factor added"),
+    ]
+
+
 @cache
 def _functions() -> ctypes.CDLL | None:
     try:
@@ -155,7 +170,5 @@ def _functions() -> ctypes.CDLL | None:
     functions.manyhands_quantised_mean.argtypes = [chunk, pointer, number, pointer]
     functions.manyhands_uniform.argtypes = [ctypes.c_uint32, pointer, number]
     functions.manyhands_nesterov.argtypes = [pointer, pointer, pointer, number, ctypes.c_float, ctypes.c_float]
-    factors = [ctypes.c_float] * 2
-    functions.manyhands_encode_progress.argtypes = [pointer, pointer, number, pointer, number, pointer, *factors]
-    functions.manyhands_merge_progress.argtypes = [pointer, pointer, number, pointer, pointer, pointer, number]
+    functions.manyhands_exchange_progress.argtypes = [ctypes.POINTER(_Exchange)]
     return functions

@@ -1,6 +1,18 @@
 // The code of streaming-sgd, in one pass through memory. `updates/signs.py` describes it, and gives the same bits.
 #include "vectors.h"
 
+struct Exchange {
+  i64 size, workers, unmerged_count;
+  float *shared;
+  const uint8_t *sent;  // null if nothing has arrived
+  uint8_t *out;         // null if nothing leaves
+  float *const *own;    // vectors of these `sizes`
+  const uint8_t *const *codes, *const *unmerged;
+  const i64 *sizes;
+  const float *shares;
+  float factor, added;
+};
+
 namespace {
 
 enum { BLOCK = 256, HALF = 128, BLOCK_BYTES = 34, VECTORS = BLOCK / LANES, HAS_ZEROS = 0x8000, SCALE_BITS = 0x7FFE };
@@ -46,7 +58,7 @@ INLINE float sum_of_magnitudes(const V *half) {
 
 int count_of(const uint16_t *words) {  // the set bits of a half
   int count = 0;
-  for (int i = 0; i < HALF; i++) count += words[i / 16] >> i % 16 & 1;
+  for (int i = 0; i < HALF / 16; i++) count += __builtin_popcount(words[i]);
   return count;
 }
 
@@ -75,48 +87,59 @@ INLINE void encode(const V *numbers, float factor, uint8_t *code) {
   code[32] = scale & 255, code[33] = scale >> 8;
 }
 
-// Call `work(own, shared, offset of the code)` for each block. The last one gets copies that are padded with zeros.
-template <class Work> INLINE void each_block(float *own, float *shared, i64 size, Work work) {
-  float padded[2][BLOCK];
-  for (i64 start = 0; start < size; start += BLOCK) {
-    const i64 count = size - start;
-    float *x = own + start, *y = shared + start;
-    if (count < BLOCK) {
-      for (int i = 0; i < BLOCK; i++) padded[0][i] = i < count ? x[i] : 0, padded[1][i] = i < count ? y[i] : 0;
-      x = padded[0], y = padded[1];
-    }
-    work(x, y, start / BLOCK * BLOCK_BYTES);
-    if (count < BLOCK)
-      for (int i = 0; i < count; i += LANES)
-        save(own + start + i, load(x + i), count - i), save(shared + start + i, load(y + i), count - i);
+// Merge and encode one block, whose codes begin at `offset`.
+OUT_OF_LINE void exchange_block(const Exchange &e, float *own, float *shared, i64 offset) {
+  V sums[VECTORS];
+  if (e.sent) {
+    UNROLL for (V &sum : sums) sum = V{};
+    for (i64 code = 0; code < e.workers; code++) add_code(sums, e.codes[code] + offset, e.shares[code]);
+    UNROLL for (int i = 0; i < VECTORS; i++) save(shared + i * LANES, load(shared + i * LANES) + sums[i]);
+    add_code(sums, e.sent + offset, -1);
+    UNROLL for (int i = 0; i < VECTORS; i++) save(own + i * LANES, load(own + i * LANES) + sums[i]);
   }
+  if (!e.out) return;
+  UNROLL for (int i = 0; i < VECTORS; i++) sums[i] = load(own + i * LANES) - load(shared + i * LANES);
+  for (i64 code = 0; code < e.unmerged_count; code++) add_code(sums, e.unmerged[code] + offset, -1);
+  encode(sums, e.factor, e.out + offset);
+  if (e.added == 0) return;
+  UNROLL for (int i = 0; i < VECTORS; i++) sums[i] = load(own + i * LANES);
+  add_code(sums, e.out + offset, e.added);
+  UNROLL for (int i = 0; i < VECTORS; i++) save(own + i * LANES, sums[i]);
 }
+
+// Walks through the own weights, from one vector to the next.
+struct Cursor {
+  float *const *vector;
+  const i64 *size;
+  i64 place = 0;
+
+  float *next() {
+    while (place == *size) vector++, size++, place = 0;
+    return *vector + place++;
+  }
+};
 
 }  // namespace
 
-extern "C" void manyhands_encode_progress(float *own, float *shared, i64 size, const uint8_t *const *unmerged,
-                                          i64 count, uint8_t *out, float factor, float added) {
-  each_block(own, shared, size, [&](float *x, const float *y, i64 offset) {
-    V progress[VECTORS];
-    UNROLL for (int i = 0; i < VECTORS; i++) progress[i] = load(x + i * LANES) - load(y + i * LANES);
-    for (i64 code = 0; code < count; code++) add_code(progress, unmerged[code] + offset, -1);
-    encode(progress, factor, out + offset);
-    if (added == 0) return;
-    V moved[VECTORS];
-    UNROLL for (int i = 0; i < VECTORS; i++) moved[i] = load(x + i * LANES);
-    add_code(moved, out + offset, added);
-    UNROLL for (int i = 0; i < VECTORS; i++) save(x + i * LANES, moved[i]);
-  });
-}
-
-extern "C" void manyhands_merge_progress(float *own, float *shared, i64 size, const uint8_t *sent,
-                                         const uint8_t *const *codes, const float *shares, i64 count) {
-  each_block(own, shared, size, [&](float *x, float *y, i64 offset) {
-    V sums[VECTORS];
-    UNROLL for (V &sum : sums) sum = V{};
-    for (i64 code = 0; code < count; code++) add_code(sums, codes[code] + offset, shares[code]);
-    UNROLL for (int i = 0; i < VECTORS; i++) save(y + i * LANES, load(y + i * LANES) + sums[i]);
-    add_code(sums, sent + offset, -1);
-    UNROLL for (int i = 0; i < VECTORS; i++) save(x + i * LANES, load(x + i * LANES) + sums[i]);
-  });
+extern "C" void manyhands_exchange_progress(const Exchange &e) {
+  enum { AHEAD = 2 * BLOCK };  // a block computes for so long that the processor stops fetching by itself
+  Cursor own = {e.own, e.sizes};
+  for (i64 start = 0, offset = 0; start < e.size; start += BLOCK, offset += BLOCK_BYTES) {
+    float *shared = e.shared + start;
+    if (*own.size - own.place >= BLOCK) {
+      float *block = *own.vector + own.place;
+      UNROLL for (int i = AHEAD; i < AHEAD + BLOCK; i += 16)
+        __builtin_prefetch(block + i), __builtin_prefetch(shared + i);
+      exchange_block(e, block, shared, offset);
+      own.place += BLOCK;
+      continue;
+    }
+    // The block spans several vectors, or is the last one. It gets copies, which are padded with zeros.
+    const i64 count = smaller(BLOCK, e.size - start);
+    float *places[BLOCK], own_copy[BLOCK], shared_copy[BLOCK];
+    clear(own_copy, BLOCK), clear(shared_copy, BLOCK);
+    for (i64 i = 0; i < count; i++) own_copy[i] = *(places[i] = own.next()), shared_copy[i] = shared[i];
+    exchange_block(e, own_copy, shared_copy, offset);
+    for (i64 i = 0; i < count; i++) *places[i] = own_copy[i], shared[i] = shared_copy[i];
+  }
 }
