@@ -48,6 +48,7 @@ def test_the_line_and_the_folder_name_a_slow_host(tmp_path):
     assert fast.result is slow.result is None
     pace = read_pace(tmp_path / "a/run")
     assert (pace.speedup, pace.waiting, pace.samples_per_second) == pytest.approx((2 / 3, 2 / 3, 200))
+    assert 0.5 * pace.speedup < pace.worth < 0.95 * pace.speedup
     assert f"step 30: {pace.status()}" in fast.printed
     assert fast.printed.count("weight=0.75, weight=0.25") == 1
     assert all(line.startswith("manyhands: ") for line in fast.printed.splitlines() if "per step" in line)
@@ -58,6 +59,27 @@ def test_waits_in_every_step_are_counted_and_admitted(tmp_path):
     fast, _ = on_hosts(tmp_path, train, 1)
     assert "at most 2.00 times" in fast.printed
     assert json.loads((tmp_path / "a/run/step.json").read_text())["round_trips"] == 1
+
+
+def evaluate_at_first_rank():
+    """Every fifth step of both hosts takes twice as long, and the first one also evaluates before every fourth."""
+    rank, clock = own_rank(), SimpleNamespace(tenths=0)
+    time.perf_counter_ns = lambda: clock.tenths * 10**8
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    with distribute(model, optimizer, "local-sgd:period=10", steps=30, out="run") as run:
+        for step in range(1, 31):
+            clock.tenths += 2 if step % 5 == 0 else 1
+            clock.tenths += 4 if step % 4 == 0 and rank == 0 else 0
+            take_step(run, optimizer, torch.full((2, 4), rank + 1.0))
+
+
+def test_work_that_only_one_rank_does_now_and_then_makes_no_slow_host(tmp_path):
+    first, _ = on_hosts(tmp_path, evaluate_at_first_rank)
+    assert first.result is None
+    pace = read_pace(tmp_path / "a/run")
+    assert [host["seconds"] for host in pace.hosts] == pytest.approx([0.12, 0.12], abs=0.005)
+    assert pace.speedup == pytest.approx(2 * 0.12 / 0.22, abs=0.1)
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

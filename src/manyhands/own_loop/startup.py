@@ -126,7 +126,8 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         node = make_node(job, strategy, weights, optimizer, plan, mean_factor, options)
         logger = _open(job, node, optimizer, out, options)
 
-    status = StatusLine(job, node, status_interval) if grid.workers > 1 else None
+    is_adaptive = not isinstance(optimizer, torch.optim.SGD)
+    status = StatusLine(job, node, status_interval, is_adaptive=is_adaptive) if grid.workers > 1 else None
     worker = Worker(
         job,
         node,

@@ -4,8 +4,10 @@ import os
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from math import inf
+from statistics import fmean, median_low
 from typing import NamedTuple
 
 from manyhands.clusters.processes.notices import inform
@@ -13,6 +15,7 @@ from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import ScriptNode
 from manyhands.runs.format import HostPaceRecord, PaceRecord
 from manyhands.runs.pace import RunPace
+from manyhands.strategies.auto import expected_efficiency
 from manyhands.utils.errors import UserError
 
 VARIABLE = "MANYHANDS_STATUS"
@@ -25,7 +28,9 @@ class _RankPace(NamedTuple):
     """What a rank tells the others in its heartbeats."""
 
     computing: int
-    """nanoseconds of a step without its exchanges"""
+    """nanoseconds of a step without its exchanges, on average"""
+    median: int
+    """of those steps"""
     elapsed: int
     """nanoseconds from one step to the next"""
     hides_waits: int
@@ -35,6 +40,15 @@ class _RankPace(NamedTuple):
     """in millionths of the mean weight"""
     host: int
     """the first rank on its host"""
+
+
+def _comparable_seconds(ranks: Sequence[_RankPace]) -> list[float]:
+    """Return each rank's seconds per step, without the work that only some ranks do now and then, such as evaluations.
+
+    That work raises a rank's mean above its median. As far as it does so at all ranks, it is a part of the training.
+    """
+    common_excess = min(rank.computing / rank.median for rank in ranks)
+    return [common_excess * rank.median / 1e9 for rank in ranks]
 
 
 def read_interval() -> float:
@@ -47,22 +61,26 @@ def read_interval() -> float:
 
 
 class StatusLine:
-    """Joins the paces of all ranks. The first rank of each host prints them."""
+    """Joins the paces of all ranks. The first rank of each host prints them.
 
-    def __init__(self, job: ScriptJob, node: ScriptNode, interval: float) -> None:
-        self._job, self._node, self.interval = job, node, interval
+    ``is_adaptive``: whether the optimizer is; see `expected_efficiency`.
+    """
+
+    def __init__(self, job: ScriptJob, node: ScriptNode, interval: float, *, is_adaptive: bool) -> None:
+        self._job, self._node, self.interval, self._is_adaptive = job, node, interval, is_adaptive
         prints = interval < inf and job.place.local_rank == 0
         self._due = time.monotonic() + min(FIRST_LINE, interval) if prints else inf
         self._has_printed = self._has_named_slow_host = False
         self._shares_job = False
         """whether the script trains another model too, whose exchanges count as the computing of this one"""
 
-    def tell(self, computing: float, elapsed: float, *, hides_waits: bool) -> None:
-        """Let the other ranks know the seconds of this rank's step, without and with its exchanges."""
+    def tell(self, computing: Sequence[float], elapsed: float, *, hides_waits: bool) -> None:
+        """Let the other ranks know the seconds of this rank's steps without exchanges, and their mean with these."""
         place = self._job.place
         self._shares_job |= len(self._job.trainings) > 1
         pace = _RankPace(
-            computing=max(1, round(1e9 * computing)),
+            computing=max(1, round(1e9 * fmean(computing))),
+            median=max(1, round(1e9 * median_low(computing))),
             elapsed=round(1e9 * elapsed),
             hides_waits=int(hides_waits),
             batch_size=self._node.batch_size,
@@ -80,23 +98,28 @@ class StatusLine:
         has_batches = all(rank.batch_size for rank in ranks)
         sizes = [rank.batch_size if has_batches else rank.weight for rank in ranks]
         unit, groups = self._groups(ranks)
+        seconds = _comparable_seconds(ranks)
         hosts: list[HostPaceRecord] = [
             {
                 "name": f"{unit} {number} ({self._job.hostnames[group[0]]})",
                 "ranks": len(group),
-                "seconds": max(ranks[rank].computing for rank in group) / 1e9,
+                "seconds": max(seconds[rank] for rank in group),
                 "share": sum(sizes[rank] for rank in group) / sum(sizes),
             }
             for number, group in enumerate(groups)
         ]
         slowest = max(ranks, key=lambda rank: rank.computing)  # the others run ahead of it until the next exchange
-        return {
+        record: PaceRecord = {
             "unit": unit,
             "hosts": hosts,
             "seconds": max(slowest.elapsed, slowest.computing) / 1e9,
             "batch": sum(sizes) if has_batches else 0,
             "hides_waits": any(rank.hides_waits for rank in ranks),
         }
+        node = self._node
+        if efficiency := expected_efficiency(node.strategy, node.grid.workers, is_adaptive=self._is_adaptive):
+            record["efficiency"] = efficiency
+        return record
 
     def _groups(self, ranks: list[_RankPace]) -> tuple[str, list[list[int]]]:
         """What is compared, and the ranks of each: the hosts, or the workers of a single host."""

@@ -143,7 +143,7 @@ class StepTimer(StepWatcher):
             self._refresh_at = time.monotonic() + min(REFRESH, self._status.interval)
             steps = self._after_warm_up()
             elapsed, hides_waits = fmean(step.elapsed for step in steps), all(step.collectives for step in steps)
-            self._status.tell(fmean(self._usual_seconds()), elapsed, hides_waits=hides_waits)
+            self._status.tell(self._usual_seconds(), elapsed, hides_waits=hides_waits)
             self._status.show(self._node.done)
         if self._write and self._parameters[0].is_cuda:
             kept = sum(tensor.nbytes for tensor in self._node.state.values() if tensor.is_cuda)

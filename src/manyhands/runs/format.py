@@ -222,6 +222,8 @@ class PaceRecord(TypedDict):
     """the samples in that step; 0 if the script has not told them"""
     hides_waits: bool
     """whether the script has collective operations of its own in every step, whose waits count as computing"""
+    efficiency: NotRequired[Positive]
+    """the share of the steps in which one host is expected to reach the same loss, if that is known for the strategy"""
 
 
 class StepRecord(TypedDict):

@@ -30,6 +30,12 @@ class RunPace:
         return 1 / self._record["seconds"] / max(self.rates)
 
     @property
+    def worth(self) -> float | None:
+        """The expected speedup at equal loss, if the hosts divide one host's batch; None if it is unknown."""
+        efficiency = self._record.get("efficiency")
+        return None if efficiency is None else efficiency * self.speedup
+
+    @property
     def samples_per_second(self) -> float | None:
         """None if the script has not told its batch size."""
         return self._record["batch"] / self._record["seconds"] or None
@@ -49,16 +55,27 @@ class RunPace:
         return [rate / sum(self.rates) for rate in self.rates]
 
     def status(self) -> str:
-        """One line with each host's step, the waiting, and the speed."""
+        """One line with what was measured, and what that may be worth at equal loss."""
+        return f"{self._measured()}; {self._expected()}"
+
+    def _measured(self) -> str:
         unit = self._record["unit"]
         steps = ", ".join(format_seconds(host["seconds"]) for host in self.hosts)
         waiting = f"{100 * self.waiting:.0f} %"
-        speed = f"{self.speedup:.2f} times the fastest {unit} alone at its present batch size"
+        speed = f"{self.speedup:.2f} times the throughput of the fastest {unit} alone at its present batch size"
         if self.hides_waits:
             waiting, speed = f"at least {waiting}", f"at most {speed}"
         if rate := self.samples_per_second:
             speed = f"{rate:,.0f} samples/s, {speed}" if rate >= 100 else f"{rate:.3g} samples/s, {speed}"
         return f"the {unit}s take {steps} per step; waiting {waiting}; {speed}"
+
+    def _expected(self) -> str:
+        unit = self._record["unit"]
+        condition = f"if the {unit}s divide one {unit}'s batch and keep its steps"
+        if self.worth is None:
+            return f"at equal loss, the speedup may be much smaller, even {condition}"
+        bound = "at most" if self.hides_waits else "about"
+        return f"at equal loss, expect a speedup of {bound} {self.worth:.1f}, but only {condition}"
 
     def imbalance(self, give_shares: str = GIVE_SHARES) -> str:
         """The slowest host, and the shares that would balance it. Empty if no host is `SLOW`."""
@@ -73,7 +90,7 @@ class RunPace:
 
     def sentences(self) -> list[str]:
         """`status` and `imbalance`, for a page."""
-        texts = filter(None, (f"in this run, {self.status()}", self.imbalance()))
+        texts = filter(None, (f"in this run, {self._measured()}", self._expected(), self.imbalance()))
         return [f"{text[0].upper()}{text[1:]}." for text in texts]
 
 
