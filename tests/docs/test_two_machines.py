@@ -21,7 +21,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.namespaces]
 
 BLOCKS = blocks(ROOT / "docs" / "how-to" / "two-machines.md")
 (SCRIPT,) = (block.content for block in BLOCKS if block.language == "python")
-FIRST, SECOND, REPORT, ON_ONE_MACHINE, STORE, ELASTIC = (block.content for block in BLOCKS if block.language == "shell")
+COMMANDS = [block.content for block in BLOCKS if block.language == "shell"]
+FIRST, SECOND, _, REPORT, STORE, ELASTIC = (command.replace(" --strategy auto", "") for command in COMMANDS)
+ON_ONE_MACHINE = COMMANDS[2]
+PLAIN_DDP = """
+import torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(1000, 1000)
+net, optimizer = torch.nn.parallel.DistributedDataParallel(model), torch.optim.Adam(model.parameters(), 0.01)
+for _ in range(30):
+    optimizer.zero_grad()
+    (net(torch.zeros(1000)) - 0.2).square().sum().backward()
+    optimizer.step()
+torch.save(model.state_dict(), "model.pt")
+torch.distributed.destroy_process_group()
+"""
 FOR_CLUSTERS = blocks(ROOT / "docs" / "how-to" / "multi-node.md")
 
 
@@ -137,10 +151,10 @@ def test_both_machines_end_with_the_trained_model(
 
 
 @pytest.mark.usefixtures("emulation")
-def test_the_script_trains_on_the_hosts_that_the_page_emulates(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(SCRIPT)
-    subprocess.run([sys.executable, "-m", *ON_ONE_MACHINE.split()], cwd=tmp_path, check=True)
+def test_a_ddp_script_trains_on_the_hosts_that_the_page_emulates(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(PLAIN_DDP)
+    done = subprocess.run([sys.executable, "-m", *ON_ONE_MACHINE.split()], cwd=tmp_path, capture_output=True, text=True)
+    assert (done.stdout + done.stderr).count("DDP would have sent 120 MB") == 2, done.stdout + done.stderr
     first, second = tmp_path / "hosts" / "0", tmp_path / "hosts" / "1"
     torch.testing.assert_close(torch.load(first / "model.pt"), torch.load(second / "model.pt"), atol=0, rtol=0)
-    assert RunView.read(first / "runs" / "digits").history[-1]["test_accuracy"] > 0.8
-    assert not (second / "runs").exists()
+    assert float(torch.load(first / "model.pt")["bias"].mean()) == pytest.approx(0.2, abs=0.1)

@@ -67,6 +67,19 @@ def test_copies_go_into_views():
     assert vector.tolist() == [1, 0, 2]
 
 
+def test_differences():
+    tensors = [torch.ones(2), torch.ones(1).half(), torch.empty(0), torch.tensor([torch.inf])]
+    others = [torch.tensor([1, 1 + 2**-23]), *tensors[1:]]
+    assert private.differences(tensors, others) == [True, False, False, True]
+
+
+def test_tensors_that_ddp_ignores():
+    model = torch.nn.Linear(1, 1)
+    assert not private.is_ignored_by_ddp(model)
+    torch.nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ["bias"])
+    assert private.is_ignored_by_ddp(model)
+
+
 def test_values_and_norms():
     assert private.sparse_values(torch.tensor([0.0, 3.0]).to_sparse()).tolist() == [3]
     assert list(private.norms([torch.tensor([3.0, 4.0]), torch.ones(1)])) == [5, 1]

@@ -3,6 +3,7 @@
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import fields, is_dataclass
 from typing import Any, Literal
 
 import torch
@@ -18,6 +19,7 @@ from manyhands.utils.errors import UserError
 
 uncompiled: Callable[[Callable[..., Any]], Callable[..., Any]] = torch.compiler.disable
 """for hooks, which a script may call from compiled code"""
+Closure = Callable[[], Any]
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
@@ -74,9 +76,8 @@ class LoopHooks:
         def reach_output(_: Tensor) -> None:
             self._follow_plain_pass()
 
-        for output in tree_leaves(outputs):
-            if isinstance(output, Tensor) and output.grad_fn is not None:
-                output.register_hook(reach_output)  # type: ignore[no-untyped-call]
+        for output in with_gradients(outputs):
+            output.register_hook(reach_output)  # type: ignore[no-untyped-call]
 
     # ---- backward passes
 
@@ -172,14 +173,12 @@ class LoopHooks:
 
     def _before_step(self, _: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> Arguments | None:
         self._awaits_closure = False
-        if callable(named.get("closure")):
-            return arguments, named | {"closure": self._then_update(named["closure"])}
-        if len(arguments) > 1 and callable(arguments[1]):
-            return (arguments[0], self._then_update(arguments[1]), *arguments[2:]), named
+        if changed := with_closure(self._then_update, arguments, named):
+            return changed
         self._begin_update()
         return None
 
-    def _then_update(self, closure: Callable[[], Any]) -> Callable[[], Any]:
+    def _then_update(self, closure: Closure) -> Closure:
         """Wrap the optimizer's closure, because the gradient is there only after its first call."""
         self._awaits_closure = True
 
@@ -205,6 +204,26 @@ class LoopHooks:
             raise UserError("the optimizer has not called its closure: call it yourself, and then optimizer.step()")
         self._is_last = None
         self._step.handle(StepEvent.OPTIMIZER_END)
+
+
+def with_closure(
+    wrap: Callable[[Closure], Closure], arguments: tuple[Any, ...], named: dict[str, Any]
+) -> Arguments | None:
+    """Return the arguments of ``optimizer.step`` with their closure wrapped; None if they have none."""
+    if callable(named.get("closure")):
+        return arguments, named | {"closure": wrap(named["closure"])}
+    if len(arguments) > 1 and callable(arguments[1]):
+        return (arguments[0], wrap(arguments[1]), *arguments[2:]), named
+    return None
+
+
+def with_gradients(outputs: object) -> Iterator[Tensor]:
+    """Yield the tensors among a model's outputs that a backward pass can go through."""
+    for output in tree_leaves(outputs):
+        if isinstance(output, Tensor) and output.grad_fn is not None:
+            yield output
+        elif is_dataclass(output):
+            yield from with_gradients([getattr(output, field.name, None) for field in fields(output)])
 
 
 def _mark(gradient: Tensor) -> tuple[int, int]:

@@ -80,6 +80,8 @@ class ScriptJob:
     """This process among the others. All models of a script share it, until the last has finished."""
 
     current: ClassVar["ScriptJob | None"] = None
+    has_been_joined: ClassVar[bool] = False
+    """whether this process has ever had a job"""
     _failed: ClassVar[list["ScriptJob"]] = []
     """whose connections stay open until the ranks meet again, because a slower rank may still use them"""
 
@@ -151,7 +153,7 @@ class ScriptJob:
         """Return the job of this process. Start a new one if there is none, or if the last one has ended."""
         if cls.current and (ending := cls.current.why_left or cls.current.ending_elsewhere):
             cls.current.end(ending)
-        cls.current = cls.current or cls(timeout)
+        cls.has_been_joined, cls.current = True, cls.current or cls(timeout)
         return cls.current
 
     def host_of(self, rank: int) -> str:
@@ -385,9 +387,10 @@ class ScriptJob:
         ending = self._peers.why_ended()
         if not ending and self._peers.gone:
             finish = self.hints.call("run.finish()")
+            remedy = f"call {finish}" if finish else "resume from the same snapshot"
             symptom = (
                 f"rank {self._peers.gone[0]} has ended, but rank {self.place.rank} still needs it at step "
-                f"{self._position.steps:,}: all ranks must take the same number of steps, and call {finish}"
+                f"{self._position.steps:,}: all ranks must take the same number of steps, and {remedy}"
             )
         self.end(ending := ending or Ending(symptom))
         raise RunError(ending.text) from None

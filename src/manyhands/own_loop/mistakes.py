@@ -123,7 +123,7 @@ class ScriptWatcher(StepWatcher):
 
     def _refuse_ddp(self) -> None:
         """Let training through a DDP around the model raise UserError. One that is never called may stay."""
-        if len(self._node.workers) == 1:
+        if len(self._node.workers) == 1 or self._node.is_behind_ddp:
             return
         parameters = set(self._node.shared.parameters)
         for wrapper in instances(DistributedDataParallel):

@@ -53,14 +53,11 @@ class LoadWatcher(StepWatcher):
         self._loaded_at: int | None = None
         """the step after which the script has last called ``load_state_dict``"""
         self.follow_strategy()
-        shared = set(self._weights.parameters)
-        for layer in self._weights.model.modules():
-            if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
-                hooks.enter_context(layer.register_load_state_dict_pre_hook(_LayerHook(self._before_loading)))  # type: ignore[no-untyped-call]
+        watch_loading(self._weights, self._before_loading, hooks)
 
     def follow_strategy(self) -> None:
         """Make or drop the probes, as the node's present strategy needs."""
-        if self._node.capabilities.keeps_replicas_equal:
+        if self._node.capabilities.keeps_replicas_equal or self._node.is_behind_ddp:
             self.probes = None
         elif not self.probes:
             self.probes = WeightProbes(self._weights, parameters_of(self._optimizer))
@@ -143,6 +140,14 @@ class LoadWatcher(StepWatcher):
         if all(is_same):  # the probes may have missed a change
             return is_same
         return [same and any(by_rank) for same, *by_rank in zip(is_same, *changes, strict=True)]
+
+
+def watch_loading(weights: SharedWeights, watcher: Callable[[], None], hooks: ExitStack) -> None:
+    """Call the ``watcher`` before ``load_state_dict`` changes some of the trained parameters."""
+    shared = set(weights.parameters)
+    for layer in weights.model.modules():
+        if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
+            hooks.enter_context(layer.register_load_state_dict_pre_hook(_LayerHook(watcher)))  # type: ignore[no-untyped-call]
 
 
 class WeightProbes:

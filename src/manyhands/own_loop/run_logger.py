@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.layout import Layout
@@ -47,7 +47,7 @@ def describe(node: ScriptNode, optimizer: Optimizer, number: int, habits: Json) 
         "task": task if number == 1 else f"{task}-{number}",
         "partition": "own",
         "batch_size": batch_size,
-        "optimizer": {"name": type(optimizer).__name__},
+        "optimizer": _describe_optimizer(optimizer),
         "lr": initial_rate_of(optimizer),
     }
     if (ranks := node.grid.ranks_per_worker) > 1:
@@ -77,6 +77,13 @@ def describe(node: ScriptNode, optimizer: Optimizer, number: int, habits: Json) 
         "facts": strategy.facts(workers, node.plan.total),
         "warnings": [],
     }
+
+
+def _describe_optimizer(optimizer: Optimizer) -> Json:
+    described: Json = {"name": type(optimizer).__name__}
+    if isinstance(optimizer, SGD):
+        described["momentum"] = max(float(group["momentum"]) for group in optimizer.param_groups)
+    return described
 
 
 class RunLogger:
@@ -118,6 +125,11 @@ class RunLogger:
         if choice:
             changes["auto"] = {"strategy": choice.strategy, "offload": choice.offload, "reason": choice.reason}
         self._update(**changes)
+
+    def note_optimizer(self, optimizer: Optimizer) -> None:
+        """Record an optimizer that the run has found by itself."""
+        theirs = {"optimizer": _describe_optimizer(optimizer), "lr": initial_rate_of(optimizer)}
+        self._update(specification=self._record["specification"] | theirs)
 
     def write_step(self, record: StepRecord) -> None:
         with suppress(UserError, RunError):  # a full disk must not end the training here

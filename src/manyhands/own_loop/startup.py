@@ -1,7 +1,7 @@
 """The start of a script's run, which is the same for `distribute` and for the integrations."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -72,6 +72,10 @@ class RunOptions:
     count_round_trips: Callable[[], int] | None = None
     """those that a library would have made so far in its steps, if it had other ranks"""
     hints: Hints = OWN_LOOP
+    is_behind_ddp: bool = False
+    """see `ScriptNode.is_behind_ddp`"""
+    first_tensors: Sequence[Tensor] | None = None
+    """those that get the values of rank 0 at the start, if they are not those of the ``state_dict``"""
 
     def __post_init__(self) -> None:
         if self.grace is not None:  # a library may start the workers of its loaders before the run begins
@@ -122,7 +126,7 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         mean_factor = grid_checks.read_mean_factor(all_weights, grid)
         usage = _usage(model, optimizer, grid, hints, is_weighted=len(set(all_weights)) > 1)
         doubts = check_usage(strategy, usage, hints)
-        weights = _share(job, grid, model, strategy)
+        weights = _share(job, grid, model, strategy, options.first_tensors)
         node = make_node(job, strategy, weights, optimizer, plan, mean_factor, options)
         logger = _open(job, node, optimizer, out, options)
 
@@ -192,6 +196,9 @@ def _end_left_runs(model: nn.Module, out: Path | None) -> None:
             conflict = f"writes to {out} already: call its finish() first, or choose another `out`"
         else:
             continue
+        if worker.give_way:
+            worker.give_way()
+            continue
         if not (worker.has_started or worker.done):
             raise UserError(f"another run {conflict}")
         worker.supersede()
@@ -210,7 +217,7 @@ def _usage(model: nn.Module, optimizer: Optimizer, grid: RankGrid, hints: Hints,
 
 
 def _doubtful_arguments(node: ScriptNode, optimizer: Optimizer) -> Iterator[str]:
-    if lacking := checks.not_optimized(node.shared.model, optimizer):
+    if not node.is_behind_ddp and (lacking := checks.not_optimized(node.shared.model, optimizer)):
         yield f"the optimizer lacks the trainable parameter '{lacking[0]}': {node.hints.train_all_parameters}"
     if len(node.workers) > 1 and checks.meets_only_at_the_end(node.strategy, node.plan):
         yield (
@@ -245,11 +252,14 @@ def _agree(job: ScriptJob, settings: Json, model: nn.Module) -> RankGrid:
     return grid
 
 
-def _share(job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy) -> SharedWeights:
+def _share(
+    job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy, first_tensors: Sequence[Tensor] | None
+) -> SharedWeights:
     """Connect the ranks, and give the model the first weights. If a part cannot be used, all raise UserError."""
     ranks = WorkerRanks(grid, job, trainable(model)[0].device)
     if grid.world > 1:
-        _take_first_weights(job, ranks, model)
+        saved = {id(one): one for one in model.state_dict(keep_vars=True).values() if isinstance(one, Tensor)}
+        take_first_weights(job, ranks, first_tensors or list(saved.values()))
     needs = capabilities_of(strategy)
     weights = SharedWeights(
         model, ranks, whole_layers=needs.needs_whole_layers, needs_master=needs.needs_master_weights
@@ -260,12 +270,11 @@ def _share(job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy)
     return weights
 
 
-def _take_first_weights(job: ScriptJob, ranks: WorkerRanks, model: nn.Module) -> None:
+def take_first_weights(job: ScriptJob, ranks: WorkerRanks, tensors: Sequence[Tensor]) -> None:
     """Give all ranks the weights of rank 0, or the shards of worker 0. Tensors that are equal do not travel."""
-    saved = {id(one): one for one in model.state_dict(keep_vars=True).values() if isinstance(one, Tensor)}
-    told = job.gather("distribute()", [(crc_of(tensor), tensor.numel()) for tensor in saved.values()])
+    told = job.gather("distribute()", [(crc_of(tensor), tensor.numel()) for tensor in tensors])
     grid = ranks.grid
-    for tensor, *by_rank in zip(saved.values(), *told, strict=True):
+    for tensor, *by_rank in zip(tensors, *told, strict=True):
         if len({size for _, size in by_rank}) > 1:  # see `extra_entries`
             continue
         if (is_sharded(tensor) or grid.position == 0) and len({by_rank[rank] for rank in grid.column}) > 1:
@@ -306,6 +315,7 @@ def make_node(
         hints=options.hints,
         grid=grid,
         has_epochs=options.length == "epochs",
+        is_behind_ddp=options.is_behind_ddp,
         links=weights.ranks.links,
         watch=Stopwatch(Meter(Processes(), grid.world)),
         rank=rank,

@@ -73,6 +73,12 @@ def norms(tensors: list[Tensor]) -> Sequence[Tensor]:
     return torch._foreach_norm(tensors)
 
 
+def differences(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[bool]:
+    """Whether each tensor differs from its counterpart, or is not finite. This waits for a GPU only once."""
+    distances = torch._foreach_norm(torch._foreach_sub(list(tensors), list(others)), 1)
+    return torch.stack([distance.to(distances[0].device) for distance in distances]).bool().tolist()
+
+
 def copy_each(targets: list[Tensor], sources: Sequence[Tensor]) -> None:
     """Copy tensors of one type, with one kernel for all on a GPU."""
     torch._foreach_copy_(targets, list(sources))
@@ -105,6 +111,11 @@ def is_constructed(module: nn.Module) -> bool:
 def is_persistent(layer: nn.Module, buffer: str) -> bool:
     """Whether the ``state_dict`` has the layer's buffer of this name."""
     return buffer not in layer._non_persistent_buffers_set
+
+
+def is_ignored_by_ddp(model: nn.Module) -> bool:
+    """Whether the script has told DDP to ignore some of the model's tensors."""
+    return bool(getattr(model, "_ddp_params_and_buffers_to_ignore", None))
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:

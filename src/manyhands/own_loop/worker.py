@@ -79,6 +79,8 @@ class Worker:
         """whether what the script does to the parameters meanwhile lasts"""
         self.check_start: Callable[[bool], None] = lambda is_forward: None
         """called before the first pass"""
+        self.give_way: Callable[[], None] | None = None
+        """ends a run that the script has not asked for, if a new one needs its parameters or its folder"""
         self.checkpoint_folders: set[Path] = set()
         self.may_end_early = False
         """whether fewer steps than planned are no sign of a mistake"""
@@ -114,7 +116,15 @@ class Worker:
     def add_chooser(self, shares: Sequence[float]) -> None:
         """Let the first steps choose the strategy. See `StrategyChooser`."""
         with self.calling(), self.job.off_the_clock():
-            self.chooser = StrategyChooser(self.job, self.step, self._mean, self.overheads, self._logger, shares)
+            self.chooser = StrategyChooser(
+                self.job,
+                self.step,
+                self._mean,
+                self.overheads,
+                self._logger,
+                shares,
+                needs_shared_weights=self.node.is_behind_ddp,
+            )
 
     @property
     def done(self) -> int:
@@ -294,7 +304,7 @@ class Worker:
             self.node.read_losses()
             estimates = {"samples": round(account.samples * self._all_samples_per_own)}
             if self.node.strategy.symmetric or len(self.node.workers) == 1:
-                estimates["bytes"] = self._estimate_bytes()
+                estimates["bytes"] = self.estimate_bytes()
             self._logger.record(self.done, self._seconds, [account], finite_only(scores), estimates=estimates)
             account.begin_row()
 
@@ -303,7 +313,7 @@ class Worker:
         """The training time so far."""
         return self.node.watch.now() / 1e9 if self.done else 0.0
 
-    def _estimate_bytes(self) -> int:
+    def estimate_bytes(self) -> int:
         """Estimate what all ranks have sent. At the start, only the first worker has."""
         ledger, grid = self.node.account.ledger, self.node.grid
         at_start, _ = ledger.overheads.get("start", (0, 0.0))

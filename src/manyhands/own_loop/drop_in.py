@@ -1,0 +1,128 @@
+"""A class with the interface and the contract of PyTorch's DistributedDataParallel, and with a strategy."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import torch
+from torch import nn
+from torch.distributed.algorithms.join import JoinHook
+
+from manyhands.own_loop import checks
+from manyhands.strategies import Strategy
+from manyhands.strategies.all_reduce import AllReduce
+from manyhands.strategies.auto import AutoStrategy
+from manyhands.strategies.capabilities import capabilities_of
+from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from manyhands.own_loop.drop_in_training import DropInTraining
+
+TorchDataParallel = torch.nn.parallel.DistributedDataParallel
+
+
+def read_ddp_strategy(given: Strategy | str) -> Strategy:
+    """Return a strategy that is given as an object or a text. Raises UserError unless it keeps DDP's contract."""
+    strategy = checks.read_strategy(given)
+    if isinstance(strategy, AutoStrategy) or strategy == AllReduce() or capabilities_of(strategy).has_shared_weights:
+        return strategy
+    raise UserError(
+        f"an unchanged DDP script cannot train with {strategy}: use auto, streaming-sgd or all-reduce without options, "
+        "or let the script call manyhands.distribute"
+    )
+
+
+class DistributedDataParallel(TorchDataParallel):
+    """PyTorch's class of this name, with its arguments and methods, for hosts whose link may be slow.
+
+    Outside of a training step, all ranks have the same weights and buffers, so any rank may evaluate or save at any
+    time. The ``strategy`` is ``"streaming-sgd"``, ``"all-reduce"``, or ``"auto"``, which chooses between them. With
+    all-reduce, PyTorch averages the gradients as usual. With streaming-sgd, each host keeps its own gradients, and its
+    progress travels while it computes. Rank 0 writes a run folder to ``out``.
+
+    If the script needs all that PyTorch's class does, as with a communication hook or ``join()``, it gets that class,
+    and one line says so. Raises UserError for another strategy, or if the ranks have different models.
+    """
+
+    launch_options: ClassVar[tuple[Strategy, str | None] | None] = None
+    """the ``--strategy`` and ``--out`` of ``manyhands launch``, which apply where the script has not chosen"""
+    has_been_made: ClassVar[bool] = False
+    _training: DropInTraining | None = None
+
+    def __init__(
+        self,
+        module: nn.Module,
+        *args: Any,
+        strategy: Strategy | str = "auto",
+        out: Path | str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        # It imports torch's compiler, which must get to know this class first; see `replace_ddp`.
+        from manyhands.own_loop.drop_in_start import can_take_over, start_training
+
+        DistributedDataParallel.has_been_made = True
+        chosen = read_ddp_strategy(strategy)
+        if self.launch_options:
+            launched_strategy, launched_out = self.launch_options
+            chosen, out = launched_strategy if isinstance(chosen, AutoStrategy) else chosen, out or launched_out
+        given = inspect.signature(TorchDataParallel).bind(module, *args, **kwargs).arguments
+        if not can_take_over(module, given):
+            super().__init__(**given)
+            return
+        super().__init__(**given | {"init_sync": False})  # the run sends only the tensors that differ
+        self._training = start_training(self, chosen, out, self._share_buffers)
+        self.require_forward_param_sync = False
+
+    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
+        """Call the model. A pass with gradients is a part of a training step."""
+        training = self._training
+        if not (training and training.follows_forward()):
+            return super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
+        is_local = training.enter_forward(is_synced=self.require_backward_grad_sync)
+        outputs = None
+        try:
+            outputs = self._forward_locally(inputs, kwargs) if is_local else super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
+        finally:
+            training.leave_forward(outputs)
+        return outputs
+
+    def _forward_locally(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call the model so that PyTorch sends neither buffers nor gradients."""
+        if self.device_ids:
+            all_inputs, all_kwargs = self.to_kwargs(inputs, kwargs, self.device_ids[0])  # type: ignore[no-untyped-call]
+            inputs, kwargs = (all_inputs[0], all_kwargs[0]) if all_inputs else ((), {})
+        with self.no_sync():  # Lightning's manual optimization starts the reducer from within the model
+            return self.module(*inputs, **kwargs)
+
+    def _share_buffers(self) -> None:
+        """Send rank 0's buffers right after the backward pass. PyTorch waits for the next pass, which some may skip."""
+        if self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+            self._sync_buffers()  # type: ignore[no-untyped-call]
+            self.require_forward_param_sync = False
+
+    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        """Let the script's hook average the gradients, in the place of the strategy."""
+        self._step_aside("the script has a communication hook of its own")
+        super().register_comm_hook(state, hook)
+
+    def _register_builtin_comm_hook(self, comm_hook_type: object) -> None:
+        self._step_aside("the script has a communication hook of its own")
+        super()._register_builtin_comm_hook(comm_hook_type)  # type: ignore[no-untyped-call]
+
+    def join_hook(self, **kwargs: Any) -> JoinHook:
+        """Let PyTorch handle uneven inputs, in the place of the strategy."""
+        self._step_aside("the script uses join() for uneven inputs")
+        hook: JoinHook = super().join_hook(**kwargs)  # type: ignore[no-untyped-call]
+        return hook
+
+    def _step_aside(self, reason: str) -> None:
+        if self._training:
+            self._training.step_aside(reason)
+            self._training, self.require_forward_param_sync = None, True
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy, such as one for a moving average, is no part of the run."""
+        return {**super().__getstate__(), "_training": None}  # type: ignore[no-untyped-call]

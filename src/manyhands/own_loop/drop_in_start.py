@@ -1,0 +1,134 @@
+"""Starts the run behind a `DistributedDataParallel`, or says why there is none."""
+
+import atexit
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cache
+from math import gcd
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.learner.state import mark
+from manyhands.own_loop import checks
+from manyhands.own_loop.drop_in_training import DropInTraining, say_unused
+from manyhands.own_loop.hints import OWN_LOOP
+from manyhands.own_loop.job import ScriptJob, watch_exit
+from manyhands.own_loop.snapshots import SnapshotCheck
+from manyhands.own_loop.startup import RunOptions, start_run
+from manyhands.own_loop.torch_private import is_ignored_by_ddp
+from manyhands.strategies import Strategy
+from manyhands.strategies.all_reduce import AllReduce
+from manyhands.strategies.auto import AutoStrategy
+from manyhands.utils.errors import UserError
+
+TIMEOUT = 120.0
+HINTS = replace(
+    OWN_LOOP,
+    give_shares="let the script call manyhands.distribute, which takes them",
+    use_mean="",
+    calls={"distribute()": "DistributedDataParallel()", "run.finish()": ""},
+)
+SPECIAL_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision")
+
+
+class NoOptimizer(Optimizer):
+    """Stands for the script's optimizers, which step by themselves after the run has counted the step."""
+
+    def __init__(self) -> None:
+        super().__init__([{"params": []}], {})
+
+
+def can_take_over(model: nn.Module, arguments: Mapping[str, Any]) -> bool:
+    """Whether a run can train this model with these arguments of PyTorch's class. If not, say why."""
+    if not dist.is_initialized():  # PyTorch has the error for that
+        return False
+    if obstacle := _obstacle(model, arguments):
+        say_unused(obstacle)
+    return not obstacle
+
+
+def _obstacle(model: nn.Module, arguments: Mapping[str, Any]) -> str:
+    group, mesh = arguments.get("process_group"), arguments.get("device_mesh")
+    if any(ranks and ranks.size() < dist.get_world_size() for ranks in (group, mesh)):
+        return "the model is replicated on only some of the ranks"
+    for name in SPECIAL_ARGUMENTS:
+        if arguments.get(name) is not None:
+            return f"the script gives `{name}`"
+    if is_ignored_by_ddp(model):
+        return "the script leaves some tensors of the model out of DDP"
+    try:
+        checks.check_model(model, NoOptimizer(), HINTS)
+    except UserError as error:
+        return str(error).partition(": ")[0].replace("distribute", "a strategy")
+    return ""
+
+
+def start_training(
+    wrapper: DistributedDataParallel, strategy: Strategy, out: Path | str | None, share_buffers: Callable[[], None]
+) -> DropInTraining:
+    """Meet the other ranks, and give all the weights of rank 0. ``share_buffers``: a method of the ``wrapper``."""
+    model = wrapper.module
+    checks.check_options(out, None, TIMEOUT, None)
+    _end_trainings_at_exit()
+    _end_replaced_trainings(model)
+    job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
+    ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
+    if ranks_per_host == job.place.world and not isinstance(strategy, AutoStrategy | AllReduce):
+        inform_on_host(f"{strategy.name} has nothing to send, because all ranks are on one host: DDP trains the model")
+        strategy = AllReduce()
+    first_tensors: list[Tensor] = list(model.parameters())
+    if wrapper.broadcast_buffers:
+        first_tensors += model.buffers()
+    else:
+        mark(model, dict.fromkeys(dict(model.named_buffers(remove_duplicate=False)), False))
+    options = RunOptions(
+        strategy=strategy,
+        out=_free_folder(out),
+        ranks_per_worker=ranks_per_host,
+        weight=1.0,
+        timeout=TIMEOUT,
+        hints=HINTS,
+        is_behind_ddp=True,
+        first_tensors=first_tensors,
+    )
+    return DropInTraining(*start_run(model, NoOptimizer(), options), snapshots, share_buffers)
+
+
+def _free_folder(out: Path | str | None) -> Path | None:
+    """Return ``out``, with a number if the script trains other models too."""
+    if out is None:
+        return None
+    first = folder = Path(out).absolute()
+    taken, number = {training.worker.out for training in DropInTraining.running}, 1
+    while folder in taken:
+        number += 1
+        folder = first.with_name(f"{first.name}-{number}")
+    return folder
+
+
+def _end_replaced_trainings(model: nn.Module) -> None:
+    """End those of this model, and those that the script has dropped. All end with their process group."""
+    parameters = set(model.parameters())
+    has_new_group = any(training.group is not dist.group.WORLD for training in DropInTraining.running)
+    for training in DropInTraining.running.copy():
+        if has_new_group or training.is_dropped or not parameters.isdisjoint(training.worker.weights.parameters):
+            training.end()
+    if has_new_group and ScriptJob.current:
+        ScriptJob.current.close_if_idle()
+
+
+@cache
+def _end_trainings_at_exit() -> None:
+    """A DDP script never says that it has finished."""
+    watch_exit()  # first, so that it comes last
+
+    @atexit.register
+    def end_trainings() -> None:
+        for training in DropInTraining.running.copy():
+            training.end()

@@ -1,0 +1,304 @@
+"""Turns the passes of an unchanged DDP script into the steps of a run.
+
+Under DDP, each backward pass outside of ``no_sync`` is a collective operation. So all ranks have the same number of
+them, whereas a rank may skip its optimizer's step, or have several optimizers. The end of such a pass is therefore the
+end of the run's step, and the only place where a rank waits for others. That adds no wait at which DDP could not hang
+too. The optimizers step afterwards, and their progress leaves with the next step.
+"""
+
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, ClassVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import LBFGS, Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.own_loop.checks import parameters_of
+from manyhands.own_loop.hooks import Arguments, Closure, LoopHooks, uncompiled, with_closure, with_gradients
+from manyhands.own_loop.link import measure_link
+from manyhands.own_loop.run_logger import RunLogger
+from manyhands.own_loop.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
+from manyhands.own_loop.snapshots import SnapshotCheck
+from manyhands.own_loop.startup import take_first_weights
+from manyhands.own_loop.torch_private import at_end_of_pass
+from manyhands.own_loop.watcher import StepView, instances
+from manyhands.own_loop.weight_pair import WeightPair
+from manyhands.own_loop.worker import Worker
+from manyhands.utils.config.units import format_seconds, format_size
+from manyhands.utils.errors import RunError, UserError
+
+
+def say_unused(reason: str) -> None:
+    inform_on_host(f"did nothing for this model, because {reason}: PyTorch's DistributedDataParallel trains it")
+
+
+class DropInTraining(LoopHooks):
+    """Follows the model of one `DistributedDataParallel`, and all optimizers that have some of its parameters.
+
+    While the strategy is all-reduce, PyTorch does the work, and the run only keeps the accounts. Once it *streams*,
+    the model has a `WeightPair`, and there is no way back, because the optimizers of the hosts differ.
+    """
+
+    running: ClassVar[list["DropInTraining"]] = []
+
+    def __init__(
+        self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
+    ) -> None:
+        super().__init__(worker)
+        self._node, self._weights, self._logger = worker.node, worker.weights, logger
+        self._snapshots, self._share_buffers = snapshots, weakref.WeakMethod(share_buffers)
+        self.group = dist.group.WORLD
+        self._parameters = set(self._weights.parameters)
+        self._copy_watchers = weakref.WeakKeyDictionary[Optimizer, OptimizerCopyWatcher]()
+        """for each of the model's optimizers"""
+        self._pair: WeightPair | None = None
+        self._has_sought_optimizers = self._has_optimizer = self._has_streamed = self._trains_in_eval_mode = False
+        self._is_in_forward = False
+        self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
+        self._link = worker.chooser.link if worker.chooser else None
+        if self._streams and not self._link:
+            self._link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
+        worker.hooks.enter_context(register_optimizer_step_pre_hook(uncompiled(self._before_optimizer)))
+        worker.hooks.enter_context(register_optimizer_step_post_hook(uncompiled(self._after_optimizer)))
+        worker.give_way = self._give_way
+        self.running.append(self)
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the wrapper is gone."""
+        return self._share_buffers() is None
+
+    @property
+    def _streams(self) -> bool:
+        return bool(self._node.capabilities.has_shared_weights)
+
+    # ---- forward passes
+
+    @uncompiled
+    def follows_forward(self) -> bool:
+        """Whether the coming forward pass is a matter for the run, and not for PyTorch alone."""
+        if not torch.is_grad_enabled():
+            return self.worker.is_running or self._has_streamed
+        if self.worker.is_running and not self._has_sought_optimizers:
+            self._seek_optimizers()
+        if self._has_streamed and not self.worker.is_running:
+            with self.worker.calling():  # it raises the error that has ended the run, if there was one
+                raise UserError("a newer wrapper or run has taken over these parameters: train through that one")
+        return self.worker.is_running and self._has_optimizer
+
+    @uncompiled
+    def enter_forward(self, *, is_synced: bool) -> bool:
+        """Return whether PyTorch must stay out of this pass. ``is_synced``: whether it is outside of ``no_sync``."""
+        if not torch.is_grad_enabled():
+            return self._streams
+        self._is_last, self._is_in_forward = is_synced, True
+        if not self._node.done:
+            self._snapshots.note_weights(self._weights)
+        if self.worker.is_paused:
+            self.worker.unpause(is_forward=True)
+        if self._pair:
+            self._pair.reset()
+            self._pair.take_changes()
+            if self._weights.model.training or self._trains_in_eval_mode:
+                self._pair.hold("forward")
+        return self._streams
+
+    @uncompiled
+    def leave_forward(self, outputs: object) -> None:
+        if not self._is_in_forward:
+            return
+        self._is_in_forward = False
+        self.after_forward(outputs)
+        if self._pair and self._pair.is_held_for("forward"):
+            self._pair.let_go("forward")
+            for output in with_gradients(outputs):
+                output.register_hook(lambda _: self._hold_for_backward())  # type: ignore[no-untyped-call]
+
+    # ---- backward passes
+
+    def _hold_for_backward(self) -> None:
+        """Give the model its own weights until the running pass has ended, and with it the run's step."""
+        pair = self._pair
+        if pair and not pair.is_held_for("backward"):
+            pair.hold("backward")
+            at_end_of_pass(lambda: at_end_of_pass(lambda: pair.let_go("backward")))
+
+    def _note_gradient(self, parameter: Tensor) -> None:
+        if not self._has_begun_pass and self._follow_plain_pass():
+            self._hold_for_backward()
+        super()._note_gradient(parameter)
+
+    def _end_plain_pass(self) -> None:
+        has_gradient, is_synced = self._has_begun_pass, self._is_last
+        super()._end_plain_pass()
+        if has_gradient:
+            self._trains_in_eval_mode = not self._weights.model.training
+        if has_gradient and is_synced:
+            with self.worker.calling():
+                self._take_step()
+            if self._is_in_forward:  # with Lightning's manual optimization, further backward passes may follow
+                self._is_last = True
+
+    def _take_step(self) -> None:
+        if not self._node.done:
+            self._node.timer.lap("compute", "gradient")
+            self._snapshots.compare(self.worker)
+            self._node.timer.lap("waiting", "for all")
+        if not self._streams:
+            if share_buffers := self._share_buffers():
+                share_buffers()
+            self._count_step()
+            return
+        self._pair = self._pair or self._begin_streaming()
+        with self._pair.exchanging():
+            self._count_step()
+
+    def _count_step(self) -> None:
+        self._begin_update()
+        self._after_step()
+
+    def _begin_streaming(self) -> WeightPair:
+        """Make rank 0's present weights the shared ones. As a rule, only its statistics must travel."""
+        with self.worker.overheads.counting("start"):
+            take_first_weights(self.worker.job, self._weights.ranks, self._weights.tensors())
+        self._node.timer.lap("waiting", "for all")
+        self.worker.overheads.book()
+        self._step.rebase([slice(0, len(self._weights.part))])
+        pair, self._has_streamed = WeightPair(self.worker), True
+        if self._is_in_forward:
+            pair.hold("forward")
+        return pair
+
+    # ---- the script's optimizers
+
+    def _seek_optimizers(self) -> None:
+        """Nothing leads from a parameter to its optimizer, and the first gradient comes before any step hook."""
+        self._has_sought_optimizers = True
+        for optimizer in instances(Optimizer):  # the wrappers of libraries have no groups of their own
+            if "param_groups" in vars(optimizer) and self._follows(optimizer):
+                self._snapshots.note_optimizer(optimizer)
+        if self.worker.is_running and not self._has_optimizer:
+            inform_on_host(
+                "no optimizer has the model's parameters, so PyTorch averages the gradients until one takes a step"
+            )
+
+    def _follows(self, optimizer: Optimizer) -> bool:
+        """Whether this optimizer is one of the run's. A new one may end the run."""
+        if optimizer in self._copy_watchers:
+            return True
+        if not self.worker.is_running or self._parameters.isdisjoint(parameters_of(optimizer)):
+            return False
+        problem = why_replicas_must_be_equal(optimizer, self._node.grid)
+        if isinstance(optimizer, LBFGS):
+            problem = "LBFGS, which compares the gradients of several passes"
+        if problem:
+            self.step_aside(f"the script trains with {problem}")
+            return False
+        if self._logger and not self._has_optimizer:
+            self._logger.note_optimizer(optimizer)
+        if self.worker.chooser and not self._has_optimizer:
+            self.worker.chooser.optimizer = optimizer
+        self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, weakref.proxy(optimizer), self.worker.warn)
+        self._has_optimizer = True
+        return True
+
+    def _before_optimizer(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> Arguments | None:
+        if not self._follows(optimizer):
+            return None
+        if self._pair:
+            self._pair.hold("update")
+        return with_closure(self._outside_of_update, arguments, named)
+
+    def _outside_of_update(self, closure: Closure) -> Closure:
+        """Let the closure's passes run like all others. The first one may begin the streaming."""
+
+        def wrapped() -> Any:
+            if self._pair:
+                self._pair.let_go("update")
+            loss = closure()
+            if self._pair:
+                self._pair.hold("update")
+            return loss
+
+        return wrapped
+
+    def _after_optimizer(self, optimizer: Optimizer, *_: object) -> None:
+        if not (self._pair and optimizer in self._copy_watchers):
+            return
+        if not (watcher := self._copy_watchers[optimizer]).is_done:
+            watcher.after_step(StepView(self._node.done, has_overflowed=False, has_exchanged=False))
+        self._pair.after_update()
+        self._pair.let_go("update")
+
+    # ---- the end
+
+    def step_aside(self, reason: str) -> None:
+        """Leave the model to PyTorch. Raises UserError if it is too late for that."""
+        if self._has_streamed:
+            raise UserError(
+                f"{self._node.strategy.name} has begun, and cannot go on, because {reason}: use the strategy all-reduce"
+            )
+        if self.worker.is_running:
+            say_unused(reason)
+        self.end()
+
+    def _give_way(self) -> None:
+        if not self._node.done:
+            inform_on_host("did nothing for a DDP model, because the script gives manyhands a strategy of its own")
+        self.end()
+
+    def end(self) -> None:
+        """Complete the run's folder, and leave the model with the shared weights.
+
+        This is no meeting, for the other ranks may have work left, or none. A rank only waits for the messages of the
+        steps that it has taken, as it would have under DDP.
+        """
+        if self not in self.running:
+            return
+        self.running.remove(self)
+        worker, node = self.worker, self._node
+        if self._pair:
+            self._pair.reset()
+            self._pair = None
+        if not worker.is_running:
+            return
+        with suppress(RunError):  # nobody would use these messages
+            node.await_mean()
+        node.timer.catch_up()
+        if self._logger:
+            self._record(self._logger)
+        links = worker.release()
+        worker.clock.close()
+        worker.job.trainings.remove(worker)
+        if dist.group.WORLD is self.group:
+            links.drop()
+        if node.done and node.grid.workers > 1:
+            inform_on_host(self._summary())
+
+    def _record(self, logger: RunLogger) -> None:
+        node = self._node
+        if node.done:
+            seconds = node.account.ledger.wall / 1e9 - node.account.ledger.evaluation / 1e9
+            logger.record(node.done, seconds, [node.account], {}, estimates={"bytes": self.worker.estimate_bytes()})
+            logger.record_accounts(seconds, [node.account], traced=True)
+        logger.close("finished", None, self.worker.warn.shown)
+
+    def _summary(self) -> str:
+        node, ledger = self._node, self._node.account.ledger
+        sent = format_size((ledger.bytes_sent - ledger.overhead_bytes) * node.grid.ranks_per_worker)
+        waited = format_seconds((ledger.exposed + ledger.waiting) / 1e9)
+        line = f"in {node.done:,} steps, this host has sent {sent} and waited {waited}"
+        if not (self._has_streamed and self._link):
+            return f"{line}, with the all-reduce of PyTorch's DDP"
+        ring = 2 * (node.grid.workers - 1) / node.grid.workers
+        return (
+            f"{line}; DDP would have sent {format_size(node.done * ring * self._gradient_bytes)}, and waited up to "
+            f"{format_seconds(node.done * self._link.exchange_seconds)} for that"
+        )

@@ -1,0 +1,197 @@
+"""Lets a script see the shared weights, while its worker trains weights of its own."""
+
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from typing import Literal
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.own_loop.flat import FlatVector, VectorWindow, memory_order
+from manyhands.own_loop.parts import places_in
+from manyhands.own_loop.probes import watch_loading
+from manyhands.own_loop.torch_private import copy_each, differences
+from manyhands.own_loop.weights import crc_of
+from manyhands.own_loop.worker import Worker
+
+Purpose = Literal["forward", "backward", "update", "exchange"]
+BETWEEN_CHECKS = 16
+"""steps between two looks at the own weights, which the script never sees"""
+UNEQUAL_CHANGE = (
+    "the script has changed weights outside of optimizer.step(), but not to the same values at all ranks, so the "
+    "change counts as one host's progress: make the same change at all ranks, or use the strategy all-reduce"
+)
+
+
+class WeightPair:
+    """The model's tensors have the worker's *own* values while some purpose holds them, and else the *shown* ones.
+
+    Changing between the two copies nothing. The shown values are the strategy's shared weights, as of the last
+    exchange. If the script changes them, as when it loads or clamps, the own ones get that change too. So do the
+    shared ones, if all ranks have made it. A third copy finds such changes, since torch misses those through ``.data``.
+    """
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker, self._weights = worker, worker.weights
+        shown = [tensor.data for tensor in self._weights.tensors()]
+        needs_one_block = any(isinstance(layer, nn.RNNBase) for layer in self._weights.model.modules())  # for cuDNN
+        self._aside = deepcopy(shown) if needs_one_block else [tensor.clone() for tensor in shown]
+        """the values that are not in the model"""
+        self._seen = [tensor.clone() for tensor in shown]
+        """the shown values, without the changes that are still to be taken"""
+        self._seen_vector = FlatVector(self._seen, list(map(memory_order, shown)))
+        self._places = places_in(self._weights.part.place, tuple(tuple(tensor.shape) for tensor in shown))
+        self._holds = Counter[Purpose]()
+        self._has_own = False
+        self._changed: set[int] = set()
+        """the numbers of the tensors that the script has changed since the last exchange"""
+        self._is_loading = self._has_loaded = False
+        self._is_behind = False
+        """whether the shown values still have a change of this rank's own, and therefore lack the last exchange"""
+        watch_loading(self._weights, self._note_loading, worker.hooks)
+
+    # ---- which values the model has
+
+    def hold(self, purpose: Purpose) -> None:
+        self._holds[purpose] += 1
+        self._switch()
+
+    def let_go(self, purpose: Purpose) -> None:
+        self._holds -= Counter([purpose])
+        self._switch()
+
+    def is_held_for(self, purpose: Purpose) -> bool:
+        return purpose in self._holds
+
+    def reset(self) -> None:
+        """Show the shared values, even if an exception has ended a pass or an update."""
+        self._holds.clear()
+        self._switch()
+
+    def _switch(self) -> None:
+        if self._has_own == bool(self._holds):
+            return
+        self._has_own = not self._has_own
+        for number, tensor in enumerate(self._weights.tensors()):
+            tensor.data, self._aside[number] = self._aside[number], tensor.data
+
+    def _shown_and_own(self) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+        in_model = [tensor.data for tensor in self._weights.tensors()]
+        return (self._aside, in_model) if self._has_own else (in_model, self._aside)
+
+    # ---- what the script does to the shown values
+
+    def _note_loading(self) -> None:
+        self._is_loading = not self._has_own
+
+    def take_changes(self) -> bool:
+        """Give the own values what the script has changed, and return whether there was any. This waits for nobody.
+
+        Loaded weights and buffers replace the own ones. Other changes are added, so that a script can clamp or decay
+        its weights in each step without losing the progress that is not shared yet.
+        """
+        (shown, own), is_loaded = self._shown_and_own(), self._is_loading
+        changed = _differing(shown, self._seen)
+        for number in changed:
+            if is_loaded or number >= len(self._weights.parameters):
+                own[number].copy_(shown[number])
+            else:
+                own[number].add_(shown[number] - self._seen[number])
+            self._seen[number].copy_(shown[number])
+        for number in _not_finite(own) if is_loaded else ():  # the shared weights may never have been ruined
+            own[number].copy_(shown[number])
+        self._changed.update(changed)
+        self._is_loading, self._has_loaded = False, self._has_loaded or (is_loaded and bool(changed))
+        return bool(changed)
+
+    def _share_changes(self) -> None:
+        """Give the shared weights the changes that all ranks have made. The others count as progress."""
+        count, timer = len(self._weights.parameters), self._worker.node.timer
+        parameters = sorted(number for number in self._changed if number < count)
+        statistics = sorted(number for number in self._changed if number >= count)
+        own = [[(number, crc_of(self._seen[number])) for number in numbers] for numbers in (parameters, statistics)]
+        timer.lap("compute", "between steps")
+        told = self._worker.job.gather_if_all_come("a change of the weights", json.dumps(own))
+        timer.lap("waiting", "for all")
+        if told is None:
+            if parameters:
+                self._worker.warn(UNEQUAL_CHANGE)
+            return
+        all_parameters, all_statistics = zip(*map(json.loads, told), strict=True)
+        if all(other == all_statistics[0] for other in all_statistics):
+            self._make_shared(statistics)
+        if any(other != all_parameters[0] for other in all_parameters):
+            self._is_behind = True
+            return
+        if self._has_loaded:
+            kept = self._shared[self._weights.layout.parameters :]
+            before = kept.clone()  # the own statistics, which would take their place, differ since the forward pass
+            self._worker.step.rebase([self._places[number] for number in parameters])
+            kept.copy_(before)
+        self._make_shared(parameters)
+
+    def _make_shared(self, numbers: Sequence[int]) -> None:
+        part = VectorWindow(self._seen_vector, self._weights.part.place)
+        for place in (self._places[number] for number in numbers):
+            if place.start < place.stop:
+                self._shared[place] = part[place]
+
+    # ---- exchanges
+
+    @property
+    def _shared(self) -> Tensor:
+        shared = self._worker.node.shared_weights
+        assert shared is not None
+        return shared
+
+    @contextmanager
+    def exchanging(self) -> Iterator[None]:
+        """Around the strategy's turn, which all ranks take together. Afterwards, the script sees what it has merged."""
+        self.hold("exchange")
+        try:
+            self.take_changes()
+            self._is_behind = False
+            if self._changed:
+                self._share_changes()
+            self._changed, self._has_loaded = set(), False
+            yield
+            if not self._is_behind:
+                self._show_shared()
+            if self._worker.done % BETWEEN_CHECKS == 0 and _not_finite(self._weights.tensors()):
+                self._worker.warn(
+                    f"the weights of rank {self._worker.node.rank} are not finite, so its host contributes nothing to "
+                    "the shared ones: skip steps whose gradient is not finite, or use a smaller learning rate"
+                )
+        finally:
+            self.let_go("exchange")
+
+    def after_update(self) -> None:
+        """Show the last exchange if that had to wait.
+
+        Methods such as SAM move the weights for a pass, and then put a copy back. That would have undone the exchange.
+        """
+        if not self._is_behind:
+            return
+        if not self.take_changes():
+            self._worker.warn.for_all(UNEQUAL_CHANGE)
+        self._changed, self._has_loaded, self._is_behind = set(), False, False
+        self._show_shared()
+
+    def _show_shared(self) -> None:
+        self._seen_vector[self._weights.part.place] = self._shared
+        if self._weights.is_divided:
+            self._weights.gather(self._seen_vector)
+        copy_each(list(self._shown_and_own()[0]), self._seen)
+
+
+def _differing(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[int]:
+    """Return the numbers of the tensors that differ from their counterparts."""
+    with torch.no_grad():
+        return [number for number, differs in enumerate(differences(tensors, others)) if differs]
+
+
+def _not_finite(tensors: Sequence[Tensor]) -> list[int]:
+    return _differing(tensors, tensors)

@@ -1,0 +1,528 @@
+"""`manyhands.DistributedDataParallel` keeps the contract of PyTorch's class, whatever a script does between steps."""
+
+import json
+import logging
+import os
+import subprocess
+import sys
+from contextlib import nullcontext
+from copy import deepcopy
+from dataclasses import dataclass
+from logging.handlers import BufferingHandler
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as TorchDdp
+from torch.nn.utils import parameters_to_vector
+from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
+
+import manyhands
+from hosts import on_hosts, own_rank
+from manyhands import RunView, UserError
+from manyhands.own_loop.replacement import read_ddp_strategy, replace_ddp
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+IMPORTED = ("manyhands.own_loop.drop_in_start",)
+STREAMING = "streaming-sgd"
+STEPS = 30
+
+
+def network(*, has_statistics=True):
+    """Each rank has its own seed, also for the batches that follow."""
+    torch.manual_seed(own_rank())
+    return nn.Sequential(nn.Linear(8, 32), *[nn.BatchNorm1d(32)] * has_statistics, nn.Tanh(), nn.Linear(32, 1))
+
+
+def wrap(model, strategy=STREAMING, **options):
+    """Without a strategy, PyTorch's class."""
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    if strategy is None:
+        return TorchDdp(model, **options)
+    return manyhands.DistributedDataParallel(model, strategy=strategy, **options)
+
+
+def loss_of(net, samples=None):
+    samples = torch.randn(16, 8) if samples is None else samples
+    outputs = net(samples.to(next(net.parameters()).dtype))
+    return (getattr(outputs, "guess", outputs).float() - samples[:, :2].sum(1, keepdim=True)).square().mean()
+
+
+def held_out_loss(model):
+    with torch.no_grad():
+        return float(loss_of(deepcopy(model).eval(), torch.randn(256, 8, generator=torch.Generator().manual_seed(9))))
+
+
+def bits(model):
+    return torch.cat([tensor.detach().double().flatten() for tensor in model.state_dict().values()])
+
+
+def adam(model):
+    return torch.optim.Adam(model.parameters(), 0.02)
+
+
+def step(net, optimizer):
+    optimizer.zero_grad()
+    loss_of(net).backward()
+    optimizer.step()
+
+
+def listening():
+    logging.getLogger("manyhands").addHandler(handler := BufferingHandler(1000))
+    return lambda: "\n".join(record.getMessage() for record in handler.buffer)
+
+
+# ---- scripts, each of which yields its model after every step
+
+
+def plain(strategy):
+    net = wrap(model := network(), strategy)
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        step(net, optimizer)
+        yield model
+
+
+def skips_at_one_host(strategy):
+    net, host = wrap(model := network(), strategy), int(os.environ["GROUP_RANK"])
+    optimizer = adam(model)
+    for number in range(STEPS):
+        optimizer.zero_grad()
+        loss_of(net).backward()
+        if not (strategy and host == 1 and number % 3 == 0):
+            optimizer.step()
+        dist.barrier()
+        yield model
+
+
+def overflows_at_one_rank(strategy):
+    net, scaler = wrap(model := network(), strategy), torch.amp.GradScaler("cpu")
+    optimizer = adam(model)
+    for number in range(STEPS):
+        optimizer.zero_grad()
+        scaler.scale(loss_of(net) * (1e38 if own_rank() == 1 and number in (0, 7) else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        yield model
+
+
+def accumulates(strategy):
+    net = wrap(model := network(), strategy)
+    optimizer = adam(model)
+    for number in range(STEPS):
+        with net.no_sync() if number % 3 == 0 else nullcontext():
+            net.require_backward_grad_sync &= number % 3 != 1
+            loss_of(net).backward()
+        net.require_backward_grad_sync = True
+        loss_of(net).backward()
+        optimizer.step()
+        optimizer.zero_grad(set_to_none=False)
+        yield model
+
+
+def has_two_optimizers_and_a_closure(strategy):
+    net = wrap(model := network(), strategy)
+    first, second = adam(model[:-1]), adam(model[-1])
+    for _ in range(STEPS):
+        first.step(lambda: (model.zero_grad(), loss_of(net).backward()))
+        second.step()
+        yield model
+
+
+def makes_its_optimizer_after_a_pass(strategy):
+    net = wrap(model := network(has_statistics=False), strategy)
+    loss_of(net).backward()
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        step(net, optimizer)
+        yield model
+
+
+def has_two_models(strategy):
+    model = network()
+    chain = nn.Sequential(wrap(model[:-1], strategy), wrap(model[-1], strategy))
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        step(chain, optimizer)
+        yield model
+
+
+def has_16_bits_and_tied_weights(strategy):
+    first, *others = network(has_statistics=False)
+    tied = nn.Linear(8, 8)
+    model = nn.Sequential(tied, tied, first, *others).bfloat16()
+    net, optimizer = wrap(model, strategy), torch.optim.Adam(model.parameters(), 0.01)
+    for _ in range(STEPS):
+        step(net, optimizer)
+        yield model
+
+
+def evaluates_at_rank_0(strategy):
+    """In eval mode with gradients, and with a moving average that it swaps in and out."""
+    net = wrap(model := network(has_statistics=bool(strategy)), strategy)
+    optimizer, average = adam(model), deepcopy(model.state_dict())
+    for _ in range(STEPS):
+        step(net, optimizer)
+        if own_rank() == 0 and strategy:
+            samples, present = torch.ones(2, 8), deepcopy(model.state_dict())
+            assert net.eval()(samples).equal(model(samples))
+            model.load_state_dict(average)
+            with torch.no_grad():
+                net(samples)
+            model.load_state_dict(present)
+            net.train()
+        dist.barrier()
+        yield model
+
+
+def clamps_and_decays(strategy):
+    net = wrap(model := network(), strategy)
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        step(net, optimizer)
+        for parameter in model.parameters():
+            parameter.data.mul_(0.99).clamp_(-0.5, 0.5)
+        yield model
+
+
+def perturbs_for_a_second_pass(strategy):
+    net = wrap(model := network(), strategy)
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        loss_of(net).backward()
+        before = [parameter.data.clone() for parameter in model.parameters()]
+        for parameter in model.parameters():
+            parameter.data.add_(parameter.grad, alpha=0.01)
+        optimizer.zero_grad()
+        loss_of(net).backward()
+        for parameter, values in zip(model.parameters(), before, strict=True):
+            parameter.data = values
+        optimizer.step()
+        optimizer.zero_grad()
+        yield model
+
+
+def is_compiled(strategy):
+    net = torch.compile(wrap(model := network(), strategy), backend="aot_eager")
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        step(net, optimizer)
+        yield model
+
+
+SCRIPTS = [
+    plain,
+    skips_at_one_host,
+    overflows_at_one_rank,
+    accumulates,
+    has_two_optimizers_and_a_closure,
+    makes_its_optimizer_after_a_pass,
+    has_two_models,
+    has_16_bits_and_tied_weights,
+    evaluates_at_rank_0,
+    clamps_and_decays,
+    perturbs_for_a_second_pass,
+    is_compiled,
+]
+
+
+def observe(script, strategy):
+    """What the script has seen after each step, its last loss, and what was said."""
+    said, seen = listening(), []
+    for model in script(strategy):
+        seen.append(bits(model))
+    return torch.stack(seen), held_out_loss(model), said()
+
+
+# ---- scripts that check one thing each
+
+
+@dataclass
+class Output:
+    guess: torch.Tensor
+
+
+class Recomputed(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(8, 32), nn.LayerNorm(32), nn.Linear(32, 1))
+        self.used = None
+
+    def forward(self, samples):
+        self.used = parameters_to_vector(self.parameters()).detach()
+        return Output(checkpoint(self.layers, samples, use_reentrant=False))
+
+
+def gradients_and_weights():
+    """In eval mode: the gradient, the right one for the weights of the forward pass, these, and the shown."""
+    net, twin, samples = wrap(model := Recomputed().eval()), Recomputed(), torch.randn(16, 8)
+    optimizer = adam(model)
+    for _ in range(5):
+        step(net, optimizer)
+    optimizer.zero_grad()
+    loss_of(net, samples).backward()
+    nn.utils.vector_to_parameters(model.used, twin.parameters())
+    loss_of(twin, samples).backward()
+    gradients = [parameters_to_vector(one.grad for one in module.parameters()) for module in (model, twin)]
+    return *gradients, model.used, bits(model)
+
+
+def rolled_back():
+    """The weights that a script loads after a NaN at rank 1, and those after further steps that change nothing."""
+    net, said = wrap(model := network(has_statistics=False)), listening()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for number in range(16):
+        step(net, optimizer)
+        if number == 4:
+            saved, loaded = deepcopy(model.state_dict()), bits(model)
+        if number == 7 and own_rank() == 1:
+            optimizer.param_groups[0]["lr"] = float("nan")
+    model.load_state_dict(saved)
+    optimizer.param_groups[0]["lr"] = 0
+    for _ in range(6):
+        step(net, optimizer)
+    return loaded, bits(model), loss_of(net).detach(), said()
+
+
+def changed_unequally():
+    net, said = wrap(model := network()), listening()
+    optimizer = adam(model)
+    for number in range(6):
+        if number == 2:
+            model[0].bias.data += 1 + own_rank()
+        step(net, optimizer)
+    return bits(model), said()
+
+
+def own_buffers():
+    net = wrap(model := network(), broadcast_buffers=False)
+    optimizer = adam(model)
+    for _ in range(6):
+        step(net, optimizer)
+    return parameters_to_vector(model.parameters()).detach(), model[1].running_mean
+
+
+def resumed(*, differs, has_optimizer=False, is_late=False):
+    """What is said at the start. Without an optimizer, the snapshots have only weights."""
+    torch.manual_seed(0)
+    snapshot, model, said = nn.Linear(8, 32), network(), listening()
+    snapshot.weight.data += 0.01 * torch.randn(32, 8) * own_rank() * differs
+    optimizer = adam(model)
+    if has_optimizer:
+        step(model, optimizer)
+    elif not is_late:
+        model[0].load_state_dict(snapshot.state_dict())
+    net = wrap(model)
+    if is_late:
+        model[0].load_state_dict(snapshot.state_dict())
+    for _ in range(4):
+        step(net, optimizer)
+    return bits(model), said()
+
+
+def resumes():
+    return {
+        "the same": resumed(differs=False),
+        "the same, after wrapping": resumed(differs=False, is_late=True),
+        "other weights": resumed(differs=True),
+        "other weights, after wrapping": resumed(differs=True, is_late=True),
+        "other optimizers": resumed(differs=True, has_optimizer=True),
+    }
+
+
+def needs_torch(feature, strategy):
+    net, said = wrap(model := network(), strategy), listening()
+    optimizer = torch.optim.LBFGS(model.parameters(), 0.1, 1) if feature == "LBFGS" else adam(model)
+    if feature == "communication hook":
+        net.register_comm_hook(None, allreduce_hook)
+    with net.join() if feature == "join()" else nullcontext():
+        for _ in range(3 + own_rank() * (feature == "join()")):
+            optimizer.step(lambda: (optimizer.zero_grad(), (loss := loss_of(net)).backward(), loss)[-1])
+    return bits(model), said()
+
+
+FEATURES = ["LBFGS", "communication hook", "join()"]
+
+
+def features_of_torch():
+    return {feature: [needs_torch(feature, strategy) for strategy in (STREAMING, None)] for feature in FEATURES}
+
+
+def too_late():
+    net, errors = wrap(model := network()), []
+    step(net, optimizer := adam(model))
+    for call in (net.join, lambda: (wrap(model), step(net, optimizer))):
+        with pytest.raises(UserError) as error:
+            call()
+        errors.append(str(error.value))
+    return errors
+
+
+CHECKS = [gradients_and_weights, rolled_back, changed_unequally, own_buffers, resumes, features_of_torch, too_late]
+
+
+def everything():
+    results = {script.__name__: [observe(script, strategy) for strategy in (STREAMING, None)] for script in SCRIPTS}
+    return results | {check.__name__: check() for check in CHECKS}
+
+
+@pytest.fixture(scope="module")
+def at_ranks(tmp_path_factory):
+    """Gives what a function has returned at each of two hosts."""
+    results = [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), everything, imported=IMPORTED)]
+    return lambda function: [result[function.__name__] for result in results]
+
+
+def assert_same_bits(first, *others):
+    for other in others:
+        assert_close(other, first, atol=0, rtol=0)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_all_ranks_see_the_same_weights_after_each_step_and_learn_as_with_ddp(script, at_ranks):
+    ((seen, loss, said), (seen_with_ddp, loss_of_ddp, _)), ((other, _, _), _) = at_ranks(script)
+    assert_same_bits(seen, other)
+    assert not seen[-1].equal(seen_with_ddp[-1])
+    assert loss < max(0.2, 2 * loss_of_ddp)  # it begins at 2
+    assert "did nothing" not in said
+    assert "changed weights" not in said
+    assert "snapshots" not in said
+
+
+def test_both_passes_use_the_workers_own_weights(at_ranks):
+    for gradient, expected, used, shown in at_ranks(gradients_and_weights):
+        assert_close(gradient, expected)
+        assert not used.double().equal(shown)
+
+
+def test_loaded_weights_last_and_what_was_under_way_is_forgotten(at_ranks):
+    for rank, (loaded, later, loss, said) in enumerate(at_ranks(rolled_back)):
+        assert_same_bits(loaded, later)
+        assert loss.isfinite()
+        assert ("the weights of rank 1 are not finite" in said) == (rank == 1)
+
+
+def test_a_change_that_differs_between_ranks_gets_a_warning(at_ranks):
+    (first, said), (second, _) = at_ranks(changed_unequally)
+    assert_same_bits(first, second)
+    assert "not to the same values at all ranks" in said
+
+
+def test_buffers_stay_local_if_the_script_says_so(at_ranks):
+    (first, first_mean), (second, second_mean) = at_ranks(own_buffers)
+    assert_same_bits(first, second)
+    assert not first_mean.equal(second_mean)
+
+
+def test_each_host_hears_of_different_snapshots(at_ranks):
+    first, second = at_ranks(resumes)
+    for case in first:
+        assert_same_bits(first[case][0], second[case][0])
+        for _, said in (first[case], second[case]):
+            assert ("copy the snapshot of rank 0" in said) == case.startswith("other"), case
+
+
+def test_a_script_that_needs_pytorchs_class_gets_its_bits_and_one_line(at_ranks):
+    for results in at_ranks(features_of_torch):
+        for feature, ((ours, said), (theirs, _)) in results.items():
+            assert_same_bits(ours, theirs)
+            (line,) = (line for line in said.splitlines() if line.startswith("did nothing"))
+            assert feature in line
+
+
+def test_streaming_cannot_hand_back_to_pytorch(at_ranks):
+    late_join, old_wrapper = at_ranks(too_late)[0]
+    assert "use the strategy all-reduce" in late_join
+    assert "a newer wrapper" in old_wrapper
+
+
+def on_larger_hosts():
+    streamed = [observe(script, STREAMING) for script in (skips_at_one_host, accumulates, clamps_and_decays)]
+    return streamed, [observe(accumulates, strategy)[0] for strategy in ("all-reduce", None)]
+
+
+def test_hosts_of_two_ranks_keep_the_contract_and_all_reduce_has_the_bits_of_ddp(tmp_path):
+    results = [rank.result for rank in on_hosts(tmp_path, on_larger_hosts, per_host=2, imported=IMPORTED)]
+    _, (_, with_ddp) = first = results[0]
+    for streamed, (with_all_reduce, _) in results:
+        assert_same_bits(with_ddp, with_all_reduce)
+        for (seen, loss, _), (seen_at_first, _, _) in zip(streamed, first[0], strict=True):
+            assert_same_bits(seen_at_first, seen)
+            assert loss < 0.2
+
+
+# ---- in the place of PyTorch's class
+
+
+def launched(strategy, script):
+    replace_ddp(strategy, "run")
+    dist.init_process_group("gloo")
+    model = network()
+    optimizer = adam(model)
+    if script == "distribute":
+        torch.nn.parallel.DistributedDataParallel(model)  # which it never calls
+        with manyhands.distribute(model, optimizer, "all-reduce") as run:
+            step(run.model, optimizer)
+        return bits(model)
+    net = model if script == "no DDP" else torch.nn.parallel.DistributedDataParallel(model)
+    for _ in range(STEPS + 10 * own_rank() * (script == "uneven")):
+        step(net, optimizer)
+    if script == "tidy":
+        dist.destroy_process_group()
+    return bits(model)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(("strategy", "script"), [(STREAMING, "tidy"), ("auto", "abrupt")])
+def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, tmp_path):
+    first, second = on_hosts(tmp_path, launched, strategy, script, imported=IMPORTED)
+    assert_same_bits(first.result, second.result)
+    for rank in (first, second):
+        assert "in the place of PyTorch's" in rank.printed.splitlines()[0]
+        assert f"in {STEPS} steps, this host has sent" in rank.printed.splitlines()[-1]
+        assert "warning" not in rank.printed
+    if strategy == STREAMING:
+        assert "DDP would have sent 46.2 kB" in first.printed  # 30 times 385 weights of 4 bytes
+    record = json.loads((tmp_path / "a/run/run.json").read_text())
+    assert (record["status"], record["specification"]["optimizer"]["name"]) == ("finished", "Adam")
+    assert RunView.read(tmp_path / "a/run").history[-1]["step"] == STEPS
+    assert manyhands.write_report([tmp_path / "a/run"], tmp_path / "report.html")
+
+
+@pytest.mark.parametrize(("script", "reason"), [("no DDP", "has made no Distr"), ("distribute", "strategy of its own")])
+def test_other_scripts_run_as_they_are(script, reason, tmp_path):
+    for rank in on_hosts(tmp_path, launched, STREAMING, script, imported=IMPORTED):
+        assert rank.status == 0, rank.printed
+        (line,) = (line for line in rank.printed.splitlines() if "did nothing" in line)
+        assert reason in line
+
+
+def test_a_rank_that_takes_more_steps_gets_an_error_and_does_not_hang(tmp_path):
+    first, second = on_hosts(tmp_path, launched, STREAMING, "uneven", imported=IMPORTED)
+    assert (first.status, second.status) == (0, 1)
+    assert "resume from the same snapshot" in second.printed
+    assert "Traceback" not in second.printed
+
+
+def test_libraries_and_the_compiler_import_the_replacement_but_distribute_does_not():
+    program = """
+from manyhands.own_loop.replacement import replace_ddp
+replace_ddp("auto")
+import manyhands, torch._dynamo.convert_frame as compiler
+from manyhands.clusters.processes import ddp
+from torch.nn.parallel.distributed import DistributedDataParallel
+assert DistributedDataParallel is compiler.DistributedDataParallel is manyhands.DistributedDataParallel
+assert ddp.DistributedDataParallel is DistributedDataParallel.__base__
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("strategy", ["diloco:period=5", "all-reduce:compression=bf16"])
+def test_other_strategies_are_refused(strategy):
+    with pytest.raises(UserError, match="use auto, streaming-sgd or all-reduce"):
+        read_ddp_strategy(strategy)
