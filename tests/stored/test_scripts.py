@@ -9,19 +9,21 @@ import torch
 import forked
 from manyhands import RunView
 from ports import free_port
-from stored.scripts import ARCHIVES, RANKS, SAVED_AT, STEPS, train
+from stored.scripts import ARCHIVES, RANKS, SAVED_AT, SCRIPTS, STEPS, train
 
 pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]
 
 
 @pytest.mark.parametrize("archive", sorted(ARCHIVES.glob("*.tar.xz")), ids=lambda file: file.name)
-def test_a_loop_and_a_trainer_end_as_they_would_have(archive: Path, tmp_path: Path) -> None:
+def test_scripts_end_as_they_would_have(archive: Path, tmp_path: Path) -> None:
     stored, resumed = tmp_path / "stored", tmp_path / "resumed"
     with tarfile.open(archive) as tar:
         tar.extractall(stored, filter="data")
         tar.extractall(resumed, filter="data")
-    train(resumed, free_port(), forked.python())
-    for script in ("own_loop", "trainer"):
+    scripts = [script for script in SCRIPTS if (stored / script).exists()]
+    assert scripts
+    train(resumed, scripts, free_port(), forked.python())
+    for script in scripts:
         run = RunView.read(resumed / "runs" / script)
         assert (run.status, [warning for warning in run.warnings if '"auto"' not in warning]) == ("finished", [])
         for rank in range(RANKS):
