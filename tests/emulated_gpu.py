@@ -432,7 +432,7 @@ class Generator(torch._C.Generator):
 class Event:
     """The time on the processor's clock, because the emulated GPU computes at once."""
 
-    def __init__(self, enable_timing: bool = False) -> None:
+    def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
         self.when = 0.0
 
     def record(self, stream: "Stream | None" = None) -> None:
@@ -445,6 +445,9 @@ class Event:
 
     def wait(self, stream: "Stream | None" = None) -> None:
         """The emulated GPU computes at once."""
+
+    def synchronize(self) -> None:
+        """The same."""
 
     def elapsed_time(self, end: "Event") -> float:
         return 1e3 * (end.when - self.when)

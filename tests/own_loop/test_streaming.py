@@ -11,7 +11,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from hosts import OWN_LOOP, LivingHosts, own_rank
+from emulated_gpu import CAN_REGISTER, emulated_gpu
+from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
 from manyhands import distribute
 from manyhands.own_loop.compensated import CompensatedVector
 from manyhands.own_loop.flat import FlatVector
@@ -177,3 +178,39 @@ def test_an_overflow_at_one_worker_reaches_no_other(hosts, tmp_path):
     (own, last), (ruined, _) = hosts.call(tmp_path, diverge)
     assert ruined["norm.bias"].isnan().all()
     assert all(tensor.isfinite().all() for tensor in (*own.values(), *last.values()))
+
+
+def train_on(device, dtype, folder, gpu=None):
+    """Returns the last state, and where the steps have waited for the GPU."""
+    model, waits = untrained().to(device, dtype), set()
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    batches = (torch.arange(96).view(12, 8) * (7 + own_rank()) % 90).to(device)
+    with distribute(model, optimizer, "streaming-sgd:period=2,overlap=3,outer_lr=1.2") as run:
+        for number, tokens in enumerate(batches):
+            before = gpu and gpu.waits.copy()
+            optimizer.zero_grad()
+            run.model(tokens)[0].sum().backward()
+            optimizer.step()
+            if gpu and number in (8, 9, 10):  # the status line times the next one
+                waits |= set(gpu.waits - before)
+            if number == 5:
+                run.save(folder)
+                run.load(folder)
+    return {name: tensor.cpu() for name, tensor in model.state_dict().items()}, waits
+
+
+def on_processor_and_gpu(dtype):
+    expected, _ = train_on("cpu", dtype, "saved")
+    with emulated_gpu() as gpu:
+        found, waits = train_on(gpu.device, dtype, "saved on the GPU", gpu)
+    return expected, found, waits, list(gpu.faults)
+
+
+@launched
+@pytest.mark.skipif(not CAN_REGISTER, reason="needs the emulated GPU")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_gpu_gives_the_weights_of_the_processor_and_no_exchange_waits_for_it(tmp_path, dtype):
+    expected, found, waits, faults = on_hosts(tmp_path, on_processor_and_gpu, dtype)[0].result
+    assert not faults
+    torch.testing.assert_close(found, expected)
+    assert not [wait for wait in waits if "probes.py" not in wait]
