@@ -18,6 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
+from torch.distributed.run import config_from_args, get_args_parser
 
 from manyhands.cli.main import main
 from manyhands.clusters.launch import addresses, store
@@ -70,6 +71,19 @@ for step, batch in enumerate(torch.utils.data.DataLoader(torch.randn(10**6, 2), 
         print(f"saving step {step + 1}.")
         run.save("checkpoints", {})
     time.sleep(0.05)
+"""
+PLAIN_DDP = """
+import sys, torch
+
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(model.parameters())
+for _ in range(3):
+    optimizer.zero_grad()
+    model(torch.randn(4, 2)).sum().backward()
+    optimizer.step()
+print(f"DDP of {type(model).__module__.partition('.')[0]} with {sys.argv[1:]}")
+torch.distributed.destroy_process_group()
 """
 FAILING = "raise SystemExit('no data')"
 FIRST = "manyhands launch --address 127.0.0.1 --port 0"
@@ -284,6 +298,15 @@ def the_printed_torchrun_command_joins_the_job(start: Start) -> None:
         host.ends(0)
 
 
+def a_module_gets_its_strategy_on_both_hosts(start: Start) -> None:
+    first = start(f"{FIRST} --hosts 2 --strategy all-reduce --out run -m train --out mine", PLAIN_DDP)
+    second = start(first.join, PLAIN_DDP)
+    for host in (first, second):
+        host.shows(re.escape("DDP of manyhands with ['--out', 'mine']"))
+        host.ends(0)
+    assert sum((host.folder / "run" / "run.json").exists() for host in (first, second)) == 1
+
+
 def one_host_stays_on_loopback_and_says_one_line(start: Start) -> None:
     command = "env GLOO_SOCKET_IFNAME=eth9 manyhands launch --hosts 1 --per-host 2 train.py all-reduce 1"
     host, neighbour = start(command, TRAINING), start("manyhands launch --hosts 1 train.py")
@@ -312,6 +335,7 @@ def one_host_stays_on_loopback_and_says_one_line(start: Start) -> None:
         a_joiner_with_another_model_stays_out,
         a_silent_store_ends_the_script,
         the_printed_torchrun_command_joins_the_job,
+        a_module_gets_its_strategy_on_both_hosts,
         one_host_stays_on_loopback_and_says_one_line,
     ],
 )
@@ -344,6 +368,16 @@ def refusal(
         ("--hosts 2", "name your script"),
         ("--hosts 2 other.py", "no script 'other.py'"),
         ("--hosts 2 python train.py", "without 'python'"),
+        ("--hosts 2 json.tool", "to run a module, write -m json.tool"),
+        ("--hosts 2 -m", "--module needs a value"),
+        ("--hosts 2 -m absent.train", "there is no module 'absent.train'"),
+        ("--hosts 2 -m .train", "there is no module '.train'"),
+        ("--hosts 2 --module=train.py --lr 1", "'train.py' is a script, not a module"),
+        ("--hosts 2 --store-only -m train", "runs no script"),
+        ("--hosts 2 --out run train.py", "--out needs --strategy"),
+        ("--hosts 2 --strategy streaming-sgd --strategy.period 2 train.py", "as in --strategy streaming-sgd:period=4"),
+        pytest.param("--hosts 2 --strategy atuo train.py", "atuo", marks=pytest.mark.slow),
+        pytest.param("--hosts 2 --emulate 1Gbit/s --strategy gossip train.py", "gossip", marks=pytest.mark.slow),
         ("--hosts 4:1 train.py", "a range such as 1:4"),
         ("--hosts=0 train.py", "a range such as 1:4"),
         ("--hosts 2 --store-only train.py", "runs no script"),
@@ -376,15 +410,20 @@ def test_a_port_that_is_closed_or_taken_gets_one_line(refusal: Callable[[str], s
 
 
 @pytest.mark.slow
-def test_other_gpus_or_versions_get_one_line(refusal: Callable[[str], str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_gpus_strategies_or_versions_get_one_line(
+    refusal: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     server = store.serve(network.LOOPBACK, 0)
     job = store.JobStore(network.LOOPBACK, server.port)
-    job.admit("1 process on 1 GPU", "")
+    job.admit("1 process on 1 GPU", "auto")
     job.announce(range(2, 3))
     join = f"--join 127.0.0.1 --port {server.port} train.py"
     for gpus, devices in {0: "1 process without a GPU", 2: "2 processes on 2 GPUs"}.items():
         monkeypatch.setattr(device, "gpu_count", lambda gpus=gpus: gpus)
         assert f"would use {devices}, but each host of the job uses 1 process on 1 GPU" in refusal(join)
+    monkeypatch.setattr(device, "gpu_count", lambda: 1)
+    assert "this host has no --strategy, but the job has --strategy auto" in refusal(join)
+    assert "this host has --strategy all-reduce, but the job has" in refusal(f"--strategy all-reduce {join}")
     for package in ("PyTorch", "manyhands"):
         monkeypatch.setitem(store.VERSIONS, package, "0.0")
         assert f"this host has {package} 0.0, but the job" in refusal(join)
@@ -415,6 +454,37 @@ def printed(capsys):
         return "".join(capsys.readouterr())
 
     return printed
+
+
+@pytest.mark.slow
+@pytest.mark.unix
+@pytest.mark.parametrize(
+    ("given", "runner"),
+    [
+        (["my work/train it.py"], []),
+        (["-m", "tool.train"], []),
+        (["--strategy", "auto", "--out", "a run", "-m", "tool.train"], ["-m", "manyhands.cli.runner"]),
+    ],
+    ids=["script", "module", "strategy"],
+)
+def test_printed_commands_pass_the_arguments_unharmed(given, runner, interfaces, capsys):
+    interfaces.update(eth0=["10.0.0.1"])
+    command = [*given, "--log", "a b", "--r=16", "--h", "-m", "x", "--", "", "it's $HOME"]
+    assert main(["launch", "--hosts", "2", "--print", *command]) == 0
+    for_torchrun, said = capsys.readouterr()
+    for_slurm = re.search("srun .*", said)[0].replace("$SLURM_NNODES", "2")
+    for line in (for_torchrun, re.sub(r"\$\(.*?\)", "first", for_slurm)):
+        words = shlex.split(line)
+        options = get_args_parser().parse_args(words[words.index("torchrun") + 1 :])
+        assert config_from_args(options)[2] == ["-u", *runner, *command]
+    assert shlex.split(re.search("manyhands launch --join .*", said)[0])[-len(command) :] == command
+
+
+@pytest.mark.slow
+def test_each_rank_gets_the_file_of_your_own_strategy(interfaces, printed, monkeypatch):
+    interfaces.update(eth0=["10.0.0.1"])
+    monkeypatch.setattr("manyhands.own_loop.replacement.read_ddp_strategy", lambda text: "mine:period=2")
+    assert "runner --strategy mine.py:Mine:period=2 train.py" in printed("--strategy mine.py:Mine:period=2")
 
 
 def test_only_the_user_chooses_a_public_address(interfaces) -> None:

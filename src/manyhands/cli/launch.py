@@ -17,6 +17,7 @@ from manyhands.cli.script_command import ScriptCommand, split_at_script
 from manyhands.cli.startup import import_torch
 from manyhands.clusters.launch import addresses
 from manyhands.utils.bounds import Bounds, Few, Port
+from manyhands.utils.config.own_code import file_of, split_name
 from manyhands.utils.config.units import bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import network, output, shell, signals, terminal
@@ -186,7 +187,13 @@ def _read_strategy(text: str) -> str:
     """The usual text of a strategy, by which hosts can compare theirs. Raises UserError if it cannot replace DDP."""
     from manyhands.own_loop.replacement import read_ddp_strategy
 
-    return str(read_ddp_strategy(text))
+    strategy = read_ddp_strategy(text)
+    return text if _is_in_file(text) else str(strategy)
+
+
+def _is_in_file(strategy: str) -> bool:
+    """Whether a strategy is the user's ``FILE.py:NAME``, which each rank must load itself."""
+    return file_of(split_name(strategy)[0]) is not None
 
 
 def _read_hosts(text: str) -> range:
@@ -375,6 +382,8 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getcwd(), os.environ.get("PYTHONPATH")]))
     else:
         command = replace(command, name=os.path.abspath(command.name))
+    if _is_in_file(command.strategy):
+        command = replace(command, strategy=os.path.join(os.getcwd(), command.strategy))
     script = command.words()
     try:
         link = network_options(options.emulate, simulated=False)
