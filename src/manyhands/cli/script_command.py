@@ -21,7 +21,7 @@ class ScriptCommand:
 
     def words(self) -> list[str]:
         """The command as ``manyhands launch`` and the runner take it."""
-        words = []
+        words: list[str] = []
         if self.strategy:
             words += ["--strategy", self.strategy]
         if self.out:

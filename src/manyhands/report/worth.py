@@ -61,7 +61,8 @@ def worth_tables(runs: Sequence[RunView]) -> list[Table]:
     scripts = [run for run in runs if "script" in run.record]
     if len(scripts) < 2:
         return []
-    rows, sentences = [], []
+    rows = []
+    sentences: list[str] = []
     comparisons: list[EqualLoss] = []
     for run in scripts:
         worth, last = numbers.NONE, _last_evaluation(run)
