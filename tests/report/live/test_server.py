@@ -2,7 +2,7 @@
 
 import json
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from starlette.testclient import TestClient
@@ -193,6 +193,13 @@ def test_errors_in_a_launch_start_nothing(client: TestClient, application: Appli
     assert list(answer.json()["errors"]) == ["--epochs"]
     assert application.launcher.jobs == {}
     assert sorted(root.iterdir()) == before
+
+
+def test_an_error_of_the_started_command_is_shown_at_its_field(client, application, monkeypatch):
+    failed = SimpleNamespace(state="ended", error="--samples 9 is more than the 5 training samples of x")
+    monkeypatch.setattr(application.launcher, "start", lambda reading: failed)
+    answer = client.post("/api/launch", json={"form": "train", "given": {}})
+    assert (answer.status_code, answer.json()) == (422, {"errors": {"--samples": failed.error}})
 
 
 def test_only_what_was_started_here_can_be_stopped(client: TestClient) -> None:

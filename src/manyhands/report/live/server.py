@@ -206,7 +206,7 @@ class Application:
         while job.state == "starting":  # so that the page can show errors of the command at the field
             await asyncio.sleep(0.1)
         if job.error:
-            return JSONResponse({"errors": {form.place(job.error): job.error}}, status_code=422)
+            return JSONResponse({"errors": {form.place(UserError(job.error)): job.error}}, status_code=422)
         return JSONResponse({"id": job.id, "kind": form.command})
 
     async def stop(self, request: Request) -> Response:
