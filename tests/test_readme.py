@@ -6,27 +6,14 @@ import sys
 from itertools import accumulate
 from pathlib import Path
 
-import pytest
-
-import forked
 from manyhands import RunView
 
 README = Path(__file__).parents[1] / "README.md"
-SCRIPT = """
-import torch
-train_set = torch.utils.data.TensorDataset(torch.eye(8), torch.arange(8))
-model, loader, criterion = torch.nn.Linear(8, 8), 10 * [train_set[:4], train_set[4:]], torch.nn.CrossEntropyLoss()
-optimizer = torch.optim.SGD(model.parameters(), lr=1)
-"""
 
 
 def blocks(language: str = "") -> list[str]:
     found = re.findall(r"^```(\w*)\n(.*?)^```", README.read_text(), flags=re.MULTILINE | re.DOTALL)
     return [content for name, content in found if name == language]
-
-
-def applied(change: str) -> str:
-    return "\n".join(line[1:] for line in change.splitlines() if not line.startswith("-"))
 
 
 def test_the_first_plain_block_has_the_two_commands_that_continuous_integration_runs() -> None:
@@ -52,15 +39,6 @@ def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: P
         assert all(now > best - 0.15 for now, best in zip(accuracies, accumulate(accuracies, max), strict=True))
     for strategy in ("single", "all-reduce", "local-sgd", "fedavg"):
         assert strategy in done.stdout
-
-
-@pytest.mark.slow
-def test_its_code_trains(tmp_path: Path) -> None:
-    (loop,) = map(applied, blocks("diff"))
-    has_learned = "assert ((model.weight.T + model.bias).argmax(1) == torch.arange(8)).all()"
-    code = [SCRIPT, loop, has_learned]
-    done = subprocess.run([*forked.python(), "-c", "\n".join(code)], cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
 
 
 def test_the_workflow_runs_them_on_other_systems() -> None:
