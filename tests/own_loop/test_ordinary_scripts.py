@@ -14,7 +14,9 @@ from torch.testing import assert_close
 
 from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
 from manyhands import Strategy, distribute
-from manyhands.own_loop import watcher
+from manyhands.own_loop import choosing, watcher
+from manyhands.own_loop.link import WorkersLink
+from manyhands.strategies.auto import StrategyChoice
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow
@@ -268,3 +270,16 @@ def average_after(steps, strategy):
 def test_another_period_is_advised_only_if_it_sends_less(steps, remedy, hosts, tmp_path):
     (warning,), _ = hosts.call(tmp_path, average_after, steps, "local-sgd:period=8")
     assert f"of the traffic: {remedy}" in warning
+
+
+def average_under_auto():
+    choice = StrategyChoice(strategy="local-sgd:period=10", reason="the test says so", seconds_per_step=1, worth=1)
+    patch.object(choosing, "measure_link", lambda *_: WorkersLink(500, 0, 1)).start()
+    patch.object(choosing, "choose", lambda _: choice).start()
+    return average_after((21, 28), "auto")
+
+
+def test_under_auto_the_advice_names_the_intervals(hosts, tmp_path):
+    (warning,), _ = hosts.call(tmp_path, average_under_auto)
+    assert "`intervals=`" in warning
+    assert "period=" not in warning
