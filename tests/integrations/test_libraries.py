@@ -170,7 +170,7 @@ def test_the_run_folder_has_losses_and_bytes(library, first, folder):
         ("epoch", "give the period in steps"),
         ("batch size", "cannot train with `auto_find_batch_size`"),
         ("manual", "cannot train with manual optimization"),
-        ("careless", "evaluate in `with accelerator.run.averaged():`"),
+        ("careless", "evaluate and export the model in `with accelerator.run.averaged():`"),
         ("optim", "use another `optim`"),
         ("modes", "cannot train with ScheduleFree, an optimizer with train() or eval()"),
         ("length", "give Trainer `max_steps`"),
