@@ -36,10 +36,8 @@ E3M0_BYTES = 0.5 + 4 / 512
 """per weight, with the scales"""
 SIGN_BYTES = 34 / 256
 """the same for streaming SGD"""
-SIGN_COMPUTING = 0.6
-"""the time to encode and merge the signs of all weights, as a share of that of e3m0"""
-MESSAGE_SECONDS = 3e-4
-"""what a worker computes to start and to finish the messages of a step"""
+SIGNS_IN_ONE_PASS, SIGNS_IN_TWO_PASSES = 0.45, 0.75
+"""the time to merge and encode signs, as a share of that of e3m0. With one slice, one pass does both"""
 STREAMING_STATE = 5
 """the bytes that streaming SGD keeps for each weight, at most, besides its messages"""
 LINK_SHARE = 0.85
@@ -82,6 +80,8 @@ class TrainingConditions:
     """how much of all-reduce's exchange the backward pass can hide"""
     compression_seconds: float | None = None
     """what e3m0 adds to the computation of one exchange; default: its time on one CPU core for each rank"""
+    message_seconds: float = 2e-3
+    """what the messages of streaming SGD add to the computation of a step, whatever their size"""
     alone_seconds: float | None = None
     """the fastest worker's step with the whole batch; default: ``workers * step_seconds``"""
     steps: int | None = None
@@ -173,7 +173,7 @@ def streaming_rate(workers: int, period: int, is_adaptive: bool) -> float:
 def streaming_efficiency(workers: int, period: int, overlap: int) -> float:
     """Like `efficiency`, for streaming SGD."""
     age = (period - 1) / 2 + overlap  # of the mean progress, in steps, when it reaches the other workers
-    return float(workers ** -min(0.075 * age**0.7, 1))
+    return float(workers ** -min(0.075 * age**0.6, 1))
 
 
 def outer_step(workers: int, period: int, steps: int, is_adaptive: bool) -> tuple[float, float]:
@@ -242,7 +242,8 @@ def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator
     for period in periods:
         message = SIGN_BYTES * conditions.weights / period
         sending = (conditions.workers - 1) * message / conditions.bandwidth
-        computing = conditions.step_seconds + MESSAGE_SECONDS + SIGN_COMPUTING * _e3m0_seconds(conditions) / period
+        coding = (SIGNS_IN_ONE_PASS if period == 1 else SIGNS_IN_TWO_PASSES / period) * _e3m0_seconds(conditions)
+        computing = conditions.step_seconds + conditions.message_seconds + coding
         if sending > LINK_SHARE * computing and period != periods[-1]:
             continue
         seconds = max(computing, sending)

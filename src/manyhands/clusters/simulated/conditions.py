@@ -40,6 +40,7 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         gradient_bytes=weights * (2 if run.wire == "bf16" else 4),
         overlap_seconds=max(slowdowns) * _overlap_share(profile, cost) * profile.step_ns(flops, run.batch_size) / 1e9,
         compression_seconds=max(slowdowns) * (mean_ns + (workers - 1) * add_ns) / 1e9,
+        message_seconds=(workers - 1) * (profile.backend.send_seconds + profile.backend.receive_seconds),
         steps=experiment.plan.steps,
         optimizer_is_adaptive=not _is_sgd(experiment.optimizer),
         optimizer_is_plain=_is_sgd(experiment.optimizer) and not _has_momentum(experiment.optimizer),
