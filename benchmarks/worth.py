@@ -323,6 +323,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_TELEMETRY="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
-    os.environ.update(TRANSFORMERS_VERBOSITY="error")
+    os.environ.update(TRANSFORMERS_VERBOSITY="error", MANYHANDS_STATUS="0")
     torch.set_num_threads(1)
     main()

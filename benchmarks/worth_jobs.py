@@ -119,7 +119,7 @@ def samples_of(name: str, spacing: int) -> tuple[Samples, Samples]:
 class Gpt(Job):
     """A small GPT from scratch, on Shakespeare."""
 
-    steps, batch, first_rate, step_seconds = 500, 48, 0.004, 0.025
+    steps, batch, first_rate, step_seconds = 500, 48, 0.004, 0.05
     task = "shakespeare/gpt:layers=2,width=64,heads=2,context=32"
 
     def read(self, data: Path) -> tuple[Samples, Samples]:
@@ -135,7 +135,7 @@ class Gpt(Job):
 class Cnn(Job):
     """A CNN with batch norm on CIFAR-10, with SGD."""
 
-    steps, batch, first_rate, step_seconds = 500, 96, 0.1, 0.025
+    steps, batch, first_rate, step_seconds = 500, 96, 0.1, 0.07
     is_adaptive = False
 
     def read(self, data: Path) -> tuple[Samples, Samples]:
