@@ -84,18 +84,19 @@ class Benchmark:
         return self.losses.where(**key)[0]["loss"]
 
     def best_rate(self, steps: int) -> float:
-        """A rate that gives one host a lower loss than its half and its double, with the first seed."""
+        """A rate that gives one host a lower loss than its half and its double, with the first seed.
+
+        An expensive job keeps its first rate.
+        """
         lr = self.job.first_rate
-        if self.job.is_expensive:
-            steps = self.job.steps // 2
-        for factor in (2, 0.5):
+        for factor in () if self.job.is_expensive else (2, 0.5):
             while self.loss_alone(steps, lr * factor, seed=0) < self.loss_alone(steps, lr, seed=0):
                 lr *= factor
         return lr
 
     def losses_by_steps(self, seed: int) -> dict[int, float]:
         """One host's whole trainings, each with its own schedule and its best rate."""
-        lengths = [round(share * self.job.steps) for share in LENGTHS]
+        lengths = [round(share * self.job.steps) for share in (LENGTHS[:2] if self.job.is_expensive else LENGTHS)]
         return {steps: self.loss_alone(steps, self.best_rate(steps), seed) for steps in lengths}
 
     @cached_property

@@ -53,7 +53,7 @@ class Job:
     is_adaptive = True
     """whether its optimizer is"""
     is_expensive = False
-    """whether only one length gets a search for its rate, which all lengths then use"""
+    """whether one host trains only with the first rate, and for two lengths"""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -159,7 +159,7 @@ class Cnn(Job):
 class MiniLm(Job):
     """All weights of MiniLM on Banking77, with Trainer and its linear schedule."""
 
-    steps, batch, first_rate, step_seconds = 200, 32, 4e-4, 0.4
+    steps, batch, first_rate, step_seconds = 200, 32, 4e-4, 0.9
     seeds, is_expensive = (0,), True
     passes = 1
     """into how many one host divides its batch"""
@@ -227,16 +227,16 @@ class MiniLm(Job):
 
 
 class Accumulating(MiniLm):
-    """MiniLM with a large batch in six passes, so that half the batch takes half the time, as on GPUs."""
+    """MiniLM with a large batch in four passes, so that half the batch takes half the time, as on GPUs."""
 
-    steps, batch, first_rate, step_seconds = 60, 192, 8e-4, 2.0
-    passes = 6
+    steps, batch, first_rate, step_seconds = 50, 128, 8e-4, 3.2
+    passes = 4
 
 
 class Lora(Job):
     """distilgpt2 with LoRA, on the problems and solutions of GSM8K."""
 
-    steps, batch, first_rate, step_seconds = 150, 4, 0.004, 0.5
+    steps, batch, first_rate, step_seconds = 150, 4, 0.004, 1.0
     seeds, is_expensive = (0,), True
     name, tokens, tested = "distilbert/distilgpt2", 48, 96
 

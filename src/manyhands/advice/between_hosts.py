@@ -153,8 +153,8 @@ def working_bytes(strategy: Strategy, part: float) -> float:
     """
     if can_offload(strategy):
         return 4 * WORKING_CHUNKS * min(part, GPU_CHUNK)
-    if isinstance(strategy, StreamingSGD):
-        return 4 * WORKING_CHUNKS * min(part, GPU_CHUNK)
+    if isinstance(strategy, StreamingSGD):  # one more byte stands for its messages, and for a model's rounding errors
+        return 4 * WORKING_CHUNKS * min(part, GPU_CHUNK) + part
     if isinstance(strategy, StreamingDiLoCo):
         vectors = 3 / strategy.fragments
     elif isinstance(strategy, AllReduce):

@@ -89,6 +89,10 @@ class StandInModel:
 
         Raises UserError if the strategy cannot run without values.
         """
+        if isinstance(strategy, StreamingSGD) and strategy.period > 1:  # all steps are alike, so one slice will do
+            one_slice = self.part([[ceil(sum(map(prod, self.shapes)) / strategy.period)]])
+            seconds, kept = one_slice.predict(replace(strategy, period=1), workers, cluster, computing)
+            return StrategyCost(seconds, strategy.period * kept)
         cycle, exchanges = strategy.cycle(workers), 1.0
         if isinstance(strategy, LocalSGD | DiLoCo):  # an exchange takes as long in any period, and a short one is quick
             strategy, exchanges = replace(strategy, period=1), 1 / cycle
