@@ -14,7 +14,7 @@ from torch import Tensor
 import manyhands
 from manyhands.updates.compression import Coder
 from manyhands.updates.quantisation import E3M0
-from manyhands.updates.signs import BLOCK, code_bytes, encode_progress, merge_progress
+from manyhands.updates.signs import BLOCK, ArrivedCodes, LeavingCode, code_bytes, exchange_progress
 
 BATCH = 64
 """of all workers together"""
@@ -228,15 +228,16 @@ class Stream:
         codes = torch.empty(len(self.weights), code_bytes(part.stop - part.start), dtype=torch.uint8)
         for worker, code in enumerate(codes if codes.numel() else ()):
             unmerged = [sent[worker] for place, sent in self.under_way if place == part]
-            own, shared = self.weights[worker, part], self.shared[worker, part]
-            encode_progress(own, shared, unmerged, code, self.setting.outer_lr)
+            leaving = LeavingCode(code, unmerged, self.setting.outer_lr)
+            exchange_progress([self.weights[worker, part]], self.shared[worker, part], None, leaving)
         self.under_way.append((part, codes))
 
     def _merge(self) -> None:
         part, codes = self.under_way.popleft()
         rows, shares = list(codes), [1 / len(codes)] * len(codes)
         for worker, sent in enumerate(rows if codes.numel() else ()):
-            merge_progress(self.weights[worker, part], self.shared[worker, part], sent, rows, shares)
+            arrived = ArrivedCodes(sent, rows, shares)
+            exchange_progress([self.weights[worker, part]], self.shared[worker, part], arrived, None)
 
 
 def batches(job: TinyJob, workers: int, steps: int, seed: int) -> Tensor:

@@ -53,9 +53,10 @@ def test_only_adaptive_optimizers_get_a_larger_outer_rate():
     assert strategy(5, workers=4).outer_lr > strategy(5, workers=4, optimizer_is_adaptive=False).outer_lr == 1
 
 
-def test_plain_sgd_gets_diloco_if_that_is_allowed():
+def test_few_workers_with_plain_sgd_get_diloco_if_that_is_allowed():
     plain = {"optimizer_is_adaptive": False, "optimizer_is_plain": True}
     assert strategy(10, **plain).name == "diloco"
+    assert strategy(10, workers=4, **plain).name == "streaming-sgd"
     assert strategy(10, allowed=frozenset({"all-reduce", "streaming-sgd"}), **plain).name == "streaming-sgd"
 
 

@@ -54,10 +54,9 @@ def test_the_same_call_continues_the_run_and_the_start_shows_the_choice(tmp_path
         ({"workers": 2, "network": "100Gbit/s,1us"}, "all-reduce"),
         ({"workers": 2, "network": "30Mbit/s"}, "diloco"),
         ({"workers": 2, "network": "30Mbit/s", "slow": "1:3", "accumulate": 2}, "diloco"),
-        ({"workers": 4, "network": "100Mbit/s,2ms"}, "diloco"),
+        ({"workers": 4, "network": "100Mbit/s,2ms"}, "streaming-sgd"),
         ({"workers": 2, "network": "100Mbit/s", "profile": "a100"}, "diloco"),
         ({"workers": 2, "network": "30Mbit/s", "optimizer": "adamw"}, "streaming-sgd"),
-        ({"workers": 4, "network": "100Mbit/s,2ms", "optimizer": "sgd:momentum=0.9"}, "streaming-sgd"),
         ({"workers": 1, "network": "1Mbit/s"}, "all-reduce"),
     ],
 )
@@ -80,7 +79,7 @@ def test_compare_chooses_for_each_run(tmp_path, capsys):
     assert main(["compare", "--strategy", "local-sgd:period=4", "auto", *options.split(), "--out", str(tmp_path)]) == 0
     rows = json.loads(capsys.readouterr().out)["rows"]
     runs = [RunView.read(folder) for row in rows for folder in row["runs"]]
-    chosen = {run.workers: parse_strategy(run.facts["auto"].split('"')[1]) for run in runs if run.strategy == "diloco"}
+    chosen = {run.workers: parse_strategy(run.facts["auto"].split('"')[1]) for run in runs if "auto" in run.facts}
     assert chosen[2] != chosen[4]
     assert len({run.specification["optimizer"]["name"] for run in runs}) == 1
 

@@ -42,6 +42,8 @@ STREAMING_STATE = 5
 """the bytes that streaming SGD keeps for each weight, at most, besides its messages"""
 LINK_SHARE = 0.85
 """the share of the time for which streaming SGD may use the link. The rest lets it catch up after a pause"""
+FEW_WORKERS = 3
+"""with up to so many, SGD without momentum learns more with DiLoCo than with streaming SGD"""
 UNEVENNESS = 0.25
 """the share of a step by which a worker may be late, before another one waits for its message"""
 
@@ -137,7 +139,7 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
         return every_step
     longest = (conditions.steps or ASSUMED_STEPS) // FEWEST_EXCHANGES
     choices = [every_step] if AllReduce.name in allowed else []
-    prefers_diloco = conditions.optimizer_is_plain and DiLoCo.name in allowed
+    prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
     if StreamingSGD.name in allowed and not prefers_diloco:
         choices += _streaming_choices(conditions, longest)
     if DiLoCo.name in allowed:
