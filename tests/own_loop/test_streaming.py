@@ -214,3 +214,64 @@ def test_a_gpu_gives_the_weights_of_the_processor_and_no_exchange_waits_for_it(t
     assert not faults
     torch.testing.assert_close(found, expected)
     assert not [wait for wait in waits if "probes.py" not in wait]
+
+
+def calibrate():
+    """Each rank sets a buffer before the first step, and another one after the last."""
+    model, optimizer, run = start("streaming-sgd")
+    model.constant[0] = own_rank()
+    for _ in range(5):
+        step(run, optimizer)
+    with run.averaged():
+        early = float(model.constant[0])
+    run.finish()
+    model, optimizer, run = start("streaming-sgd")
+    for _ in range(5):
+        step(run, optimizer)
+    model.constant[0] = 7
+    run.finish()
+    return early, float(model.constant[0])
+
+
+@launched
+def test_buffers_that_the_script_sets_outside_of_the_steps_get_their_mean(hosts, tmp_path):
+    assert hosts.call(tmp_path, calibrate) == [(0.5, 7), (0.5, 7)]
+
+
+def overflow_statistics(ruined):
+    model, optimizer, run = start("streaming-sgd")
+    for _ in range(5):
+        step(run, optimizer)
+        if own_rank() == ruined:
+            model.norm.running_var.fill_(inf)
+    own = model.norm.running_var.clone()
+    run.finish()
+    return own, model.norm.running_var
+
+
+@launched
+@pytest.mark.parametrize("ruined", [0, 1])
+def test_statistics_that_overflow_at_one_worker_come_from_the_others(hosts, tmp_path, ruined):
+    results = hosts.call(tmp_path, overflow_statistics, ruined)
+    healthy, _ = results[1 - ruined]
+    assert all(last.equal(healthy) for _, last in results)
+
+
+def train_with_empty_slices():
+    """One rank of a worker has a block of weights, and the other has two."""
+    torch.manual_seed(0)
+    model = nn.Linear(512, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    torch.manual_seed(own_rank())
+    with distribute(model, optimizer, "streaming-sgd:period=2", ranks_per_worker=2) as run:
+        for _ in range(6):
+            optimizer.zero_grad()
+            run.model(torch.randn(512)).backward()
+            optimizer.step()
+    return parameters_to_vector(model.parameters())
+
+
+@launched
+def test_the_ranks_of_a_worker_stay_together_if_a_slice_is_empty_at_one(tmp_path):
+    first, *others = on_hosts(tmp_path, train_with_empty_slices, per_host=2)
+    assert all(other.result.equal(first.result) for other in others)

@@ -68,13 +68,19 @@ class ProgressStream:
     async def flush(self) -> None:
         """Exchange all parts once more, and go on from the shared weights. What their signs lack is dropped."""
         node, size = self._node, self._node.layout.parameters
-        await self.exchange(0, slice(0, size), merge_until=inf, with_statistics=True)
-        if node.posted:
-            self._update(slice(0, size), await self._receive(), None)
+        await self._exchange_now(slice(0, size))
+        if self._statistics.has_new_changes:  # a script has set a buffer after its last step
+            await self._exchange_now(slice(0, 0))
         for chunk in chunks(size, self._shared):
             self._own[chunk] = self._shared[chunk]
         if node.layout.buffers:
             node.sliced_weights[size:] = self._shared[size:]
+
+    async def _exchange_now(self, part: slice) -> None:
+        """Send a part and the statistics, and merge all that is under way."""
+        await self.exchange(0, part, merge_until=inf, with_statistics=True)
+        if self._node.posted:
+            self._update(part, await self._receive(), None)
 
     def _share_own_weights(self) -> None:
         """Keep the shared weights of a single worker up to date, because others may join it."""

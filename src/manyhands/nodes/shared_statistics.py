@@ -52,20 +52,29 @@ class SharedStatistics:
         for report in () if self._shared.is_meta else reports:
             torch.maximum(self._pieces, report.cpu(), out=self._pieces)
 
+    @property
+    def has_new_changes(self) -> bool:
+        """Whether some worker has reported a change in a piece that has not travelled yet."""
+        return bool(self.report_bytes and (self._pieces == CHANGED).any())
+
     def values(self) -> Tensor:
         """A copy of this worker's buffers that travel."""
-        if self.report_bytes and (has_changed := self._pieces == CHANGED).any():
-            self._pieces[has_changed] = TRAVELS
+        if self.has_new_changes:
+            self._pieces[self._pieces == CHANGED] = TRAVELS
             self._find_travelling()
         return self._node.sliced_weights[self._place][self._travelling].clone()
 
     def merge(self, sent: Tensor, values: Sequence[Tensor], shares: Sequence[float]) -> None:
-        """Take the `values` of all workers. If they are equal, their mean has the same bits."""
-        first, *others = (to_device(one, sent.device) for one in values)
+        """Take the `values` of all workers. If they are equal, their mean has the same bits.
+
+        The first finite value stands in for those that are not finite.
+        """
+        values, first = [to_device(one, sent.device) for one in values], self._shared[self._travelling]
+        for one in reversed(values):
+            first = one.where(one.isfinite(), first)
         mean = first
-        for other, share in zip(others, shares[1:], strict=True):
-            mean = mean + (other - first) * share
-        mean = mean.where(mean.isfinite(), self._shared[self._travelling])
+        for other, share in zip(values[1:], shares[1:], strict=True):
+            mean = mean + (other - first).nan_to_num_(0, 0, 0) * share
         self._shared[self._travelling] = mean
         if self.report_bytes:
             own = self._node.sliced_weights[self._place]

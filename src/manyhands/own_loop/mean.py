@@ -12,7 +12,7 @@ from manyhands.own_loop.flat import relative
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.watcher import RunWarnings
-from manyhands.own_loop.weights import crc_of
+from manyhands.own_loop.weights import checksum_of_all, crc_of
 from manyhands.utils.system.tensors import exact_norm, to_float64
 
 DRIFT = 1e-4
@@ -62,14 +62,17 @@ class WorkersMean:
         """Give the model the mean, and return its squared distance from this rank's part. All ranks must call this.
 
         If the strategy has ``shared`` weights, they can take the place of the mean, as they are or after an update.
+        They cannot if they differ, because the script has given the ranks different values before its first step.
         """
         node, weights = self._node, self._weights
         if node.grid.world == 1:
             return 0.0
-        told = self._job.gather("run.averaged()", (*weights.checksums(), bool(self._parameters)))
-        parameter_sums, statistics_sums, have_last = map(list, zip(*told, strict=True))
-        if shared != "ignore" and node.shared_weights is not None and node.grid.differ_between_workers(parameter_sums):
-            return self._put_shared(node.shared_weights, must_update=shared == "update")
+        kept, differ = None if shared == "ignore" else node.shared_weights, node.grid.differ_between_workers
+        kept_sum = None if kept is None else checksum_of_all([kept])
+        told = self._job.gather("run.averaged()", (*weights.checksums(), kept_sum, bool(self._parameters)))
+        parameter_sums, statistics_sums, kept_sums, have_last = map(list, zip(*told, strict=True))
+        if kept is not None and differ(parameter_sums) and not differ(kept_sums):
+            return self._put_shared(kept, must_update=shared == "update")
         must_join = len(set(statistics_sums)) > 1
         if must_join:
             ranks = range(node.grid.world) if weights.is_sharded else node.workers
@@ -79,7 +82,7 @@ class WorkersMean:
             self._parameters = []
         else:
             self.forget()
-            if node.grid.differ_between_workers(parameter_sums):
+            if differ(parameter_sums):
                 self._last, must_join = self._average_parameters(parameter_sums), False
         if must_join:
             weights.join_parts()

@@ -188,6 +188,8 @@ class ScriptNode(ConnectedNode):
         self.request, self._has_turn = request, False
         if self.start.is_open:
             self.start.close(self, self.part)
+        if work == "step" and self.posted and self.grid.ranks_per_worker > 1:
+            self.part.has_written = True  # the slice may be empty here, but not at the worker's other ranks
         may_have_changed = self.part.is_used or self.grid.ranks_per_worker > 1
         has_changed = may_have_changed and self._publish_weights()
         self.timer.arithmetic()

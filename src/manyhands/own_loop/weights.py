@@ -84,8 +84,8 @@ class SharedWeights:
 
     def checksums(self) -> tuple[int, int]:
         """Return a checksum of the parameters and one of the statistics, without copying them from a GPU."""
-        sums, count = list(map(_checksums, self.flat().tensors)), len(self.parameters)
-        return crc32(repr(sums[:count]).encode()), crc32(repr(sums[count:]).encode())
+        tensors, count = self.flat().tensors, len(self.parameters)
+        return checksum_of_all(tensors[:count]), checksum_of_all(tensors[count:])
 
     def join_parts(self) -> None:
         """Complete the model after each rank of the worker has changed its `part`. All of them must call this."""
@@ -206,9 +206,10 @@ def crc_of(tensor: Tensor) -> int:
     return crc
 
 
-def _checksums(tensor: Tensor) -> list[object]:
-    """Return the checksums of a tensor's pieces, because `checksum` may copy what it gets."""
-    return list(map(checksum, torch.split(tensor, GPU_PIECE)))
+def checksum_of_all(tensors: Sequence[Tensor]) -> int:
+    """Return one checksum of these tensors. It takes them in pieces, because `checksum` may copy what it gets."""
+    sums = [list(map(checksum, torch.split(tensor, GPU_PIECE))) for tensor in tensors]
+    return crc32(repr(sums).encode())
 
 
 def _gradient_of(parameter: Tensor) -> Tensor:
