@@ -11,6 +11,7 @@ from typing import Any
 from sphinx.pycode import ModuleAnalyzer
 
 import manyhands
+from manyhands.report import numbers
 from manyhands.utils.config.unstated import plain
 from manyhands.utils.config.values import is_value
 
@@ -23,6 +24,7 @@ def entry(path: str, members: str = "") -> str:
 
     ``members`` has the names of a class's members to describe, or ``*`` for all its own public ones that have a text.
     The section and each member get the first paragraph of their docstring, or all paragraphs if the name ends in ``+``.
+    The members after a ``|`` are only named.
     """
     qualified = path.removesuffix("+")
     thing, (module, _, name) = pkgutil.resolve_name(qualified), qualified.rpartition(".")
@@ -34,8 +36,10 @@ def entry(path: str, members: str = "") -> str:
     if name not in manyhands.__all__:
         parts.append(f"Import it from `{module}`.")
     if inspect.isclass(thing):
-        names = _documented(thing) if members == "*" else members.split()
+        described, _, others = members.partition("|")
+        names = _documented(thing) if described == "*" else described.split()
         parts.append("\n".join(_member(thing, member) for member in names))
+        parts.append(_named(thing, others.split()))
     return re.sub(r"(?<!`)``(?!`)", "`", "\n\n".join(filter(None, parts)))
 
 
@@ -107,6 +111,15 @@ def _member(kind: type, listed: str) -> str:
     elif inspect.isfunction(member) or inspect.ismethod(member):
         head = _call(name, member)
     return f"- `{head}`: {indent(text, '  ').lstrip()}"
+
+
+def _named(kind: type, names: list[str]) -> str:
+    """A sentence with the members that few readers need, or nothing if there are none."""
+    for name in names:
+        assert _text(kind, name), f"{kind.__name__} has no documented member {name}"
+    if not names:
+        return ""
+    return fill(f"See the docstrings for {numbers.listed([f'`{name}`' for name in names])}.", 120)
 
 
 def _literal(default: object) -> str:

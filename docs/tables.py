@@ -83,6 +83,10 @@ VARIANTS = {
 """the variants of a strategy, whose sections do not repeat what they share with it"""
 EXPLAINED = {"aggregation", "cohort", "compression", "privacy", "topology", "partition"}
 """options whose values have a table of their own in the manual, so that a list of options does not repeat them"""
+COMMON_OPTIONS = (
+    "--seed --until --validation --patience --keep --accumulate --schedule --warm-up --optimizer --samples --augment"
+)
+"""the options that the manual lists in addition to those of ``manyhands train --help``"""
 WITHOUT_ROUNDS = ("cohort", "deadline", "over-selection", "bucket", "privacy", "secure")
 REFUSED = {
     "ditto": ("privacy dp-sgd",),
@@ -306,9 +310,11 @@ def networks(_: Strategy) -> str:
 
 
 def train_options(_: Strategy) -> str:
-    """The options of ``manyhands train``."""
+    """The options of ``manyhands train`` that most users need."""
     rows = []
     for option in _flags(Train, ""):
+        if option.flag not in f"{Train.first} {COMMON_OPTIONS}".split():
+            continue
         default = plain(option.default)
         has_default = default not in (None, "", ()) and not isinstance(default, bool)
         usage = f"{option.flag} {option.takes}" if "|" in option.takes else option.flag

@@ -2,7 +2,7 @@
 
 https://arxiv.org/abs/2007.07481, with τ_eff = Σ p_i ‖a_i‖₁
 
-Not as in the paper: the server always scales its step by the clients' mean distance (τ in the pseudocode). If `mu` is
+Not as in the paper: the server always scales its step by the clients' mean distance (τ_eff in the paper). If `mu` is
 above 0, the authors' code scales it by the mean number of steps instead.
 """
 

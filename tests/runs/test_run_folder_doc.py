@@ -1,4 +1,4 @@
-"""docs/reference/run-folder.md describes the files and fields that runs really write."""
+"""docs/reference/run-folder.md and runs/fields.md describe the files and fields that runs really write."""
 
 import json
 import re
@@ -16,7 +16,7 @@ from manyhands.trainer.specification import Specification
 pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).parents[2] / "docs"
-DOCUMENT = (DOCS / "reference/run-folder.md").read_text()
+DOCUMENT = (DOCS / "reference/run-folder.md").read_text() + (DOCS.parent / "src/manyhands/runs/fields.md").read_text()
 OF_SOME_RUNS = {
     *("clients", "schema.json", "model.json"),
     *("order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"),

@@ -1,7 +1,7 @@
 """What the JSON files in the folders of runs and studies must contain, as far as manyhands reads them again.
 
-``docs/reference/run-folder.md`` explains all entries. Files may have more; entries that only people read are not
-checked.
+``docs/reference/run-folder.md`` and ``fields.md`` explain all entries. Files may have more; entries that only people
+read are not checked.
 """
 
 import hashlib
