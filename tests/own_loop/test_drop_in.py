@@ -298,6 +298,18 @@ def changed_unequally():
     return bits(model), said()
 
 
+def trained_on_alone():
+    """The loss before and after rank 0 has gone on with the bare model."""
+    net = wrap(model := network())
+    optimizer = adam(model)
+    for _ in range(3):
+        step(net, optimizer)
+    before = held_out_loss(model)
+    for _ in range(STEPS * (own_rank() == 0)):
+        step(model, optimizer)
+    return before, held_out_loss(model)
+
+
 def own_buffers():
     net = wrap(model := network(), broadcast_buffers=False)
     optimizer = adam(model)
@@ -345,11 +357,19 @@ def needs_torch(feature, strategy):
     return bits(model), said()
 
 
+def ends_with_lbfgs(strategy):
+    net, said = wrap(model := network(has_statistics=False), strategy), listening()
+    step(net, adam(model))
+    torch.optim.LBFGS(model.parameters(), 0.1, 1).step(lambda: ((loss := loss_of(net)).backward(), loss)[-1])
+    return bits(model), said()
+
+
 FEATURES = ["LBFGS", "communication hook", "join()"]
 
 
 def features_of_torch():
-    return {feature: [needs_torch(feature, strategy) for strategy in (STREAMING, None)] for feature in FEATURES}
+    results = {feature: [needs_torch(feature, strategy) for strategy in (STREAMING, None)] for feature in FEATURES}
+    return results | {"trains with LBFGS": [ends_with_lbfgs(strategy) for strategy in ("all-reduce", None)]}
 
 
 def too_late():
@@ -362,7 +382,16 @@ def too_late():
     return errors
 
 
-CHECKS = [gradients_and_weights, rolled_back, changed_unequally, own_buffers, resumes, features_of_torch, too_late]
+CHECKS = [
+    gradients_and_weights,
+    rolled_back,
+    changed_unequally,
+    trained_on_alone,
+    own_buffers,
+    resumes,
+    features_of_torch,
+    too_late,
+]
 
 
 def everything():
@@ -411,6 +440,11 @@ def test_a_change_that_differs_between_ranks_gets_a_warning(at_ranks):
     (first, said), (second, _) = at_ranks(changed_unequally)
     assert_same_bits(first, second)
     assert "not to the same values at all ranks" in said
+
+
+def test_a_rank_can_go_on_with_the_bare_model(at_ranks):
+    (before, after), _ = at_ranks(trained_on_alone)
+    assert after < 0.2 < before
 
 
 def test_buffers_stay_local_if_the_script_says_so(at_ranks):

@@ -12,12 +12,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.learner.state import mark
 from manyhands.own_loop import checks
 from manyhands.own_loop.drop_in_training import DropInTraining, say_unused
 from manyhands.own_loop.hints import OWN_LOOP
+from manyhands.own_loop.hooks import Arguments, uncompiled
 from manyhands.own_loop.job import ScriptJob, watch_exit
 from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import RunOptions, start_run
@@ -75,7 +77,7 @@ def start_training(
     """Meet the other ranks, and give all the weights of rank 0. ``share_buffers``: a method of the ``wrapper``."""
     model = wrapper.module
     checks.check_options(out, None, TIMEOUT, None)
-    _end_trainings_at_exit()
+    _watch_process()
     _end_replaced_trainings(model)
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
@@ -124,11 +126,27 @@ def _end_replaced_trainings(model: nn.Module) -> None:
 
 
 @cache
-def _end_trainings_at_exit() -> None:
-    """A DDP script never says that it has finished."""
+def _watch_process() -> None:
+    """A DDP script names neither its optimizers nor its end. The hooks stay, because none can go during a step."""
+    register_optimizer_step_pre_hook(uncompiled(_before_optimizer))
+    register_optimizer_step_post_hook(uncompiled(_after_optimizer))
     watch_exit()  # first, so that it comes last
+    atexit.register(_end_trainings)
 
-    @atexit.register
-    def end_trainings() -> None:
-        for training in DropInTraining.running.copy():
-            training.end()
+
+def _before_optimizer(optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> Arguments:
+    for training in DropInTraining.running.copy():
+        arguments, named = training.before_optimizer(optimizer, arguments, named) or (arguments, named)
+    return arguments, named
+
+
+def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
+    for training in DropInTraining.running:
+        training.after_optimizer(optimizer)
+
+
+def _end_trainings() -> None:
+    for training in DropInTraining.running.copy():
+        if training.worker.is_running and not training.worker.done:
+            inform_on_host("did nothing for a DDP model, because no optimizer has trained it through that wrapper")
+        training.end()

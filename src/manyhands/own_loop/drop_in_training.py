@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.own_loop.checks import parameters_of
@@ -54,17 +53,18 @@ class DropInTraining(LoopHooks):
         self._snapshots, self._share_buffers = snapshots, weakref.WeakMethod(share_buffers)
         self.group = dist.group.WORLD
         self._parameters = set(self._weights.parameters)
-        self._copy_watchers = weakref.WeakKeyDictionary[Optimizer, OptimizerCopyWatcher]()
-        """for each of the model's optimizers"""
+        self._optimizers = weakref.WeakSet[Optimizer]()
+        self._copy_watchers: dict[Optimizer, OptimizerCopyWatcher] = {}
+        """those that are not done"""
         self._pair: WeightPair | None = None
         self._has_sought_optimizers = self._has_optimizer = self._has_streamed = self._trains_in_eval_mode = False
-        self._is_in_forward = False
+        self._is_in_forward = self._has_updated = False
+        self._has_own_gradient = True
+        """false if the script trains the bare model, past the wrapper. Its updates then change what it sees"""
         self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
         self._link = worker.chooser.link if worker.chooser else None
         if self._streams and not self._link:
             self._link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
-        worker.hooks.enter_context(register_optimizer_step_pre_hook(uncompiled(self._before_optimizer)))
-        worker.hooks.enter_context(register_optimizer_step_post_hook(uncompiled(self._after_optimizer)))
         worker.give_way = self._give_way
         self.running.append(self)
 
@@ -131,6 +131,10 @@ class DropInTraining(LoopHooks):
     def _note_gradient(self, parameter: Tensor) -> None:
         if not self._has_begun_pass and self._follow_plain_pass():
             self._hold_for_backward()
+        if self._pair and self._pair.is_held_for("backward"):
+            self._has_own_gradient, self._has_updated = True, False
+        elif self._has_updated:
+            self._has_own_gradient = False
         super()._note_gradient(parameter)
 
     def _end_plain_pass(self) -> None:
@@ -189,7 +193,7 @@ class DropInTraining(LoopHooks):
 
     def _follows(self, optimizer: Optimizer) -> bool:
         """Whether this optimizer is one of the run's. A new one may end the run."""
-        if optimizer in self._copy_watchers:
+        if optimizer in self._optimizers:
             return True
         if not self.worker.is_running or self._parameters.isdisjoint(parameters_of(optimizer)):
             return False
@@ -203,18 +207,23 @@ class DropInTraining(LoopHooks):
             self._logger.note_optimizer(optimizer)
         if self.worker.chooser and not self._has_optimizer:
             self.worker.chooser.optimizer = optimizer
-        self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, weakref.proxy(optimizer), self.worker.warn)
+        self._optimizers.add(optimizer)
+        self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
         self._has_optimizer = True
         return True
 
-    def _before_optimizer(
+    def before_optimizer(
         self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Arguments | None:
+        """The step pre-hook, for any optimizer of the process."""
         if not self._follows(optimizer):
             return None
-        if self._pair:
-            self._pair.hold("update")
+        self._hold_for_update()
         return with_closure(self._outside_of_update, arguments, named)
+
+    def _hold_for_update(self) -> None:
+        if self._pair and self._has_own_gradient:
+            self._pair.hold("update")
 
     def _outside_of_update(self, closure: Closure) -> Closure:
         """Let the closure's passes run like all others. The first one may begin the streaming."""
@@ -223,17 +232,19 @@ class DropInTraining(LoopHooks):
             if self._pair:
                 self._pair.let_go("update")
             loss = closure()
-            if self._pair:
-                self._pair.hold("update")
+            self._hold_for_update()
             return loss
 
         return wrapped
 
-    def _after_optimizer(self, optimizer: Optimizer, *_: object) -> None:
-        if not (self._pair and optimizer in self._copy_watchers):
-            return
-        if not (watcher := self._copy_watchers[optimizer]).is_done:
+    def after_optimizer(self, optimizer: Optimizer) -> None:
+        """The step post-hook, for any optimizer of the process."""
+        if (watcher := self._copy_watchers.pop(optimizer, None)) and not watcher.is_done:
             watcher.after_step(StepView(self._node.done, has_overflowed=False, has_exchanged=False))
+            self._copy_watchers[optimizer] = watcher
+        if not (self._pair and optimizer in self._optimizers):
+            return
+        self._has_updated = True
         self._pair.after_update()
         self._pair.let_go("update")
 
