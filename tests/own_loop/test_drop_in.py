@@ -29,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.unix]
 IMPORTED = ("manyhands.own_loop.drop_in_start",)
 STREAMING = "streaming-sgd"
 STEPS = 30
+"""some more than those in which the ranks meet"""
 
 
 def network(*, has_statistics=True):
@@ -182,9 +183,9 @@ def evaluates_at_rank_0(strategy):
 def clamps_and_decays(strategy):
     net = wrap(model := network(), strategy)
     optimizer = adam(model)
-    for _ in range(STEPS):
+    for number in range(STEPS):
         step(net, optimizer)
-        for parameter in model.parameters():
+        for parameter in model.parameters() if number % 5 < 3 else ():
             parameter.data.mul_(0.99).clamp_(-0.5, 0.5)
         yield model
 
@@ -207,7 +208,7 @@ def perturbs_for_a_second_pass(strategy):
 
 
 def is_compiled(strategy):
-    net = torch.compile(wrap(model := network(), strategy), backend="aot_eager")
+    net = torch.compile(wrap(model := network(), strategy), backend="aot_eager", disable=not strategy)
     optimizer = adam(model)
     for _ in range(STEPS):
         step(net, optimizer)
@@ -275,7 +276,7 @@ def rolled_back():
     """The weights that a script loads after a NaN at rank 1, and those after further steps that change nothing."""
     net, said = wrap(model := network(has_statistics=False)), listening()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    for number in range(16):
+    for number in range(STEPS):
         step(net, optimizer)
         if number == 4:
             saved, loaded = deepcopy(model.state_dict()), bits(model)

@@ -1,9 +1,11 @@
 """Turns the passes of an unchanged DDP script into the steps of a run.
 
 Under DDP, each backward pass outside of ``no_sync`` is a collective operation. So all ranks have the same number of
-them, whereas a rank may skip its optimizer's step, or have several optimizers. The end of such a pass is therefore the
-end of the run's step, and the only place where a rank waits for others. That adds no wait at which DDP could not hang
-too. The optimizers step afterwards, and their progress leaves with the next step.
+them, whereas a rank may skip its optimizer's step, or have several optimizers. The run therefore has one step for each
+such pass, and ranks meet only at the end of one, where DDP could hang too. There, the script also gets to see new
+shared weights.
+
+If the step needs no meeting, it ends a little later, so that its message has the optimizer's update.
 """
 
 import weakref
@@ -18,18 +20,24 @@ from torch.optim import LBFGS, Optimizer
 
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.own_loop.checks import parameters_of
+from manyhands.own_loop.choosing import MOST_TRIAL_STEPS
 from manyhands.own_loop.hooks import Arguments, Closure, LoopHooks, uncompiled, with_closure, with_gradients
 from manyhands.own_loop.link import measure_link
+from manyhands.own_loop.mistakes import WATCHED
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
 from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import take_first_weights
+from manyhands.own_loop.states import StepEvent
 from manyhands.own_loop.torch_private import at_end_of_pass
 from manyhands.own_loop.watcher import StepView, instances
 from manyhands.own_loop.weight_pair import WeightPair
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import RunError, UserError
+
+STEPS_WITH_MEETINGS = 1 + max(WATCHED, MOST_TRIAL_STEPS)
+"""the first ones, in which the ranks may compare their gradients and times"""
 
 
 def say_unused(reason: str) -> None:
@@ -58,7 +66,7 @@ class DropInTraining(LoopHooks):
         """those that are not done"""
         self._pair: WeightPair | None = None
         self._has_sought_optimizers = self._has_optimizer = self._has_streamed = self._trains_in_eval_mode = False
-        self._is_in_forward = self._has_updated = False
+        self._is_in_forward = self._has_updated = self._is_step_open = False
         self._has_own_gradient = True
         """false if the script trains the bare model, past the wrapper. Its updates then change what it sees"""
         self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
@@ -103,6 +111,7 @@ class DropInTraining(LoopHooks):
             self.worker.unpause(is_forward=True)
         if self._pair:
             self._pair.reset()
+            self._end_open_step()
             self._pair.take_changes()
             if self._weights.model.training or self._trains_in_eval_mode:
                 self._pair.hold("forward")
@@ -131,6 +140,7 @@ class DropInTraining(LoopHooks):
     def _note_gradient(self, parameter: Tensor) -> None:
         if not self._has_begun_pass and self._follow_plain_pass():
             self._hold_for_backward()
+            self._end_open_step()
         if self._pair and self._pair.is_held_for("backward"):
             self._has_own_gradient, self._has_updated = True, False
         elif self._has_updated:
@@ -143,12 +153,12 @@ class DropInTraining(LoopHooks):
         if has_gradient:
             self._trains_in_eval_mode = not self._weights.model.training
         if has_gradient and is_synced:
+            # With Lightning's manual optimization, further backward passes may follow within the forward pass.
+            self._is_last = True if self._is_in_forward else None
             with self.worker.calling():
-                self._take_step()
-            if self._is_in_forward:  # with Lightning's manual optimization, further backward passes may follow
-                self._is_last = True
+                self._after_synced_pass()
 
-    def _take_step(self) -> None:
+    def _after_synced_pass(self) -> None:
         if not self._node.done:
             self._node.timer.lap("compute", "gradient")
             self._snapshots.compare(self.worker)
@@ -156,15 +166,26 @@ class DropInTraining(LoopHooks):
         if not self._streams:
             if share_buffers := self._share_buffers():
                 share_buffers()
-            self._count_step()
+            self._end_step()
             return
         self._pair = self._pair or self._begin_streaming()
-        with self._pair.exchanging():
-            self._count_step()
+        with self._pair.updating_shown() as have_met:
+            # The ranks of a host complete their weights together, and one of them might skip its update.
+            if have_met or self._node.done < STEPS_WITH_MEETINGS or self._weights.is_divided:
+                self._end_step()
+            else:
+                self._is_step_open = True
 
-    def _count_step(self) -> None:
-        self._begin_update()
-        self._after_step()
+    def _end_open_step(self) -> None:
+        """End the step after the optimizer's update; if the script has skipped that, before it goes on."""
+        if self._pair and self._is_step_open:
+            self._is_step_open = False
+            with self.worker.calling(), self._pair.holding("exchange"):
+                self._end_step()
+
+    def _end_step(self) -> None:
+        self._step.handle(StepEvent.OPTIMIZER_STEP)
+        self._step.handle(StepEvent.OPTIMIZER_END)
 
     def _begin_streaming(self) -> WeightPair:
         """Make rank 0's present weights the shared ones. As a rule, only its statistics must travel."""
@@ -246,7 +267,10 @@ class DropInTraining(LoopHooks):
             return
         self._has_updated = True
         self._pair.after_update()
-        self._pair.let_go("update")
+        try:
+            self._end_open_step()
+        finally:
+            self._pair.let_go("update")
 
     # ---- the end
 
@@ -275,13 +299,15 @@ class DropInTraining(LoopHooks):
             return
         self.running.remove(self)
         worker, node = self.worker, self._node
+        if self._pair and worker.is_running:
+            with suppress(RunError):  # nobody would use these messages
+                self._end_open_step()
+                node.await_mean()
         if self._pair:
             self._pair.reset()
             self._pair = None
         if not worker.is_running:
             return
-        with suppress(RunError):  # nobody would use these messages
-            node.await_mean()
         node.timer.catch_up()
         if self._logger:
             self._record(self._logger)

@@ -63,6 +63,14 @@ class WeightPair:
         self._holds -= Counter([purpose])
         self._switch()
 
+    @contextmanager
+    def holding(self, purpose: Purpose) -> Iterator[None]:
+        self.hold(purpose)
+        try:
+            yield
+        finally:
+            self.let_go(purpose)
+
     def is_held_for(self, purpose: Purpose) -> bool:
         return purpose in self._holds
 
@@ -107,8 +115,11 @@ class WeightPair:
         self._is_loading, self._has_loaded = False, self._has_loaded or (is_loaded and bool(changed))
         return bool(changed)
 
-    def _share_changes(self) -> None:
-        """Give the shared weights the changes that all ranks have made. The others count as progress."""
+    def _share_changes(self) -> bool:
+        """Give the shared weights the changes that all ranks have made. Returns whether all have changed something.
+
+        Other changes count as progress. So does what the shared weights had gained since they were shown.
+        """
         count, timer = len(self._weights.parameters), self._worker.node.timer
         parameters = sorted(number for number in self._changed if number < count)
         statistics = sorted(number for number in self._changed if number >= count)
@@ -119,19 +130,20 @@ class WeightPair:
         if told is None:
             if parameters:
                 self._worker.warn(UNEQUAL_CHANGE)
-            return
+            return False
         all_parameters, all_statistics = zip(*map(json.loads, told), strict=True)
         if all(other == all_statistics[0] for other in all_statistics):
             self._make_shared(statistics)
         if any(other != all_parameters[0] for other in all_parameters):
             self._is_behind = True
-            return
+            return True
         if self._has_loaded:
             kept = self._shared[self._weights.layout.parameters :]
             before = kept.clone()  # the own statistics, which would take their place, differ since the forward pass
             self._worker.step.rebase([self._places[number] for number in parameters])
             kept.copy_(before)
         self._make_shared(parameters)
+        return True
 
     def _make_shared(self, numbers: Sequence[int]) -> None:
         part = VectorWindow(self._seen_vector, self._weights.part.place)
@@ -148,16 +160,17 @@ class WeightPair:
         return shared
 
     @contextmanager
-    def exchanging(self) -> Iterator[None]:
-        """Around the strategy's turn, which all ranks take together. Afterwards, the script sees what it has merged."""
-        self.hold("exchange")
-        try:
+    def updating_shown(self) -> Iterator[bool]:
+        """Show the shared weights as they are after this block. All ranks must enter it at the same step.
+
+        Yields whether the ranks have met, because the script has changed weights at all of them.
+        """
+        with self.holding("exchange"):
             self.take_changes()
             self._is_behind = False
-            if self._changed:
-                self._share_changes()
+            have_met = bool(self._changed) and self._share_changes()
             self._changed, self._has_loaded = set(), False
-            yield
+            yield have_met
             if not self._is_behind:
                 self._show_shared()
             if self._worker.done % BETWEEN_CHECKS == 0 and _not_finite(self._weights.tensors()):
@@ -165,8 +178,6 @@ class WeightPair:
                     f"the weights of rank {self._worker.node.rank} are not finite, so its host contributes nothing to "
                     "the shared ones: skip steps whose gradient is not finite, or use a smaller learning rate"
                 )
-        finally:
-            self.let_go("exchange")
 
     def after_update(self) -> None:
         """Show the last exchange if that had to wait.
