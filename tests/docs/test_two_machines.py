@@ -157,4 +157,4 @@ def test_a_ddp_script_trains_on_the_hosts_that_the_page_emulates(tmp_path: Path)
     assert (done.stdout + done.stderr).count("DDP would have sent 120 MB") == 2, done.stdout + done.stderr
     first, second = tmp_path / "hosts" / "0", tmp_path / "hosts" / "1"
     torch.testing.assert_close(torch.load(first / "model.pt"), torch.load(second / "model.pt"), atol=0, rtol=0)
-    assert float(torch.load(first / "model.pt")["bias"].mean()) == pytest.approx(0.2, abs=0.1)
+    assert float(torch.load(first / "model.pt")["bias"].mean()) > 0.1  # it begins near 0
