@@ -143,7 +143,8 @@ class Benchmark:
         """The speed of a machine drifts, so one host is timed directly before and after the run."""
         job, hosts = self.job, case.hosts
         if warms_up:  # imports and first calls are no part of the time
-            short = self._training("auto" if case.way in ALLOWED else case.way, case, seed)._replace(steps=2)
+            short = self._training("auto" if case.way in ALLOWED else case.way, case, seed)
+            short = short._replace(steps=2 if job.is_expensive else 8)
             pool.call(train_on_host, type(job), job.folder, short, False, options=cluster(hosts))
         share, before = self.pace(pool, shares=hosts), self.pace(pool, shares=1)
         network = format_rate(min(self.bandwidth(case, share) / PAYLOAD, RATES[1]))
