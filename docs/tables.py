@@ -52,6 +52,7 @@ PAGES = [
     DOCS / "how-to/own-loop.md",
     DOCS / "evidence/method.md",
     DOCS / "evidence/reproductions.md",
+    DOCS.parent / "benchmarks/speed.md",
     DOCS.parent / "studies/README.md",
 ]
 REFERENCES = DOCS.parent / "references"
