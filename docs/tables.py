@@ -25,6 +25,8 @@ from manyhands.cli.train import Train
 from manyhands.lab import dry_run
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
+from manyhands.own_loop.states import StepEvent, StepState
+from manyhands.own_loop.step import transitions
 from manyhands.own_loop.suitability import Usage, check_usage, obstacle
 from manyhands.plugins.zoo.models import build
 from manyhands.report.charts.time import PURPOSES
@@ -43,6 +45,7 @@ from manyhands.utils.errors import UserError
 DOCS = Path(__file__).parent
 PAGES = [
     *sorted((DOCS / "reference/strategies").glob("*.md")),
+    DOCS / "architecture.md",
     DOCS / "reference/api.md",
     DOCS / "reference/cli.md",
     DOCS / "how-to/large-models.md",
@@ -390,11 +393,33 @@ def _step(text: str, model: str) -> Ledger:
     return dry_run(Specification(strategy=strategy, workers=WORKERS, batch_size=1, epochs=1), task=task).ledgers[0]
 
 
+def step_states(_: Strategy) -> str:
+    return _table(["state", "meaning"], [[f"`{state.name}`", state.value] for state in StepState])
+
+
+def step_events(_: Strategy) -> str:
+    return _table(["event", "meaning"], [[f"`{event.name}`", event.value] for event in StepEvent])
+
+
+def step_transitions(_: Strategy) -> str:
+    rows = [
+        [
+            ", ".join(f"`{state.name}`" for state in row.states),
+            f"`{row.event.name}`",
+            f"`{row.action.__name__}`" if row.action else "",
+            f"`{row.target.name}`" if row.target else "the same",
+        ]
+        for row in transitions()
+    ]
+    return _table(["state", "event", "action", "next state"], rows)
+
+
 BLOCKS: dict[str, Callable[[Strategy], str]] = {
     block.__name__: block
     for block in (
         *(facts, details, held, symbols, compression, references),
         *(verdicts, rule, reproductions, reasons, missed, commands, networks, train_options, capabilities),
+        *(step_states, step_events, step_transitions),
     )
 }
 

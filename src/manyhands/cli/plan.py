@@ -84,7 +84,7 @@ class PlanOptions:
     slow: tuple[str, ...] = ()
     """slow GPUs as RANK:FACTOR; with 3:1.5, GPU 3 takes 50 % longer"""
     strategy: tuple[str, ...] = ()
-    """strategies with little communication to try in place of DiLoCo, as in streaming-diloco:period=50"""
+    """strategies with little communication to try in place of auto's choice, as in streaming-diloco:period=50"""
     inside: str = ""
     """rate of each GPU's link within its host; default: NVLink or PCIe, as the GPU has it"""
     memory: str = ""

@@ -24,14 +24,15 @@ from manyhands.own_loop.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.step import LoopStep
 from manyhands.own_loop.step_times import memory_at_peak
 from manyhands.own_loop.torch_private import count_compilations, local, tree_leaves
-from manyhands.strategies import StreamingSGD, parse_strategy
+from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import CHOICES, StrategyChoice, TrainingConditions, choose
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.system.machine_memory import free_memory_of_rank
 
 CALL = "the choice of its strategy"
 ALL_REDUCE, LOCAL_STEPS, EVERY_STEP = "all-reduce", "local-sgd:period=1000000", "local-sgd:period=1"
-STREAMING = "streaming-sgd:period=1,overlap=1"
+STREAMING_SGD = "streaming-sgd"
+STREAMING = f"{STREAMING_SGD}:period=1,overlap=1"
 """takes the place of the local steps if the workers need shared weights"""
 TRIAL_STEPS, MOST_TRIAL_STEPS = 4, 20
 """the first is not timed. The trial goes on until two steps agree, see `_has_settled`"""
@@ -240,10 +241,10 @@ class StrategyChooser:
 
     def _allowed(self) -> frozenset[str]:
         if self._running == STREAMING:
-            return frozenset({StreamingSGD.name})
+            return frozenset({STREAMING_SGD})
         if self._needs_shared_weights:
-            return frozenset({ALL_REDUCE, StreamingSGD.name})
-        return CHOICES - {StreamingSGD.name} if self._offloads else CHOICES  # its state cannot leave the device
+            return frozenset({ALL_REDUCE, STREAMING_SGD})
+        return CHOICES - {STREAMING_SGD} if self._offloads else CHOICES  # its state cannot leave the device
 
     def _make_replicas_equal(self) -> bool:
         """Give all workers their mean, and the first one's optimizer state. False if more than tensors differs."""

@@ -13,8 +13,7 @@ from torch.distributed.algorithms.join import JoinHook
 
 from manyhands.own_loop import checks
 from manyhands.strategies import Strategy
-from manyhands.strategies.all_reduce import AllReduce
-from manyhands.strategies.auto import AutoStrategy
+from manyhands.strategies.auto import AUTO, AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.errors import UserError
 
@@ -27,7 +26,7 @@ TorchDataParallel = torch.nn.parallel.DistributedDataParallel
 def read_ddp_strategy(given: Strategy | str) -> Strategy:
     """Return a strategy that is given as an object or a text. Raises UserError unless it keeps DDP's contract."""
     strategy = checks.read_strategy(given)
-    if isinstance(strategy, AutoStrategy) or strategy == AllReduce() or capabilities_of(strategy).has_shared_weights:
+    if str(strategy) in (AUTO, "all-reduce") or capabilities_of(strategy).has_shared_weights:
         return strategy
     raise UserError(
         f"an unchanged DDP script cannot train with {strategy}: use auto, streaming-sgd or all-reduce without options, "

@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.learner.state import mark
 from manyhands.own_loop import checks
+from manyhands.own_loop.choosing import ALL_REDUCE
 from manyhands.own_loop.drop_in_training import DropInTraining, say_unused
 from manyhands.own_loop.hints import OWN_LOOP
 from manyhands.own_loop.hooks import Arguments, uncompiled
@@ -25,8 +26,7 @@ from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.torch_private import is_ignored_by_ddp
 from manyhands.strategies import Strategy
-from manyhands.strategies.all_reduce import AllReduce
-from manyhands.strategies.auto import AutoStrategy
+from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.errors import UserError
 
 TIMEOUT = 120.0
@@ -81,9 +81,9 @@ def start_training(
     _end_replaced_trainings(model)
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
-    if ranks_per_host == job.place.world and not isinstance(strategy, AutoStrategy | AllReduce):
+    if ranks_per_host == job.place.world and capabilities_of(strategy).has_shared_weights:
         inform_on_host(f"{strategy.name} has nothing to send, because all ranks are on one host: DDP trains the model")
-        strategy = AllReduce()
+        strategy = checks.read_strategy(ALL_REDUCE)
     first_tensors: list[Tensor] = list(model.parameters())
     if wrapper.broadcast_buffers:
         first_tensors += model.buffers()

@@ -173,7 +173,7 @@ class LoopHooks:
 
     def _before_step(self, _: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> Arguments | None:
         self._awaits_closure = False
-        if changed := with_closure(self._then_update, arguments, named):
+        if (named or arguments[1:]) and (changed := with_closure(self._then_update, arguments, named)):
             return changed
         self._begin_update()
         return None
