@@ -76,7 +76,7 @@ class LoopHooks:
         def reach_output(_: Tensor) -> None:
             self._follow_plain_pass()
 
-        for output in with_gradients(outputs):
+        for output in [outputs] if isinstance(outputs, Tensor) and outputs.grad_fn else with_gradients(outputs):
             output.register_hook(reach_output)  # type: ignore[no-untyped-call]
 
     # ---- backward passes
