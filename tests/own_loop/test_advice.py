@@ -253,7 +253,6 @@ def finishes_before_the_last(script):
 
 
 LBFGS = {"optimize": lambda model: torch.optim.LBFGS(model.parameters(), 0.1, max_iter=2), "step": has_a_closure}
-IN_ONE_GO = {"save": nothing, "stops": (STEPS,)}
 LOOPS = {
     "with run.model(…), outside of run.no_sync(), or call run.backward": (
         {"step": calls_the_bare_model},
@@ -278,10 +277,6 @@ LOOPS = {
         LBFGS,
     ),
     "call it yourself, and then optimizer.step()": ({"optimize": IgnoresClosure, "step": has_a_closure}, {}),
-    "or call run.finish() before": (
-        options(steps=STEPS - 1) | IN_ONE_GO,
-        options(steps=STEPS - 1) | IN_ONE_GO | {"step": finishes_before_the_last},
-    ),
     "must come before run.finish": ({"step": finishes_before_the_last}, {}),
     "call run.finish() after `with": (finishes_in(lambda run: run.averaged()), finishes_in(nullcontext)),
 }

@@ -3,7 +3,6 @@
 import json
 import re
 from dataclasses import replace
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -100,7 +99,7 @@ def test_the_workers_agree_after_a_trial_with_the_other_kind_of_strategy(tmp_pat
 
 def train_with_shared_weights():
     """For each way, the strategies that have run, and the final weights."""
-    worker.StrategyChooser = partial(choosing.StrategyChooser, needs_shared_weights=True)
+    worker.StrategyChooser = lambda *args, **_: choosing.StrategyChooser(*args, needs_shared_weights=True)
     change, names, results = LoopStep.change_strategy, [], []
     LoopStep.change_strategy = lambda step, new, *args, **options: (
         names.append(new.name) or change(step, new, *args, **options)
