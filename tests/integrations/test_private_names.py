@@ -41,11 +41,13 @@ def noting(calls, result=None):
 
 
 @pytest.mark.slow
-def test_lightning(tmp_path, monkeypatch):
+def test_lightning(tmp_path, monkeypatch, request):
     import lightning
 
     from integrations.entrances import ROWS, Model
 
+    earlier = signal.signal(signal.SIGTERM, signal.SIG_DFL)  # Lightning would also call the one that Ray leaves behind
+    request.addfinalizer(lambda: signal.signal(signal.SIGTERM, earlier))
     saver = lightning.pytorch.callbacks.ModelCheckpoint(every_n_train_steps=7)
     assert private.STEPS_BETWEEN_SAVES.of(saver) == 7
 
